@@ -9,7 +9,6 @@ from raftoral.caches import by_callable
 from raftoral.lint.check import check_workflow, function_of_code
 from raftoral.lint.findings import findings_of
 from raftoral.lint.modules import Function, Project
-from raftoral.lint.traps import TRAPS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -41,7 +40,7 @@ def project_module(home: Path, name: str, file: Path) -> Module | None:
 def missed_diagnostics(
     workflow: Workflow[Any, Any], module: Module, code: CodeType
 ) -> list[Diagnostic]:
-    """Return the errors and traps of one function or lambda, unless the lint of the workflow has reached it."""
+    """Return the errors of one function or lambda, unless the lint of the workflow has reached it."""
     is_lambda = code.co_name == "<lambda>"
     function = _lambda_of_code(module, code) if is_lambda else function_of_code(module, code)
     if function is None:
@@ -49,8 +48,7 @@ def missed_diagnostics(
     found = [
         each
         for each in findings_of(_project, function, False).diagnostics
-        if (each.severity == "error" or each.code in TRAPS)
-        and (code.co_name, each.code) not in _IDIOMS
+        if each.severity == "error" and (code.co_name, each.code) not in _IDIOMS
     ]
     reached = [each.function for each in check_workflow(workflow, _project).read] if found else []
     return [] if (function.outer if is_lambda else function) in reached else found

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, ForwardRef, get_args, get_origin
 
 from raftoral.advice import slips
 from raftoral.convert.annotations import raw_annotations
+from raftoral.errors import UsageError
 from raftoral.registry.definition import location_of
 from raftoral.registry.named import reached_from
 from raftoral.replay.effects import Activity, Workflow
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from raftoral.registry.app import Registry
 
 TABLE_ITEMS_MAX: Final = 20_000
-"""How many items of global tables a start reads. What it finds there only leads to warnings."""
+"""How many items of global tables a start reads."""
 
 
 class Unregistered:
@@ -86,17 +87,19 @@ def _unbound(function: Any) -> Any:
     return getattr(function, "__func__", function)
 
 
-def warn_of_namesake(registry: Registry, workflow: Workflow[Any, Any]) -> None:
-    """Warn if the runs of a function would execute another one, which is registered under its name."""
+def refuse_namesake(registry: Registry, workflow: Workflow[Any, Any]) -> None:
+    """Raise `UsageError` if the runs of a function would execute another one, which is registered under its name."""
     registered = registry.workflows.get((workflow.name, workflow.version))
     if registered is None or registered.function is workflow.function:
         return
     at, used = location_of(workflow), location_of(registered)
     modules = [unwrap(each.function).__globals__ for each in (workflow, registered)]
     # A script that is also imported has each of its functions twice.
-    if at != used or modules[0] is modules[1]:
-        message = (
-            f"this function is not registered, so its runs execute that of {used.file}:{used.line}, which has "
-            "the same name; register this one instead, or under another name"
+    if at == used and modules[0] is not modules[1]:
+        return
+    if not any(slips.is_allowed(each, slips.CODE) for each in (at, used)):
+        raise UsageError(
+            f"workflow {workflow.name}: the function at {at.file}:{at.line} is not registered, so its runs would "
+            f"execute that of {used.file}:{used.line}, which has the same name; register this one instead, or "
+            f"under another name. {slips.how_to_allow()}"
         )
-        slips.warn(message, at, workflow=workflow.name)

@@ -18,7 +18,7 @@ Code yields *effects*, a history holds *events*, and a replay matches the two. A
 - `checking/`: whether a history fits other code, and where it diverges.
 - `activity/`: what an attempt uses: its context, parts and stream.
 - `current`, `muting`: which of the application's code is running; muting its log lines in a replay.
-- `slips/`: warnings about handles that are used as values, and effects that are never yielded.
+- `slips/`: handles that are used as values, activities that are called directly, and effects that are never yielded.
 - `display/`, `waiting`: events, values and waits as text.
 - `bytecode/`: whether a suspended generator is cleaning up.
 - `keys`: the rules for the keys of steps.

@@ -18,6 +18,7 @@ from raftoral.replay.rules import CURRENT
 from raftoral.replay.waits import CallbackWait
 
 if TYPE_CHECKING:
+    from raftoral.errors import UsageError
     from raftoral.replay.joins import Branch
     from raftoral.replay.scheduler import Body
     from raftoral.replay.waits import Wait
@@ -43,7 +44,7 @@ class _Unwinding:
 class BugTracker:
     """The base class of `raftoral.replay.scheduler.Scheduler` that knows which branches have a bug."""
 
-    __slots__ = ("_branch_of", "_pending", "_unwindings", "body", "bugs", "rules")
+    __slots__ = ("_branch_of", "_pending", "_slips", "_unwindings", "body", "bugs", "rules")
 
     def __init__(self) -> None:
         self.rules = CURRENT
@@ -53,9 +54,13 @@ class BugTracker:
         self._pending = Outbox()
         self._branch_of: dict[str, Branch] = {}
         self._unwindings: dict[Branch, _Unwinding] = {}
+        self._slips: list[UsageError] = []
+        """The value of `raftoral.replay.current.raised_slips` in the run's code."""
 
     def is_bug(self, error: BaseException) -> bool:
         """Return whether ``error`` is a bug in the workflow, rather than raised on purpose."""
+        if self._slips:
+            return True  # Whatever a handler has made of the slip, no saga may compensate for it.
         return self.rules.parks_on_bug and self.body is not None and bool(self.body.bug(error))
 
     def is_withheld(self, wait: Wait) -> bool:
@@ -88,6 +93,29 @@ class BugTracker:
         """Suspend a branch at a bug in its code. Only a cancellation can resume it."""
         branch.blocked = Broken(error)
         self._report_bug(branch, error)
+
+    def _take_slip(self) -> UsageError:
+        """Return the first slip that the code has raised since its last effect, and forget them all."""
+        slip = self._slips[0]
+        self._slips.clear()
+        return slip
+
+    def _stop_at_caught_slip(self, branch: Branch, outcome: object) -> bool:
+        """Suspend a branch whose code has caught a slip. Return False if that is on its way, like any other bug.
+
+        ``outcome`` is the effect that the code has then yielded, or the error that it has ended with.
+        """
+        assert self.body is not None
+        slip = self._take_slip()
+        if outcome is slip or (isinstance(outcome, Broken) and outcome.error is slip):
+            is_bug = self.is_bug(slip)
+        else:
+            is_suspended = getattr(branch.generator, "gi_frame", None) is not None
+            is_bug = is_suspended and bug_in_flight(branch.generator, self.is_bug) == (slip, True)
+        if not is_bug:
+            branch.blocked = Broken(slip)
+            self.bugs[branch] = self.body.bug(slip, branch.generator) or str(slip), slip
+        return not is_bug
 
     def _report_bug(self, branch: Branch, error: BaseException) -> None:
         assert self.body is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -36,7 +37,7 @@ def world_of(function, attempts=3):
     def w():
         return (yield from Compute("work", work).retry(attempts))
 
-    world = World(Registry(workflows=[w], activities=[work]))
+    world = World(Registry(workflows=[w], activities=[work]), real=True)
     world.start("w")
     return world
 
@@ -79,6 +80,12 @@ def attempt_with(parts, rules=CURRENT):
         yield
     finally:
         attempt_context.reset(token)
+
+
+def attempt(parts, work):
+    """Run a coroutine as an attempt on ``parts``."""
+    with attempt_with(parts):
+        return asyncio.run(work)
 
 
 def is_first():

@@ -55,7 +55,7 @@ def approve_two_refunds(world, ledger, entry):
 def test_a_crash_inside_a_tool_books_once(ledger):
     """The tool is called again with its key."""
     guide = ledger.load(GUIDE)
-    world = World(Registry.of(guide["ticket"]))
+    world = World(Registry.of(guide["ticket"]), real=True)
     ledger.fault = world.die
     world.start("ticket", [7, "Book a repair"])
     world.run()
@@ -65,7 +65,7 @@ def test_a_crash_inside_a_tool_books_once(ledger):
 def test_each_approval_refunds_once(ledger):
     """Equal refunds have different keys."""
     guide = ledger.load(GUIDE)
-    world = World(Registry.of(guide["claim"]))
+    world = World(Registry.of(guide["claim"]), real=True)
     world.start("claim", [7, "Refund me"])
     with guide["cashier"].override(model=refunding(2)):
         approve_two_refunds(world, ledger, "refund 500")
@@ -92,7 +92,7 @@ def test_another_sdk_refunds_once(ledger, monkeypatch, sdk):
     }
     for name in ("parts", "shop", "turns"):
         monkeypatch.setitem(sys.modules, name, SimpleNamespace(**ledger.load(texts[f"{name}.py"])))
-    world = World(Registry.of(ledger.load(texts["desk.py"])["desk"]))
+    world = World(Registry.of(ledger.load(texts["desk.py"])["desk"]), real=True)
     world.start("desk", ["Refund me"])
     approve_two_refunds(world, ledger, "refund tea")
 
@@ -115,7 +115,7 @@ def test_a_waiting_approval_needs_a_compatible_tool(ledger, signature, entries):
         with release["cashier"].override(model=refunding(1)):
             return await release["take_turn"](ticket_id, question, history, approvals)
 
-    world = World(Registry.of(old["claim"]), mocks={"cashier.turn": take_turn})
+    world = World(Registry.of(old["claim"]), mocks={"cashier.turn": take_turn}, real=True)
     ledger.fault = world.die
     world.start("claim", [7, "Refund me"])
     world.signal("run", "approval-0", True)
@@ -151,7 +151,7 @@ def test_a_chat_that_pays_must_not_give_up(ledger, is_adapted, credits):
             world.run()
         return world.stream()[-1].value["response"]
 
-    world = World(Registry.of(example["chat"]))
+    world = World(Registry.of(example["chat"]), real=True)
     ledger.fault = world.die
     world.start("chat", [[]])
     if "ask again" in (response := ask("q-1")):

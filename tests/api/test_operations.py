@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 import math
 import uuid
-import warnings
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -242,21 +241,21 @@ def test_a_request_has_no_field_that_is_at_its_default():
 # ------------------------------------------------------------------ options and parameters
 @pytest.mark.sampled
 @pytest.mark.parametrize("flow", [lease, "lease"], ids=["code", "name"])
-def test_an_option_that_shadows_a_parameter_is_reported(api, new, flow):
-    """It stays an option. There is no warning if the parameter is passed by position."""
+def test_an_option_that_shadows_a_parameter_is_refused(api, new, flow):
+    """The parameter can be passed by position."""
     for option, value in ("timeout", 90), ("id", new), ("version", 1):
-        with pytest.warns(UserWarning, match=f"parameter `{option}` of workflow lease.*start_run"):
-            assert api.run(flow, room="12", **{option: value}) == ["12", 30, "none", 0]
+        with pytest.raises(
+            errors.UsageError, match=f"parameter `{option}` of workflow lease.*start_run"
+        ):
+            api.run(flow, room="12", **{option: value})
     assert api.run(flow, "12", 90, timeout=40) == ["12", 90, "none", 0]
     assert api.start_run(flow, {"room": "1", "id": "x"}, id=f"{new}-2").result()[2] == "x"
 
 
-def test_such_a_warning_comes_before_the_start(api, new):
-    """So as an error it prevents the run; also for a workflow in the language."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        with pytest.raises(UserWarning, match="parameter `request`"):
-            api.start("text", "a", id=new, request="once")
+def test_such_a_refusal_comes_before_the_start(api, new):
+    """Also for a workflow in the language."""
+    with pytest.raises(errors.UsageError, match="parameter `request`"):
+        api.start("text", "a", id=new, request="once")
     with pytest.raises(errors.UnknownRun):
         api.show(new)
 

@@ -186,7 +186,7 @@ def test_a_python_race_has_the_line_of_its_statement():
     def races() -> Flow[None]:
         yield from Race(None, go=ReceiveSignal("go"), after=Sleep("1d"))
 
-    world, seen = World(Registry(workflows=[races])), []
+    world, seen = World(Registry(workflows=[races]), real=True), []
     world.start(races)
     world.at("1h", lambda: seen.extend(world.waits(notation=PYTHON)))
     world.run()

@@ -35,7 +35,7 @@ def save(tmp_path):
 
     def save_run(spec, run_id):
         registry = load_app(spec)
-        world = World(registry, mocks={"quote": {"cents": 5}})
+        world = World(registry, mocks={"quote": {"cents": 5}}, real=True)
         world.start(registry.declared_workflows()[0], "ann", run_id=run_id)
         world.signal(run_id, "ask", 1)
         world.run()

@@ -95,7 +95,7 @@ def test_fetch_creates_the_folder_and_saves_one_run_of_each_shape(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Steps and activities distinguish runs; arguments and the ids of children do not."""
-    world = World(Registry(workflows=[branching, approval]), mocks={"x": 1, "y": 1})
+    world = World(Registry(workflows=[branching, approval]), mocks={"x": 1, "y": 1}, real=True)
     steps = {"r1": ("a", "x"), "r2": ("a", "x"), "r3": ("b", "x"), "r4": ("a", "y")}
     for run_id, (step, activity) in steps.items():
         world.start(branching, step, activity, run_id, run_id=run_id)

@@ -44,7 +44,7 @@ def test_a_printed_activity_pays_once(ledger, page, name, arguments, signal, ent
     mocks = {names["send"]: None} if "send" in names else {}
     if name == "sale":
         mocks = {"shipping.days": 3, "cheques.print": None}
-    world = World(Registry.of(names[name]), mocks=mocks)
+    world = World(Registry.of(names[name]), mocks=mocks, real=True)
     assert play(ledger, world, name, arguments, signal) == [entry]
     assert ledger.repeats == 1
 
@@ -54,7 +54,7 @@ def test_the_ledger_shows_a_missing_key_and_a_shared_signal(ledger):
     text = program_of("docs/start/from-temporal.md").partition("double_click =")[0]
     text = text.replace(", current_attempt().idempotency_key", "")
     names = ledger.load(text.replace('f"confirm-{number}"', '"confirm"'))
-    world = World(Registry.of(names["refunds"]))
+    world = World(Registry.of(names["refunds"]), real=True)
     entries = play(ledger, world, "refunds", [["o-1", "o-2"]], ("confirm", True))
     assert entries == ["refund o-1", "refund o-1", "refund o-2", "refund o-2"]
 
@@ -64,7 +64,7 @@ def test_the_embedded_service_charges_and_ships_once(ledger, monkeypatch):
     monkeypatch.setenv("ME", "0")
     blocks = blocks_of(ROOT / "docs/integrate/embed.md")
     (text,) = (each.text for each in blocks if "def fulfil" in each.text)
-    world = World(Registry.of(ledger.load(text.partition("node = Node(")[0])["fulfil"]))
+    world = World(Registry.of(ledger.load(text.partition("node = Node(")[0])["fulfil"]), real=True)
     entries = play(ledger, world, "order", [{"id": "o-1", "item": "lamp", "cents": 4900}])
     assert entries == ["charge 4900 cents for", "ship lamp for"]
 
@@ -79,7 +79,7 @@ def test_a_crash_after_the_commit_leaves_one_payment_row(ledger, tmp_path, monke
         ledger.request("row", row)
         return row
 
-    world = World(Registry.of(page["checkout"]), mocks={"shop.pay": pay_and_crash})
+    world = World(Registry.of(page["checkout"]), mocks={"shop.pay": pay_and_crash}, real=True)
     assert play(ledger, world, "checkout", [4900]) == ["row 1", "row 1"]
     with page["engine"].connect() as connection:
         assert connection.exec_driver_sql("select cents from payments").all() == [(4900,)]
@@ -90,14 +90,14 @@ def test_the_claim_of_the_bad_version_moves_funds_once(ledger, tmp_path):
     """A large claim does not meet the bug."""
     page = "docs/ship/bad-version-rwf.md"
     registry = Registry.of(ledger.load(program_of(page))["move"])
-    world = World(registry, definitions=[printed_rwf(page, "claim", tmp_path)])
+    world = World(registry, definitions=[printed_rwf(page, "claim", tmp_path)], real=True)
     assert play(ledger, world, "claim", [5000], ("approved", {})) == ["hold 5000", "pay 4000"]
 
 
 def test_the_claim_of_the_bad_python_version_moves_funds_once(ledger):
     """A large claim does not meet the bug."""
     names = ledger.load(program_of("docs/ship/bad-version.md"))
-    world = World(Registry.of(names["claim"], names["move"]))
+    world = World(Registry.of(names["claim"], names["move"]), real=True)
     assert play(ledger, world, "claim", [5000], ("approved", None)) == ["hold 5000", "pay 4980"]
 
 
@@ -112,14 +112,14 @@ def test_the_claim_of_the_bad_python_version_moves_funds_once(ledger):
 def test_a_named_activity_pays_once(ledger, page, name, arguments, payment, others):
     """Its second attempt has the key of the first."""
     registry = Registry.of(ledger.load(program_of(f"docs/write/{page}.md"))[name])
-    world = World(registry, mocks={payment: ledger.activity("paid", "p-1"), **others})
+    world = World(registry, mocks={payment: ledger.activity("paid", "p-1"), **others}, real=True)
     assert play(ledger, world, name, arguments) == ["paid"]
 
 
 def test_each_generation_of_a_subscription_pays_once(ledger):
     """Three months have three keys."""
     registry = Registry.of(ledger.load(program_of("docs/write/long-running.md"))["subscription"])
-    world = World(registry, mocks={"payments.charge": ledger.activity("paid")})
+    world = World(registry, mocks={"payments.charge": ledger.activity("paid")}, real=True)
     world.at("70d", lambda: world.cancel("run"))
     assert play(ledger, world, "subscription", ["ann"], status="cancelled") == ["paid"] * 3
 
@@ -173,7 +173,7 @@ def test_the_order_in_python_journals_one_key_for_its_payment(ledger, tmp_path, 
         ledger.request("paid", (tmp_path / "journal").read_text().split()[-1])
         return receipt
 
-    world = World(example.registry, mocks={"payments.charge": charge_and_crash})
+    world = World(example.registry, mocks={"payments.charge": charge_and_crash}, real=True)
     assert play(ledger, world, "order_py", [ORDER], ("approved", YES)) == ["paid"]
 
 
@@ -190,7 +190,9 @@ def test_a_saga_that_is_cancelled_during_its_payment_refunds_it(ledger, name):
     mocks = {**CHECKS, "fraud.score": 0.1, "stock.free": None}
     if name == "cart":
         registry = Registry.of(ledger.load(program_of("docs/write/sagas.md"))[name])
-        world = World(registry, mocks=mocks | {"payments.charge": slow, "payments.refund": refund})
+        world = World(
+            registry, mocks=mocks | {"payments.charge": slow, "payments.refund": refund}, real=True
+        )
     else:
         mocks |= {"card.charge": slow, "card.refund": refund}
         world = World(definitions=[rwf(EXAMPLES / "checkout.rwf")], mocks=mocks)
@@ -226,7 +228,9 @@ def test_a_subscriber_pays_once_for_each_month_after_the_trial(ledger, tmp_path,
 
 def test_a_resent_payment_is_taken_from_the_account_once(ledger):
     """Its id survives a crash."""
-    world = World(Registry.of(ledger.load(program_of("docs/write/parallel.md"))["account"]))
+    world = World(
+        Registry.of(ledger.load(program_of("docs/write/parallel.md"))["account"]), real=True
+    )
     world.start("account")
     for _ in range(2):
         world.update("run", "pay", 30, update_id="p-1")
@@ -239,7 +243,9 @@ def test_a_resent_payment_is_taken_from_the_account_once(ledger):
 
 def test_a_second_click_on_pay_is_refused(ledger):
     """The node crashes between the clicks."""
-    world = World(Registry.of(ledger.load(program_of("docs/write/updates.md"))["checkout"]))
+    world = World(
+        Registry.of(ledger.load(program_of("docs/write/updates.md"))["checkout"]), real=True
+    )
     world.start("checkout")
     world.update("run", "pay", "visa")
     world.run()
@@ -252,7 +258,9 @@ def test_a_second_click_on_pay_is_refused(ledger):
 
 def test_the_first_decision_on_an_expense_stands(ledger):
     """A later approval does not reach the second approver's wait."""
-    world = World(Registry.of(ledger.load(program_of("docs/write/approval.md"))["expense"]))
+    world = World(
+        Registry.of(ledger.load(program_of("docs/write/approval.md"))["expense"]), real=True
+    )
     ledger.fault = world.die
     world.start("expense", [90])
     world.signal("run", "decided", {"ok": False, "note": "too much"})

@@ -22,7 +22,9 @@ def test_a_pattern_pays_once(tmp_path, file, arguments, payment):
     ledger, name = Ledger(tmp_path), file.partition("_")[2]
     registry = Registry.of(getattr(load_file(EXAMPLES / f"patterns/{file}.py"), name))
     mocks = {payment: ledger.activity("paid", "p-1"), "ledger.balance": Money(Decimal(900), "EUR")}
-    assert play(ledger, World(registry, mocks=mocks), f"patterns.{name}", arguments) == ["paid"]
+    assert play(ledger, World(registry, mocks=mocks, real=True), f"patterns.{name}", arguments) == [
+        "paid"
+    ]
     assert ledger.repeats == 1
 
 

@@ -102,7 +102,7 @@ def test_a_step_meets_trouble(form, trouble, expected):
         assert ending(form, error) == (type(error).__name__ if expected == "raised" else expected)
         return
     mock = Takes("10s", "retried")
-    world = World(Registry.of(flow), mocks={plain: mock, safe: mock, single: mock})
+    world = World(Registry.of(flow), mocks={plain: mock, safe: mock, single: mock}, real=True)
     world.start("flow", [form])
     world.at("5s", world.crash)
     world.run()

@@ -53,7 +53,11 @@ def recorded(
 ) -> HistoryView:
     """Return the history of one generation of a run (the last one unless another is asked for)."""
     world = World(
-        flows.registry, definitions=[] if definition is None else [definition], mocks=mocks, seed=7
+        flows.registry,
+        definitions=[] if definition is None else [definition],
+        mocks=mocks,
+        seed=7,
+        real=True,
     )
     generations: list[list[tuple[Millis, bytes]]] = []
 

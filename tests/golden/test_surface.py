@@ -26,6 +26,7 @@ last_release = pytest.mark.parametrize("release", RELEASES[-1:], ids=lambda rele
 REMOVED = {
     r"raftoral.(workflow|Workflow.edition) is gone": "`@workflow`",
     r"raftoral.Registry.workflow is gone": "`registry.workflow`",
+    r"raftoral.Registry.warn_of_unresolved_types is gone": "`Registry.warn_of_unresolved_types`",
     r"raftoral.Registry.editable is gone": "`Registry.editable`",
     r"raftoral.(Call|Start|Receive|Restart) is gone": "`Call`, `Start`, `Receive`, `Restart`",
     r"raftoral.client.http.Client is gone": "`raftoral.client.http`",

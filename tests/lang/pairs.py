@@ -78,13 +78,8 @@ def bad(x: int) -> WorkflowFailed:
     return WorkflowFailed("Bad", details={"x": x})
 
 
-def given(outcomes: Any, least: int | None) -> list[Any]:
+def given(outcomes: Any) -> list[Any]:
     """Return what tolerant branches gave, and none for the others; as the reference says."""
-    if outcomes.reason == "too many failures" or (
-        least is not None and len(outcomes.values()) < least
-    ):
-        outcomes.raise_first()
-        raise WorkflowFailed("Failed", f"{len(outcomes.values())} branches are not enough")
     return [each.value if each.status == "done" else None for each in outcomes]
 
 
@@ -565,7 +560,11 @@ class Pair:
                 ("", "", False),
                 (" limit 1", ".limit(1)", False),
                 (" outcomes", ".tolerate()", True),
-                (" limit 1 tolerate 0 outcomes", ".tolerate(failures=0).limit(1)", True),
+                (
+                    " limit 1 tolerate 0 outcomes",
+                    ".tolerate(failures=0, outcomes=True).limit(1)",
+                    True,
+                ),
             ]
         )
         text = [f"parallel{bound} as {name} {{"]
@@ -598,8 +597,8 @@ class Pair:
                 (" tolerate 50%", ".tolerate(percent=50)", 0),
                 (" min 1 tolerate 1", ".enough(1, failures=1)", 1),
                 (" outcomes", ".tolerate()", -1),
-                (" limit 1 min 2 outcomes", ".enough(2).limit(1)", -1),
-                (" tolerate 0 outcomes", ".tolerate(failures=0)", -1),
+                (" limit 1 min 2 outcomes", ".enough(2, outcomes=True).limit(1)", -1),
+                (" tolerate 0 outcomes", ".tolerate(failures=0, outcomes=True)", -1),
             ]
         )
         if "min" in bound:
@@ -617,7 +616,7 @@ class Pair:
             text[-1] += f"{out})"
         else:
             text[-1] += f"each for each in {out} if each is not none)"
-            python.append(f"{out} = given({out}, {least or None})")
+            python.append(f"{out} = given({out})")
         python.append(f'v["{total}"] = sum(each for each in {out} if each is not None)')
         return (text, python), total, "value"
 

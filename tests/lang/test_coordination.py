@@ -149,7 +149,9 @@ def test_a_contract_describes_a_python_workflow(declared, argument, result):
         undo
       }} }} catch as e {{ return [e.name] }}
       send desk("d").close()  await desk("d") as last  return last }}"""
-    made = World(Registry(workflows=[desk]), definitions=[rwf_definition(program(text).units[0])])
+    made = World(
+        Registry(workflows=[desk]), definitions=[rwf_definition(program(text).units[0])], real=True
+    )
     made.start("w", {})
 
     def play():

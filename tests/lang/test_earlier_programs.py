@@ -49,7 +49,7 @@ def test_a_compensation_is_held_after_an_error_that_the_program_catches(raises):
     registry = Registry(activities=[activity(name)(each) for name, each in functions.items()])
     (unit,) = compile_source(Source("trip.rwf", PROGRAM.format(raises=raises))).units
     stored = replace(rwf_definition(unit), ir=as_stored(unit.ir).encode())
-    world = World(registry, definitions=[stored])
+    world = World(registry, definitions=[stored], real=True)
     run = world.start("trip")
     world.run()
     world.resolve(run, "undo/compute#0", "again")

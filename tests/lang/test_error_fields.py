@@ -55,6 +55,7 @@ def paid(error, looks=True):
     one = world.World(
         Registry(activities=[charge]),
         definitions=map(rwf_definition, compile_source(Source("pay.rwf", PAY)).units),
+        real=True,
     )
     one.start("pay", {"looks": looks})
     one.run()

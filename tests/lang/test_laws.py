@@ -68,7 +68,7 @@ class Python(_TrialRunner):
             for one in _definitions_with_stubs(self.compiled, trial)
             if one.name != trial.workflow
         ]
-        return World(Registry(workflows=own), definitions=children, mocks=mocks)
+        return World(Registry(workflows=own), definitions=children, mocks=mocks, real=True)
 
     def frame(self, one: Any, outcome: list[Any]) -> list[Any]:
         """Return what the expectations see: plain data, as the language has it."""

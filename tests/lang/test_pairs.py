@@ -66,7 +66,7 @@ def check(seed: int) -> None:
     mine = history(World(definitions=definitions, mocks=mocks(timed=True)))
     registry = registry_of(pair.python)
     if registry is not None:
-        theirs = history(World(registry, definitions=children, mocks=mocks(timed=True)))
+        theirs = history(World(registry, definitions=children, mocks=mocks(timed=True), real=True))
         assert without_lines(mine) == without_lines(theirs)
     assert len(mine) <= most_events(units[-1])
     laid = format_source(Source("pair.rwf", pair.text).clean(), Diagnostics())

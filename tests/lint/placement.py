@@ -30,8 +30,8 @@ def w(other):
 
 
 def codes(tmp_path, body, options=""):
-    """Return the codes of the diagnostics for a workflow's body. All must be warnings."""
+    """Return the codes of the diagnostics for a workflow's body. All must be errors."""
     (tmp_path / "app.py").write_text(CODE.format(options, indent(body, "    ")))
     checked = check_paths([tmp_path])
-    assert not checked.has_errors
+    assert all(report.errors == report.diagnostics for report in checked.reports)
     return [one.code for report in checked.reports for one in report.diagnostics]

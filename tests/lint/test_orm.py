@@ -43,7 +43,7 @@ def w():
 
 
 @pytest.mark.parametrize(
-    ("statement", "warns"),
+    ("statement", "is_reported"),
     [
         ("Order.objects.filter(pk=1).count()", True),
         ("Order.active.count()", True),
@@ -58,13 +58,13 @@ def w():
         ("Cart().save(); return Cart.objects", False),
     ],
 )
-def test_a_query_is_a_warning(statement, warns, tmp_path):
+def test_a_query_is_an_error(statement, is_reported, tmp_path):
     """It is no error, because earlier releases registered such workflows."""
     (tmp_path / "shop.py").write_text(MODELS)
     (tmp_path / "app.py").write_text(WORKFLOW.format(statement))
     reports = check_paths([tmp_path / "app.py"]).reports
     found = [(each.code, each.severity) for report in reports for each in report.diagnostics]
-    assert found == [("RPY32", "warning")] * warns
+    assert found == [("RPY32", "error")] * is_reported
 
 
 @pytest.mark.parametrize("comment", ["", "  # raftoral: allow RPY12 because it is pure"])

@@ -1,10 +1,8 @@
-"""Warnings about where a workflow continues as new, and where it creates and sets its checkpoints."""
-
-import logging
+"""Errors about where a workflow continues as new, and where it creates and sets its checkpoints."""
 
 import pytest
 
-from raftoral import Compute, ContinueAsNew, Registry, durable
+from raftoral import Compute, ContinueAsNew, durable
 from raftoral.lint.check import check_paths
 from raftoral.testing import run
 from tests.lint.placement import CODE, codes
@@ -14,7 +12,7 @@ FINALLY = '\nfinally:\n    yield from Compute("free", "free")'
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("body", "warns"),
+    ("body", "is_reported"),
     [
         ("try:\n    yield from ContinueAsNew().on_newest()" + FINALLY, True),
         ("try:\n    yield from again()" + FINALLY, True),
@@ -28,26 +26,22 @@ FINALLY = '\nfinally:\n    yield from Compute("free", "free")'
         ("try:\n    yield from again()  # raftoral: allow RPY29 because held" + FINALLY, False),
     ],
 )
-def test_continuing_as_new_inside_clean_up_or_a_saga(body, warns, tmp_path):
+def test_continuing_as_new_inside_clean_up_or_a_saga(body, is_reported, tmp_path):
     """Helpers count, and children do not."""
-    assert codes(tmp_path, body) == ["RPY29"] * warns
+    assert codes(tmp_path, body) == ["RPY29"] * is_reported
 
 
-@pytest.mark.warns("RPY29")
-def test_a_lock_can_be_held_across_generations(caplog):
-    """Only the last generation runs its `finally`, and registration warns of that."""
+def test_a_lock_can_be_held_across_generations():
+    """Only the last generation runs its `finally`, so a comment must allow it."""
 
     @durable
     def holder(left: int):
         try:
             if left:
-                yield from ContinueAsNew(left - 1)
+                yield from ContinueAsNew(left - 1)  # raftoral: allow RPY29 because it is held on
         finally:
             yield from Compute("free", "free", left)
 
-    with caplog.at_level(logging.WARNING, "raftoral.registry"):
-        Registry(workflows=[holder])
-    assert "RPY29" in caplog.text
     assert run(holder, 2, mocks={"free": None}).calls == (("free", (0,)),)
 
 
@@ -56,7 +50,7 @@ INNER = "def inner(_=0):\n    yield from cell.set(1)\n"
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("body", "warns"),
+    ("body", "is_reported"),
     [
         ('def check(n):\n    cell.set(n)\nyield from Update("u", int, check)', True),
         ('yield from Update("u", int, handler=lambda n: cell.set(n))', True),
@@ -77,14 +71,16 @@ INNER = "def inner(_=0):\n    yield from cell.set(1)\n"
         ),
     ],
 )
-def test_a_checkpoint_that_a_handler_or_another_branch_sets(body, warns, tmp_path):
+def test_a_checkpoint_that_a_handler_or_another_branch_sets(body, is_reported, tmp_path):
     """It may get there through a closure or an argument."""
-    assert codes(tmp_path, f'cell = yield from Checkpoint("c", 0)\n{body}') == ["RPY30"] * warns
+    assert (
+        codes(tmp_path, f'cell = yield from Checkpoint("c", 0)\n{body}') == ["RPY30"] * is_reported
+    )
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("body", "warns"),
+    ("body", "is_reported"),
     [
         ('yield from Race(None, work=kitchen(), late=Sleep("1h"))', True),
         ("work = kitchen()\nyield from Parallel(None, work)", True),
@@ -98,13 +94,13 @@ def test_a_checkpoint_that_a_handler_or_another_branch_sets(body, warns, tmp_pat
         ("yield from other.steps()", False),
     ],
 )
-def test_a_searched_checkpoint_that_is_not_indexed(body, warns, tmp_path):
-    """There is no warning if code that the lint cannot read may create it."""
-    assert codes(tmp_path, body, ', search=("status",)') == ["RPY31"] * warns
+def test_a_searched_checkpoint_that_is_not_indexed(body, is_reported, tmp_path):
+    """There is no error if code that the lint cannot read may create it."""
+    assert codes(tmp_path, body, ', search=("status",)') == ["RPY31"] * is_reported
 
 
 @pytest.mark.parametrize(
-    ("body", "warns"),
+    ("body", "is_reported"),
     [
         ("yield from ContinueAsNew(add.value)", True),
         ("if add.value:\n    yield from add.respond()\nyield from again()", True),
@@ -114,9 +110,12 @@ def test_a_searched_checkpoint_that_is_not_indexed(body, warns, tmp_path):
         ("if add.value:\n    return\nyield from add.respond()\nyield from again()", False),
     ],
 )
-def test_continuing_as_new_with_an_open_update(body, warns, tmp_path):
+def test_continuing_as_new_with_an_open_update(body, is_reported, tmp_path):
     """One path without a response is enough."""
-    assert codes(tmp_path, f'add = yield from Update("add").later()\n{body}') == ["RPY29"] * warns
+    assert (
+        codes(tmp_path, f'add = yield from Update("add").later()\n{body}')
+        == ["RPY29"] * is_reported
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,10 @@
-"""Waits and handlers that do not do what they appear to do are warnings, also at registration."""
-
-import logging
+"""Waits and handlers that do not do what they appear to do are errors, also at registration."""
 
 import pytest
 
-from raftoral import TIMED_OUT, Flow, ReceiveSignal, Registry, durable
+from raftoral import TIMED_OUT, DefinitionRefused, Flow, ReceiveSignal, Registry, durable
 from raftoral.lint.check import check_paths
-from raftoral.testing import Signal, crash_at_every_event, run
+from raftoral.testing import Signal, crash_at_every_event
 
 CODE = """
 import httpx
@@ -47,7 +45,7 @@ def codes(body, tmp_path):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("statement", "warns"),
+    ("statement", "is_reported"),
     [
         ('x = yield from ReceiveSignal("s").timeout("1d")', True),
         ('return (yield ReceiveSignal("s", Any).timeout("1d"))', True),
@@ -61,9 +59,9 @@ def codes(body, tmp_path):
         ('x = yield from ReceiveSignal("s")', False),
     ],
 )
-def test_a_timed_wait_for_a_payload_that_may_be_none(statement, warns, tmp_path):
+def test_a_timed_wait_for_a_payload_that_may_be_none(statement, is_reported, tmp_path):
     """A result that is discarded cannot be mistaken."""
-    assert codes(f"    {statement}", tmp_path) == [("RPY27", "warning")] * warns
+    assert codes(f"    {statement}", tmp_path) == [("RPY27", "error")] * is_reported
 
 
 STEP = 'yield from Compute("c", charge, card).retry(3, never=Declined)'
@@ -71,10 +69,9 @@ STEP = 'yield from Compute("c", charge, card).retry(3, never=Declined)'
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("body", "caught", "warns"),
+    ("body", "caught", "is_reported"),
     [
         (STEP, "Declined", True),
-        (STEP, "(WorkflowFailed, httpx.HTTPError)", True),
         (STEP, "ValueError", True),
         (f"{STEP}; other.append(len(card))", "Declined", True),
         (f"{STEP}; other.refresh()", "TimeoutError", True),
@@ -92,26 +89,29 @@ STEP = 'yield from Compute("c", charge, card).retry(3, never=Declined)'
         ('yield from Sleep("1s")', "Declined", False),
     ],
 )
-def test_a_handler_for_a_class_that_only_a_step_could_raise(body, caught, warns, tmp_path):
+def test_a_handler_for_a_class_that_only_a_step_could_raise(body, caught, is_reported, tmp_path):
     """It is not reported if the workflow's own code may raise that class."""
     found = codes(f"    try:\n        {body}\n    except {caught}:\n        pass", tmp_path)
-    assert [each for each in found if each[0] == "RPY28"] == [("RPY28", "warning")] * warns
+    assert [each for each in found if each[0] == "RPY28"] == [("RPY28", "error")] * is_reported
 
 
-@pytest.mark.warns("RPY27")
-def test_a_trap_is_logged_at_registration_and_the_workflow_runs(caplog):
-    """Each workflow is reported once."""
+def test_a_needless_class_beside_the_right_one_is_only_a_warning(tmp_path):
+    """The handler does catch the step's failure."""
+    handler = f"    try:\n        {STEP}\n    except (WorkflowFailed, Declined):\n        pass"
+    assert [each for each in codes(handler, tmp_path) if each[0] == "RPY28"] == [
+        ("RPY28", "warning")
+    ]
+
+
+def test_registration_refuses_a_trap():
+    """The refusal has the line, and the comment that accepts it."""
 
     @durable
     def old() -> Flow[bool]:
         return (yield from ReceiveSignal("cancel").timeout("14d")) is None
 
-    with caplog.at_level(logging.WARNING, "raftoral.registry"):
+    with pytest.raises(DefinitionRefused, match=r"(?s)RPY27.*test_traps.py.*raftoral: allow"):
         Registry(workflows=[old])
-        assert run(old).result is True
-    (record,) = caplog.records
-    assert "RPY27" in record.message
-    assert "test_traps.py" in record.message
 
 
 @durable

@@ -60,7 +60,7 @@ class Shipping:
         self.down, self.silent, self.done = down.split(), silent.split(), []
         serve = activity("serve", idempotent=bool(silent))(lambda *_: None)
         registry = Registry(workflows=[flow, errand], activities=[serve])
-        self.world = World(registry, mocks={"serve": self._serve})
+        self.world = World(registry, mocks={"serve": self._serve}, real=True)
         self.world.start(flow)
         self.world.run()
         assert self.world.status("run") == "failed"

@@ -39,7 +39,9 @@ class Outage:
         flow = durable("main")(body)
         self.message, self.takes, self.is_over = message, takes, False
         self.done = Counter()
-        self.world = World(Registry(workflows=[flow, *others]), mocks={"call": self._call})
+        self.world = World(
+            Registry(workflows=[flow, *others]), mocks={"call": self._call}, real=True
+        )
         self.world.start(flow)
 
     def _call(self, name):

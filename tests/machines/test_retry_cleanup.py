@@ -34,7 +34,9 @@ class Service:
     def __init__(self, body, *others):
         flow = durable("main")(body)
         self.is_down, self.calls = True, []
-        self.world = World(Registry(workflows=[flow, *others]), mocks={"call": self._call})
+        self.world = World(
+            Registry(workflows=[flow, *others]), mocks={"call": self._call}, real=True
+        )
         self.world.start(flow)
 
     def _call(self, name, *_):

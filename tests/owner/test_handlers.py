@@ -55,7 +55,7 @@ def cloakroom(size: int):
 
 def served(size, coats):
     """Return a world that has crashed after each update, and the updates in its history."""
-    world = World(Registry(workflows=[cloakroom]))
+    world = World(Registry(workflows=[cloakroom]), real=True)
     world.start(cloakroom, size, run_id=R)
     for coat in coats:
         world.update(R, "take", coat)
@@ -108,7 +108,7 @@ def test_no_replay_calls_a_handler_that_changes_nothing(make_state, read_only):
         )
         return (yield from Update("pay", int))
 
-    world = World(Registry(workflows=[booking], lint=False))
+    world = World(Registry(workflows=[booking], lint=False), real=True)
     world.start(booking, run_id=R)
     for name in ("book", "pay"):
         world.update(R, name, 7)
@@ -126,7 +126,7 @@ def test_a_read_only_handler_may_not_change_a_variable():
         seats = []
         yield from Update("book", int, seats.append, read_only=True).later()
 
-    world = World(Registry(workflows=[booking], lint=False))
+    world = World(Registry(workflows=[booking], lint=False), real=True)
     world.start(booking, run_id=R)
     world.update(R, "book", 7)
     world.run()

@@ -125,7 +125,7 @@ def dealer():
 def test_a_run_keeps_exactly_the_changes_in_its_history(crashes, monkeypatch):
     """The second refusal is omitted from it."""
     monkeypatch.setattr(capacity, "FAILURE_EVENTS_MAX", 1)
-    world = World(Registry(workflows=[dealer]))
+    world = World(Registry(workflows=[dealer]), real=True)
     run = world.start(dealer)
     for is_welcome in (True, False, False, True, True):
         world.update(run, "deal", is_welcome)
@@ -150,7 +150,7 @@ def test_busy_branches_share_an_unreadable_state():
         yield from Parallel(None, Now(), player("a"), player("b"))
         return next(cards)
 
-    world = World(Registry(workflows=[table]))
+    world = World(Registry(workflows=[table]), real=True)
     run = world.start(table)
     ids = [world.update(run, name, 0) for name in "baab"]
     world.run()

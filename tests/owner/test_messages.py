@@ -55,6 +55,7 @@ def ordered():
 @durable
 def waiting():
     """Wait for a signal with a timeout."""
+    # raftoral: allow RPY27 because either outcome will do
     return (yield from ReceiveSignal("a").timeout("1s"))
 
 
@@ -86,7 +87,7 @@ def cart():
 @pytest.mark.parametrize("names", ["buaa", "ubab", "aubu"])
 def test_the_oldest_message_wins_a_race(names):
     """The order of the arms does not matter."""
-    world = World(Registry(workflows=[ordered]))
+    world = World(Registry(workflows=[ordered]), real=True)
     run = world.start(ordered)
     for name in names:
         (world.update if name == "u" else world.signal)(run, name, 1)
@@ -141,7 +142,7 @@ def test_a_signal_that_overtakes_a_timer_is_received(flow):
 @pytest.mark.warns("changed in place")
 def test_the_changes_of_a_handler_stay():
     """As in any Python function, also if it raises after the change."""
-    world = World(Registry(workflows=[cart]))
+    world = World(Registry(workflows=[cart]), real=True)
     run = world.start(cart)
     refused, accepted = [world.update(run, "add", item) for item in ("checkpoint", "append")]
     world.run()
@@ -179,7 +180,7 @@ def test_a_handler_runs_once_and_may_use_what_is_older_than_the_run():
     def counted():
         yield from Update("add", int, lambda value: calls.append(value))
 
-    world = World(Registry(workflows=[counted]))
+    world = World(Registry(workflows=[counted]), real=True)
     run = world.start(counted)
     update_id = world.update(run, "add", 5)
     world.run()
@@ -300,7 +301,7 @@ def handlers_of(street):
 
     return {
         "dropping": dropping,
-        "updating": lambda new: street.update(lambda _: new) and "saved",
+        "updating": lambda new: (street.update(lambda _: new), "saved")[1],
         "bound": street.set,
         "yielding": yielding,
         "awaiting": awaiting,
@@ -308,13 +309,12 @@ def handlers_of(street):
     }
 
 
-@pytest.mark.warns("RPY30")
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "name",
     [
         "dropping",
-        pytest.param("updating", marks=pytest.mark.warns("an effect is true")),
+        "updating",
         "bound",
         "yielding",
         "awaiting",
@@ -329,7 +329,7 @@ def test_a_handler_that_tries_to_take_a_step_is_refused(name):
         street = yield from Checkpoint("street", "old")
         yield from Update("change", str, handlers_of(street)[name])
 
-    world = World(Registry(workflows=[address], lint=False))
+    world = World(Registry(workflows=[address], lint=False), real=True)
     run = world.start(address)
     update_id = world.update(run, "change", "new")
     world.run()

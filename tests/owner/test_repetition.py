@@ -71,6 +71,7 @@ def play(fault, option=lambda step: step, *, by_name=False, cancels=False, **dec
     world = World(
         Registry.of(order, charge, refund),
         mocks={"charge": charge.function, "refund": refund.function},
+        real=True,
     )
     world.start("order", run_id="r")
     if cancels:
@@ -179,7 +180,7 @@ def test_a_refund_that_fails_stays_listed_although_the_code_catches_it(is_given_
         except WorkflowFailed:
             return "refunded"
 
-    world = World(Registry.of(order, transfer), mocks={"transfer": transfer.function})
+    world = World(Registry.of(order, transfer), mocks={"transfer": transfer.function}, real=True)
     world.start("order", run_id="r")
     world.run()
     [hold] = world.holds("r")

@@ -149,7 +149,7 @@ def execute(request, tmp_path):
     def in_world(workflow, argument):
         (file := tmp_path / "targets.rwf").write_text(TARGETS)
         targets = [rwf(file, name) for name in ("one", "many", "loose", "desk")]
-        with closing(World(REGISTRY, definitions=targets)) as world:
+        with closing(World(REGISTRY, definitions=targets, real=True)) as world:
             world.start(workflow, argument)
             world.run()
             return world.result()
@@ -172,7 +172,7 @@ def test_a_message_arrives_without_its_undeclared_defaults(execute, is_row):
 def test_a_recorded_refusal_stays_in_a_replay(tmp_path, monkeypatch):
     """Release 1.1.0 omitted no field. Only the run's next call is accepted."""
     (file := tmp_path / "targets.rwf").write_text(TARGETS)
-    with closing(World(REGISTRY, definitions=[rwf(file, "one")])) as world:
+    with closing(World(REGISTRY, definitions=[rwf(file, "one")], real=True)) as world:
         with monkeypatch.context() as patch:
             patch.setattr(
                 added_fields, "omit_input_defaults", lambda _, given: PLAIN_VALUES.encode(given)

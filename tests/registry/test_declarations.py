@@ -51,7 +51,7 @@ def findings(text, registry):
 def outcome(text, registry):
     """Return the result of the workflow `w`."""
     Path("w.rwf").write_text(text)
-    with closing(World(registry, definitions=[rwf("w.rwf")])) as world:
+    with closing(World(registry, definitions=[rwf("w.rwf")], real=True)) as world:
         world.start("w")
         world.run()
         return world.result()

@@ -33,7 +33,7 @@ def double(number: int) -> int:
     return 2 * number
 
 
-@durable(search=("found",))
+@durable(search=("found",))  # raftoral: allow RPY31 because no filter needs it
 def doubled(number: int) -> Flow[int]:
     """Do the same in Python."""
     return (yield from Compute("twice", DOUBLE, number))

@@ -52,7 +52,7 @@ def world_with(step, function, *registered):
             return "fallback"
         return "started"
 
-    world = World(Registry(workflows=[parent, *registered], lint=False))
+    world = World(Registry(workflows=[parent, *registered], lint=False), real=True)
     world.start(parent)
     world.run()
     return world
@@ -69,7 +69,7 @@ def test_a_parent_parks_before_the_step(step):
 
 def test_a_world_a_client_and_the_outbox_refuse_it():
     """Without a registry, the function's module shows the newer one."""
-    world = World(Registry.of(pay_1, pay_2))
+    world = World(Registry.of(pay_1, pay_2), real=True)
     with Client("http://127.0.0.1:1") as client:
         for start in (
             world.start,

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.advice import slips
 from raftoral.cli import main
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import Signal, Takes, run
@@ -35,13 +34,10 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     )
     options = {"real": True, "signals": [Signal("approve", {"by": "eve"}, "3h")]}
     mocks = {shop.charge: Takes("2s", "p-1")}
-    with slips.capture() as warnings:
-        run(
-            shop.order, shop.Order("ann@example.com", ["lamp", "desk"]), mocks=mocks, **options
-        ).save("paid.rhx")
-        with pytest.raises(KeyError):
-            run(shop.order, shop.Order("bo@example.com", ["lamp", "sofa"]), **options)
-    assert any("RPY27" in each.message for each in warnings)
+    paid = run(shop.order, shop.Order("ann@example.com", ["lamp", "desk"]), mocks=mocks, **options)
+    paid.save("paid.rhx")
+    with pytest.raises(KeyError):
+        run(shop.order, shop.Order("bo@example.com", ["lamp", "sofa"]), **options)
     Path("parked.rhx").write_bytes(write_rhx(RECENT_RUNS.pop()[0]))
     Path("cut.rhx").write_bytes(Path("paid.rhx").read_bytes()[:200])
     Path("flipped.rhx").write_bytes(Path("paid.rhx").read_bytes().replace(b"r-lamp", b"r-lump"))

@@ -60,7 +60,7 @@ def reserved(item: str) -> Flow[str]:
 
 
 @durable
-def order(order: Order) -> Flow[str]:
+def order(order: Order) -> Flow[str]:  # raftoral: allow RPY27 because it has a payload
     """Reserve all items, wait for an approval, charge."""
     status = yield from Checkpoint("status", "received")
     places = yield from ForEach("items", order.items, reserved)

@@ -131,7 +131,7 @@ def admitted():
         {date(2020, 6, 7): (1, 2), date(2021, 6, 7): (3, 4)},
         {40417: Blood.SECOND, 40418: Blood.FIRST},
     )
-    world = World(Registry(workflows=[admit], activities=[print_form, check]))
+    world = World(Registry(workflows=[admit], activities=[print_form, check]), real=True)
     world.choose = lambda _name, function: function
     world.start("admit", [patient, "Ann Lee"])
     world.update("run", "member", "XQ-4711")
@@ -173,7 +173,7 @@ def test_responses_failures_and_bytes_are_redacted(export, names, secrets):
 @pytest.mark.long
 def test_an_error_on_a_dummy_value_is_named(export):
     """It is not blamed on a branch."""
-    world = World(Registry(workflows=[split]))
+    world = World(Registry(workflows=[split]), real=True)
     world.start("split", ["Ann"])
     world.run()
     output, data = export(world, "name")
@@ -220,7 +220,7 @@ def derive(name: str):
 @pytest.mark.long
 def test_a_derived_value_is_redacted_where_it_comes_back(export):
     """That includes arguments that are recorded only as a digest."""
-    world = World(Registry(workflows=[derive, echo], activities=[print_form]))
+    world = World(Registry(workflows=[derive, echo], activities=[print_form]), real=True)
     world.choose = lambda _name, function: function
     world.start("derive", ["Ann Lee"])
     world.signal("run", "seen", "saw n Lee")

@@ -124,9 +124,9 @@ def tolerant(n: int) -> Flow[list[Any]]:
             yield from Compute("pay", decline, ITEM.price).best_effort().retry(2)
         return (yield from Compute("add", add, item, 1).best_effort())
 
-    some = yield from ForEach("a", range(n + 4), racing).enough(2)
-    all_of = yield from ForEach("b", range(n + 4), one, limit=2).tolerate(failures=1)
-    share = yield from ForEach("c", range(4), one).tolerate(percent=50)
+    some = yield from ForEach("a", range(n + 4), racing).enough(2, outcomes=True)
+    all_of = yield from ForEach("b", range(n + 4), one, limit=2).tolerate(failures=1, outcomes=True)
+    share = yield from ForEach("c", range(4), one).tolerate(percent=50, outcomes=True)
     return [
         [some.reason, len(some.values())],
         [all_of.reason, sorted(each.status for each in all_of)],

@@ -140,7 +140,9 @@ def test_whatever_fails_nothing_is_left_booked(seed: int) -> None:
     """Each booking belongs to the result of the run or was cancelled, whatever an operator has to repeat."""
     chance = Random(seed)
     ledger = Ledger(chance)
-    world = World(Registry(workflows=[trip]), mocks={"book": ledger.book, "cancel": ledger.cancel})
+    world = World(
+        Registry(workflows=[trip]), mocks={"book": ledger.book, "cancel": ledger.cancel}, real=True
+    )
     steps, run = [plan(chance, count())], "run"
     world.start("trip", steps)
     if chance.random() < 0.3:

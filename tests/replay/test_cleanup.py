@@ -107,7 +107,10 @@ def played(body, *, cancel=(), crash=None, world_class=World):
 
     flows = [child, w] if callable(body) else [child]
     world = world_class(
-        Registry(workflows=flows), definitions=[] if callable(body) else [body], mocks=MOCKS
+        Registry(workflows=flows),
+        definitions=[] if callable(body) else [body],
+        mocks=MOCKS,
+        real=True,
     )
     world.start("w", [])
     for at in cancel:

@@ -68,7 +68,7 @@ def given_up(flow, *arguments, mocks) -> tuple[str, list[str]]:
     """Cancel a run whose step is held for its result. Return its error or "held", and its calls."""
     is_python = isinstance(flow, Workflow)
     registry, definitions = (Registry.of(flow), []) if is_python else (Registry(), [flow])
-    world = World(registry, definitions=definitions, mocks=mocks)
+    world = World(registry, definitions=definitions, mocks=mocks, real=True)
     world.start(flow.name, arguments)
     world.run()
     assert ["BadResult" in each.error for each in world.holds()] == [True]
@@ -97,7 +97,7 @@ def test_a_saga_compensates_a_step_whose_result_cannot_be_stored(how, result, er
 
 
 def test_the_result_of_a_compensation_may_be_unstorable():
-    world = World(Registry(workflows=[trip]), mocks={"book": b"", "cancel": LARGE})
+    world = World(Registry(workflows=[trip]), mocks={"book": b"", "cancel": LARGE}, real=True)
     world.start(trip, "plain")
     world.run()
     with pytest.raises(WorkflowFailed, match="Later"):

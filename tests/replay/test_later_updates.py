@@ -169,7 +169,7 @@ def pair():
 
 def test_a_world_gives_each_outcome():
     """A check may change variables, as any handler may."""
-    world = World(Registry(workflows=[pair]))
+    world = World(Registry(workflows=[pair]), real=True)
     ids = [
         world.update("r", "add", 1, start=pair),
         *(world.update("r", "add", n) for n in (1, 2, 3)),

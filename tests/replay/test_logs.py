@@ -121,7 +121,7 @@ def program(root, variant):
             case "catch":
                 try:
                     yield from sequence(parts[1:], order)
-                except WorkflowFailed:
+                except WorkflowFailed:  # raftoral: allow RPY38 because the test is about that
                     yield from branches[0]
         yield from logs_at(f"{name}-after")
         order.append(name)  # Shared by all branches, so that any other order of execution shows.
@@ -252,7 +252,7 @@ def test_a_node_logs_each_line_once(caplog, cached):
 
 def test_a_world_logs_each_line_once(caplog):
     """Other code still uses the same logger."""
-    world = World(Registry(workflows=[bake]))
+    world = World(Registry(workflows=[bake]), real=True)
     world.start(bake, True, run_id=RUN)
     world.update(RUN, "tray", 3)
     world.run()

@@ -82,7 +82,7 @@ def quote() -> Flow[list[float]]:
 
 def quoted(*activities):
     """Return the result of `quote` with these activities in the registry."""
-    world = World(Registry(workflows=[quote], activities=activities))
+    world = World(Registry(workflows=[quote], activities=activities), real=True)
     world.start("quote")
     world.run()
     return world.result()
@@ -96,7 +96,7 @@ def test_a_method_is_bound_by_the_call_or_by_the_registry():
 
 def test_a_method_without_an_object_is_no_activity():
     """Registering it through its class does not help."""
-    world = World(Registry(workflows=[quote], activities=[Shop.price]))
+    world = World(Registry(workflows=[quote], activities=[Shop.price]), real=True)
     world.start("quote")
     world.run()
     assert ["UnknownActivity" in each.error for each in world.holds()] == [True]

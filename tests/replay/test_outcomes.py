@@ -258,7 +258,7 @@ def test_a_saga_refunds_a_charge_whose_response_was_lost(attempts, responses, re
     def pay():
         yield from Saga(charging.compensate(refund))
 
-    world = World(Registry(workflows=[pay], activities=[charge, refund]))
+    world = World(Registry(workflows=[pay], activities=[charge, refund]), real=True)
     world.start("pay")
     world.run()
     assert [each.in_doubt for each in world.holds()] == [len(responses) > 1]
@@ -304,7 +304,7 @@ def test_a_saga_stops_asking_a_service_that_never_tells(statuses):
     def pay():
         yield from Saga(Compute("charge", charge).retry(1).compensate("refund"))
 
-    world = World(Registry(workflows=[pay], activities=[charge]))
+    world = World(Registry(workflows=[pay], activities=[charge]), real=True)
     world.start("pay")
     world.run()
     world.cancel("run")

@@ -37,7 +37,7 @@ def play(delay, step, failures=1):
     def w():
         return (yield from step(Compute("work", work)))
 
-    world = World(Registry(workflows=[w], activities=[work]))
+    world = World(Registry(workflows=[w], activities=[work]), real=True)
     world.start("w")
     world.run()
     return world, [(each - starts[0]) / 1000 for each in starts]
@@ -99,7 +99,7 @@ def test_a_request_to_wait_keeps_the_doubt_about_an_earlier_attempt(delay, last)
 
     seat = activity("hold", idempotent=True)(lambda: None)
     hold = InTurn(TimeoutError(), BusyError(delay), BusyError(delay), "12A")
-    world = World(Registry.of(w), mocks={"hold": hold, "free": None})
+    world = World(Registry.of(w), mocks={"hold": hold, "free": None}, real=True)
     world.start(w)
     world.run()
     assert bool(world.holds()) == (last == "free")

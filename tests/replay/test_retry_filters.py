@@ -152,7 +152,7 @@ def test_a_saga_repeats_a_step_that_runs_at_most_once_only_for_its_class(only, i
         yield from Saga(pay())
 
     mocks = {"charge": InTurn(Bank.Lost(), "paid"), "refund": None}
-    world = World(Registry.of(order), mocks=mocks)
+    world = World(Registry.of(order), mocks=mocks, real=True)
     world.start(order)
     world.run()
     assert [each.path for each in world.holds()] == ([] if is_repeated else ["charge"])

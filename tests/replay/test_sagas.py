@@ -87,7 +87,9 @@ def work(what: str) -> str:
 def world(gateway: Gateway, *flows: Any, **mocks: Any) -> World:
     """Return a world with these workflows, the gateway, and mocks for what else they do."""
     money = {"charge": gateway.charge, "refund": gateway.refund}
-    return World(Registry(workflows=[*flows], activities=[work]), mocks={**money, **mocks})
+    return World(
+        Registry(workflows=[*flows], activities=[work]), mocks={**money, **mocks}, real=True
+    )
 
 
 def failure(one: World, run_id: str = "run") -> WorkflowFailed:

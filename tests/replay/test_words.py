@@ -37,7 +37,7 @@ def made(body: Callable[..., Flow[Any]], name: str = "w") -> Workflow[Any, Any]:
 def recorded(body: Callable[[], Flow[Any]]) -> list[bytes]:
     """Return the history of a run of ``body``, up to the end of its first generation."""
     child = made(diverging.child, "child")
-    world = World(Registry(workflows=[made(body), child], lint=False))
+    world = World(Registry(workflows=[made(body), child], lint=False), real=True)
     histories: list[list[bytes]] = []
 
     def kept(run: str, event: object) -> None:

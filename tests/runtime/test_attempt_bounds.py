@@ -29,7 +29,7 @@ def world_of(work, flow=None):
     def only() -> Flow[object]:
         return (yield from (flow(step) if flow else Compute("work", step).retry(3)))
 
-    world = World(Registry(workflows=[only], activities=[step]))
+    world = World(Registry(workflows=[only], activities=[step]), real=True)
     world.start("only")
     return world
 

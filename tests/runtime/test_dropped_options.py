@@ -19,13 +19,13 @@ from raftoral import (
     Node,
     Queue,
     Registry,
+    UsageError,
     activity,
     durable,
     settings,
 )
 from raftoral.advice import slips
 from raftoral.cli import main
-from raftoral.errors import UsageError
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.unused_settings import node_warnings
 from raftoral.testing import World
@@ -105,7 +105,7 @@ def test_every_path_has_the_warning(node, found):
             await client.start_run("ping", key="a")
 
     asyncio.run(start())
-    World(REGISTRY).start(ping.task, key="a")
+    World(REGISTRY, real=True).start(ping.task, key="a")
     assert main(["run", "ping", "--queue", "keyed", "--node", node.url]) == 0
     body = httpx.post(
         f"{node.url}/v1/runs", json={"name": "ping", "key": "a", "request": "q"}, trust_env=False
@@ -121,7 +121,7 @@ def test_every_path_has_the_warning(node, found):
 def test_a_workflows_queues_are_checked_on_a_node_and_in_a_world(node, found, how, text):
     """The warning names the workflow's function."""
     node.run(queued, how)
-    world = World(REGISTRY, mocks={"ping": None})
+    world = World(REGISTRY, mocks={"ping": None}, real=True)
     world.start(queued, how)
     world.run()
     assert has_only(found, text, 2 * bool(text))
@@ -145,16 +145,33 @@ def logged(function):
         (lambda step: step.deadline("1s").timeout("1m").best_effort(), "`timeout` has no"),
         (lambda step: step.timeout("1s").heartbeat("1m"), "`heartbeat` has no"),
         (lambda step: step.deadline("1h").timeout("1m").heartbeat("1s"), ""),
-        (lambda step: step.compensate(ping).compensate(ping), "one compensation"),
-        (lambda step: step.queue("a").queue("b"), "one queue"),
-        (lambda _: Queue("q", concurrency=5, per="1m"), "without `rate`"),
-        (lambda _: activity(idempotent="false")(ping.function), "counts as true"),
     ],
 )
 def test_the_options_of_a_step(found, make, text):
     """An empty text is a correct form."""
     make(Compute("s", ping))
     assert has_only(found, text, bool(text))
+
+
+limited = activity("limited", queue="vendor")(ping.function)
+
+
+@pytest.mark.parametrize(
+    ("make", "text"),
+    [
+        (lambda: Compute("s", ping).compensate(ping).compensate(ping), "one compensation"),
+        (lambda: Compute("s", ping).queue("a").queue("b"), "limits of queue a"),
+        (lambda: Compute("s", limited).queue("b"), "limits of queue vendor"),
+        (lambda: Compute("s", logged(limited)), "lacks its `queue`"),
+        (lambda: Queue("q", concurrency=5, per="1m"), "without `rate`"),
+        (lambda: activity(idempotent="false")(ping.function), "True or False, not 'false'"),
+        (lambda: Node(insecure="False"), "True or False, not 'False'"),
+    ],
+)
+def test_an_option_that_would_be_lost_is_refused(make, text):
+    """A limit or a compensation depends on each."""
+    with pytest.raises(UsageError, match=text):
+        make()
 
 
 @pytest.mark.long
@@ -219,8 +236,6 @@ def test_setting_an_unknown_queue_says_so(node, capsys):
         ({"CONFIG": "node.toml"}, settings, ""),
         ({"PEERS": "a:1"}, settings, "did you mean RAFTORAL_JOIN?"),
         ({"PORT": "tcp://a:1", "API_SERVICE_HOST": "a", "PORT_1_TCP_ADDR": "a"}, dict, ""),
-        ({}, lambda: {"insecure": "False"}, "counts as true"),
-        ({}, lambda: {"insecure": "true"}, ""),
         ({}, lambda: {"config": NodeConfig(), "data": "d"}, "`data` has no effect"),
         ({}, lambda: {"plain_cells": "a"}, "without `encryption`"),
         ({}, lambda: {"tls_mode": "prefer"}, "without `tls`"),

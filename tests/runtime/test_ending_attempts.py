@@ -137,7 +137,7 @@ async def test_a_caught_error_still_parks_the_run(shape):
 
 def test_a_caught_error_still_stops_the_test_world():
     """As a node parks the run."""
-    world = World(Registry(workflows=[apologizing("caught")]))
+    world = World(Registry(workflows=[apologizing("caught")]), real=True)
     world.start("w")
     with pytest.raises(UsageError, match="cannot read its stored part"):
         world.run()

@@ -77,7 +77,7 @@ def fill(pages):
 
 def world_of(*workflows):
     """Return a world that has the activity."""
-    return worlds.World(Registry(workflows=workflows, activities=[read]))
+    return worlds.World(Registry(workflows=workflows, activities=[read]), real=True)
 
 
 @pytest.mark.long
@@ -214,7 +214,7 @@ def test_a_full_history_advises_it(monkeypatch, chosen):
             yield from Compute(None, "page")
 
     monkeypatch.setattr(worlds, "CURRENT", chosen)
-    world = worlds.World(Registry(workflows=[greedy]), mocks={"page": page})
+    world = worlds.World(Registry(workflows=[greedy]), mocks={"page": page}, real=True)
     world.start(greedy)
     world.run()
     name, message, *_ = world.events()[-1].value

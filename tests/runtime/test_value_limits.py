@@ -127,7 +127,7 @@ def far() -> Flow[bytes]:
 
 
 def test_a_result_that_fits_only_without_its_path_holds_its_step():
-    world = World(Registry(workflows=[far], activities=[large]))
+    world = World(Registry(workflows=[far], activities=[large]), real=True)
     world.start(far)
     world.run()
     last = world.events()[-1]

@@ -9,20 +9,13 @@ import pytest
 
 from raftoral import Compute, ForEach, activity, durable, testing
 from raftoral.advice import slips
+from raftoral.convert.scalar_arguments import scalar_parameters, scalar_problem
+from raftoral.interface.views import RunView
 from raftoral.registry.app import unchecked
-from raftoral.replay.effects import Cell, Effect
-from raftoral.replay.effects.branches import Outcomes
-from raftoral.replay.effects.scalar_arguments import check_scalars, scalar_parameters
-from raftoral.replay.slips.handles import HANDLES
+from raftoral.replay.effects import AcceptedUpdate, Cell, Effect, Pending, RunInfo, RunRef
+from raftoral.replay.effects.branches import Outcome, Outcomes, Won
 
-COMPARABLE = sorted(
-    (
-        each
-        for each in HANDLES
-        if each is not Cell and getattr(each.__eq__, "__name__", "") == "equals"
-    ),
-    key=lambda each: each.__name__,
-)
+COMPARABLE = [AcceptedUpdate, Effect, Outcome, Outcomes, Pending, RunInfo, RunRef, RunView, Won]
 
 
 def added_calls(operation):
@@ -36,7 +29,11 @@ def added_calls(operation):
         operation()
     finally:
         sys.setprofile(before)
-    return sum("slips" in each or "scalar_arguments" in each for each in files if each != __file__)
+    return sum(
+        "replay/slips" in each or "advice/slips" in each or "scalar_arguments" in each
+        for each in files
+        if each != __file__
+    )
 
 
 def blank(kind):
@@ -59,12 +56,10 @@ def test_correct_uses_of_a_handle_stay_within_their_budgets(kind):
 def test_other_correct_uses_stay_within_their_budgets():
     """These are the truth of outcomes, a checkpoint in a list, and arguments of their declared types."""
     outcomes, cell = blank(Outcomes), Cell("c", 1, int)
-    assert Outcomes in COMPARABLE
-    assert Effect in COMPARABLE
     assert added_calls(lambda: bool(outcomes)) == 0
     assert added_calls(lambda: cell in [cell]) == 0
     parameters = scalar_parameters(takes_scalars)
-    assert added_calls(lambda: check_scalars("a", parameters, (1, 1.0), {})) == 1
+    assert added_calls(lambda: scalar_problem(parameters, (1, 1.0), {})) == 1
 
 
 def test_outcomes_may_be_tested_and_used_as_keys():
@@ -118,5 +113,4 @@ def test_annotations_are_compared_and_never_formatted():
 
 def test_no_check_resolves_a_lazy_object():
     """`isinstance` would, through its ``__class__``."""
-    assert not [*slips.flag_warnings(remote=Lazy())]
     assert blank(Effect).__eq__(Lazy()) is NotImplemented

@@ -3,11 +3,12 @@
 import gc
 import importlib
 import sys
+from contextlib import nullcontext
 from textwrap import indent
 
 import pytest
 
-from raftoral import Registry, pytest_plugin, testing
+from raftoral import Registry, UsageError, pytest_plugin, testing
 from raftoral.advice import slips
 from raftoral.lint.check import check_paths
 from raftoral.replay.slips.direct_calls import CALLS_PER_SITE_MAX, CHECKS_PER_SITE_MAX, check_caller
@@ -99,20 +100,26 @@ def warnings_of(flows, **options):
         ("list(map(plants.water, [1]))", "water"),
     ],
 )
-def test_a_direct_call_warns_at_its_line(garden, body, name):
-    """The calls that the activity makes itself are not reported."""
-    [slip] = warnings_of(garden(body))
+def test_a_direct_call_is_refused_at_its_line(garden, body, name, request):
+    """A run of an earlier release only warns. The calls that the activity makes itself are not reported."""
+    flows = garden(body)
+    with pytest.raises(UsageError, match=f"`{name}` is called directly.*allow RPY38 because"):
+        warnings_of(flows)
+    assert flows.plants.SENT == []
+    request.getfixturevalue("earlier_rules")
+    [slip] = warnings_of(flows)
     assert (slip.at.line, slip.workflow) == (FLOWS.count("\n") + 1, "season")
     assert f"`{name}` is called directly" in slip.message
-    assert "allow RPY38 because" in slip.message
 
 
+@pytest.mark.usefixtures("earlier_rules")
 def test_a_long_loop_is_checked_only_at_first(garden):
     """Each check reads the stack, which would park the run as slow code. Later lines and runs are checked."""
     flows = garden('for n in range(1000): plants.JOBS["water"](n)\nplant.prune()')
     assert len(warnings_of(flows)) == len(warnings_of(flows)) == CHECKS_PER_SITE_MAX + 1
 
 
+@pytest.mark.usefixtures("earlier_rules")
 def test_a_very_long_loop_is_not_even_counted(garden, monkeypatch):
     """Counting would triple the cost of each call. The next run is checked again."""
     flows = garden('for n in range(5000): plants.JOBS["water"](n)')
@@ -126,7 +133,8 @@ def test_a_very_long_loop_is_not_even_counted(garden, monkeypatch):
     assert len(calls) == 2 * (CALLS_PER_SITE_MAX + 1)
 
 
-def test_a_direct_call_goes_ahead_and_is_logged_once(garden, caplog, monkeypatch):
+@pytest.mark.usefixtures("earlier_rules")
+def test_in_an_earlier_run_a_direct_call_goes_ahead_and_is_logged_once(garden, caplog, monkeypatch):
     """Without pytest, only the log has it."""
     monkeypatch.setattr(pytest_plugin, "sessions", [])
     flows = garden('for n in range(3): plants.JOBS["water"](n)')
@@ -137,7 +145,7 @@ def test_a_direct_call_goes_ahead_and_is_logged_once(garden, caplog, monkeypatch
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_activity", [False, True])
-def test_a_transactional_function_warns_once(garden, is_activity):
+def test_a_transactional_function_is_refused(garden, is_activity):
     """It needs no `@activity`."""
     from sqlalchemy import create_engine
 
@@ -147,9 +155,9 @@ def test_a_transactional_function_warns_once(garden, is_activity):
     flows, engine = garden('plants.JOBS["sow"]()'), create_engine("sqlite://")
     sow = Transactions(engine).transactional(lambda _connection: None)
     flows.plants.JOBS["sow"] = activity("sow")(sow) if is_activity else sow
-    [slip] = warnings_of(flows)
+    with pytest.raises(UsageError, match="is called directly"):
+        warnings_of(flows)
     engine.dispose()
-    assert "is called directly" in slip.message
 
 
 @pytest.mark.usefixtures("strict")
@@ -216,7 +224,7 @@ def test_only_a_strict_test_with_the_lint_is_watched(garden, request):
     request.getfixturevalue("strict")
     assert warnings_of(flows, registry=Registry(lint=False)) == []
     with slips.capture() as found:
-        world = testing.World(Registry.of(flows.season))
+        world = testing.World(Registry.of(flows.season), real=True)
         world.start("season", [])
         world.run()
     assert len(found) == 1
@@ -240,11 +248,11 @@ def test_other_tools_keep_their_hooks(garden, tool, monkeypatch):
 
 
 @pytest.mark.parametrize("is_stand_in", [False, True])
-def test_an_ignored_stand_in_warns(garden, is_stand_in):
+def test_an_ignored_stand_in_is_refused(garden, is_stand_in):
     """The same method of another object is none."""
     from raftoral import activity
 
     flows = garden('yield from Compute("p", plant.prune)')
     registered = activity("prune")(lambda: None) if is_stand_in else flows.plants.Plant().prune
-    found = warnings_of(flows, registry=Registry(activities=[registered]))
-    assert any("another function with the same name" in e.message for e in found) == is_stand_in
+    with pytest.raises(UsageError, match="another function") if is_stand_in else nullcontext():
+        warnings_of(flows, registry=Registry(activities=[registered]))

@@ -1,4 +1,4 @@
-"""RPY38 is reported on the lines that end in ``#!``, and on no other."""
+"""RPY38 is reported on the lines that end in ``#!``, and on no other. With ``#? #!`` it is a warning."""
 
 import pytest
 
@@ -76,7 +76,7 @@ if due.get: pass  #!
 match due:  #!
     case True: pass
 def inner():
-    yield from Log(f"{due}")  #!
+    yield from Log(f"{due}")  #? #!
 yield from inner()
 if due.value and due.get(): yield from Log(f"{due!r}")
 if due: pass  # raftoral: allow RPY38 because it is an example
@@ -171,7 +171,7 @@ def own():
 yield from Compute(None, add)  #!
 yield from Compute(None, own)
 yield from Compute(None, lambda: stamp(card))  #!
-yield from Compute(None, stamp, card)  #!
+yield from Compute(None, stamp, card)  #? #!
 yield from Compute(None, lent.append, card)  #!
 steps = []
 for book in "ab":
@@ -183,6 +183,24 @@ for book in "ab":
     yield from Compute(None, lend).compensate(lambda: book)  #!
     yield from Parallel(None, *[Compute(None, lambda: book) for _ in "ab"])
 yield from Parallel(None, *steps)
+""",
+    "messages": """
+due = yield from Checkpoint("due", False)
+yield from Log(f"due: {due}")  #? #!
+yield from Log(f"lent: {borrow()}")  #!
+yield from Compute(None, lend, f"due: {due}")  #!
+raise WorkflowFailed("Late", str(due))  #? #!
+""",
+    "reasons": """
+some = yield from ForEach(None, "ab", lambda _: Compute(None, refuse)).tolerate(failures=1)
+if some.reason == "too many failures": return None  #!
+if some.reason == "too many failures": some.raise_first()
+group = Parallel(None, Sleep("1s"), Sleep("2s"))
+first = yield from group.enough(1).limit(1)
+yield from Log(first.reason)  #!
+asked = yield from ForEach(None, "ab", lambda _: Compute(None, refuse)).tolerate(percent=50, outcomes=True)
+every = yield from ForEach(None, "ab", lambda _: Compute(None, refuse)).tolerate()
+return asked.reason, every.reason
 """,
     "environment": """
 books = missing("ab")
@@ -198,11 +216,12 @@ first(sorted(books))
 
 @pytest.mark.parametrize("name", CASES)
 def test_only_the_marked_lines_are_reported(name, write):
-    """All of them are warnings."""
+    """What is only suspected, or spoils only a message, refuses no workflow."""
     path, marked = write(CASES[name])
     found = [
         (report.source.place(each.span.start)[0], each.code, each.severity)
         for report in check_paths([path]).reports
         for each in report.diagnostics
     ]
-    assert found == [(line, "RPY38", "warning") for line in marked]
+    lines = path.read_text().splitlines()
+    assert found == [(n, "RPY38", "warning" if "#?" in lines[n - 1] else "error") for n in marked]

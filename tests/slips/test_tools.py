@@ -13,20 +13,14 @@ TESTS = """
 from raftoral import testing
 
 @durable
-def untested_path(again=False):
-    yield from loan()
-    if again: renew()
-
-@durable
 def hidden_state():
     books = []
     yield from Compute("a", lambda: books.__iadd__([1]))
     return books
 
-def test_first(): assert testing.run(library).result
-def test_second(): assert testing.run(library).result
+def test_first(): assert testing.run(library, real=True).result
+def test_second(): assert testing.run(library, real=True).result
 def test_correct(): testing.run(branch)
-def test_lint(): testing.run(untested_path, real=True)
 def test_replay(): testing.run(hidden_state, real=True)
 """
 
@@ -40,26 +34,31 @@ def python(path, *arguments):
     )
 
 
-@pytest.mark.parametrize("failed", [[], ["first", "second", "lint", "replay"]])
+@pytest.mark.parametrize("failed", [[], ["first", "second", "replay"]])
 def test_only_the_setting_fails_tests(failed, write):
     """`-W error` fails none, and each test counts a line that the log has once."""
-    path, [line] = write('return all([(yield from Checkpoint("due", False))])  #!')
+    path, [line] = write('yield from loan().retry(2, first="1h")  #!\nreturn True')
     path.write_text(path.read_text() + TESTS)
     done = python(
         path, "pytest", "-praftoral.pytest_plugin", "-Werror", f"-oraftoral_strict={bool(failed)}"
     )
     assert re.findall(r"FAILED \S+::test_(\w+)", done.stdout) == failed
     assert done.returncode == bool(failed)
-    assert re.search(rf"{path.name}:{line}: .*workflow library: a checkpoint", done.stdout)
+    assert re.search(rf"{path.name}:{line}: .*workflow library: `first`", done.stdout)
 
 
 @pytest.mark.parametrize("command", ["lint", "check"])
-def test_strict_commands_fail_on_warnings(command, write):
+def test_commands_fail_on_a_slip(command, write):
+    """That needs no flag."""
+    assert python(write("renew()")[0], "raftoral", command).returncode != 0
+    assert python(write("yield from renew()")[0], "raftoral", command, "--strict").returncode == 0
+
+
+def test_strict_lint_fails_on_a_warning(write):
     """Without the flag, a warning leaves the exit code alone."""
-    wrong, right = write("renew()")[0], write("yield from renew()")[0]
-    assert python(wrong, "raftoral", command).returncode == 0
-    assert python(wrong, "raftoral", command, "--strict").returncode == 1
-    assert python(right, "raftoral", command, "--strict").returncode == 0
+    path, _ = write('me = yield from ThisRun()\nyield from Log(f"{me}")')
+    assert python(path, "raftoral", "lint").returncode == 0
+    assert python(path, "raftoral", "lint", "--strict").returncode == 1
 
 
 def test_strict_check_fails_on_a_warning_in_rwf(tmp_path):
@@ -73,11 +72,11 @@ def test_strict_check_fails_on_a_warning_in_rwf(tmp_path):
 def test_the_repl_warns_once_and_keeps_the_values_of_expressions(write):
     """Each expression replays the run."""
     path, [line] = write(
-        'due = yield from Checkpoint("due", False)\nall([due])  #!\nyield from loan()'
+        'due = yield from Checkpoint("due", False)\nyield from loan().retry(2, first="1h")  #!'
     )
     path.with_name("script").write_text("new library()\np bool(due)\np not due.value\n")
     done = python(path, "raftoral", "debug", "--script", "script")
-    assert done.stdout.count(f":{line}: workflow library: a checkpoint") == 1
+    assert done.stdout.count(f":{line}: workflow library: `first`") == 1
     assert "False\nnote: in the workflow's code, `due` is a checkpoint's handle" in done.stdout
     assert (done.stdout.count("note: in"), done.stderr) == (1, "")
 

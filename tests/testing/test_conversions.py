@@ -58,7 +58,7 @@ def test_a_rejected_update_raises_update_refused():
     def w():
         yield from Update("withdraw", int, refuse)
 
-    world = World(Registry(workflows=[w]))
+    world = World(Registry(workflows=[w]), real=True)
     world.start(w)
     update = world.update("run", "withdraw", 9)
     world.run()

@@ -31,7 +31,7 @@ def test_each_retry_doubles_a_full_history(monkeypatch, items, retries):
     def load() -> Flow[int]:
         return len((yield from ForEach("rows", range(items), both, limit=3)))
 
-    world = World(Registry(workflows=[load], activities=[work]))
+    world = World(Registry(workflows=[load], activities=[work]), real=True)
     world.start("load")
     for generation in range(retries or 2):
         world.run()

@@ -76,7 +76,7 @@ def refuse(_to):
 )
 def test_every_form_of_mock_works_in_run_and_in_a_world(mock: Any, outcome: str) -> None:
     """`Takes` and `InTurn` may hold any mock, and a key may be the activity."""
-    world = World(Registry(workflows=[notify]), mocks={send: mock})
+    world = World(Registry(workflows=[notify]), mocks={send: mock}, real=True)
     world.start(notify)
     world.run()
     tested = run(notify, mocks={send: mock})

@@ -43,7 +43,7 @@ def final_version(old_kind, new_kind, make):
         return 2 * len(plans)
 
     versions = [durable("watch")(old), durable("watch", version=2, since=2)(new)]
-    world = World(Registry(workflows=versions))
+    world = World(Registry(workflows=versions), real=True)
     world.start(versions[0], [], version=1)
     world.run()
     return world.result()

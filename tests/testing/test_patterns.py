@@ -59,7 +59,7 @@ class InPython(_TrialRunner):
             for each in _definitions_with_stubs(self.compiled, self.trial)
             if (each.name, each.version) not in registry.workflows
         ]
-        return World(registry, definitions=others, mocks=mocks)
+        return World(registry, definitions=others, mocks=mocks, real=True)
 
     def value(self, node: Any, frame: list[Any] | None = None) -> Any:
         """Return the value of an expression; what a run is given has the form of the classes."""
@@ -140,9 +140,9 @@ def test_a_late_or_repeated_signal_is_not_taken_for_another(name, language):
     definition = rwf_definition(compiled(name).units[0 if name == "27_pool" else -1])
     mocks = {"parcels.pack": "packed", "chat.ask": None, "mail.remind": None}
     world = (
-        World(in_python(name), mocks=mocks)
+        World(in_python(name), mocks=mocks, real=True)
         if language == "python"
-        else World(Registry(), definitions=[definition], mocks=mocks)
+        else World(Registry(), definitions=[definition], mocks=mocks, real=True)
     )
     world.start(definition.name, given)
     for after, message, value, message_id in messages:

@@ -85,7 +85,7 @@ def test_steps_and_children_share_the_permits_of_one_queue():
 def test_whole_runs_take_turns_also_through_a_crash():
     """Their permits are in the group's state."""
     world, queue = (
-        World(Registry(workflows=[job]), mocks=MOCKS),
+        World(Registry(workflows=[job]), mocks=MOCKS, real=True),
         Queue("q", concurrency=1, fair=True),
     )
     for number, customer in enumerate("aaabb"):
@@ -104,7 +104,7 @@ def test_a_child_in_the_queue_of_its_parent_fails_the_test():
     def parent() -> Flow[None]:
         yield from CallWorkflow("job", job, "a").queue("q")
 
-    world = World(Registry(workflows=[parent, job]), mocks=MOCKS)
+    world = World(Registry(workflows=[parent, job]), mocks=MOCKS, real=True)
     world.start(parent, queue="q")
     world.run()
     with pytest.raises(WorkflowFailed, match="run run keeps a permit of that queue"):

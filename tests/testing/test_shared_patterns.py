@@ -31,7 +31,7 @@ def short_histories(monkeypatch):
 def world_of(name, language, mocks):
     """Return a world with a pattern in one language."""
     if language == "python":
-        return World(in_python(name), mocks=mocks)
+        return World(in_python(name), mocks=mocks, real=True)
     return World(definitions=[*map(rwf_definition, compiled(name).units)], mocks=mocks)
 
 

@@ -58,7 +58,9 @@ def test_a_world_starts_an_absent_run():
       await item as got
       return base + got.n
     }"""
-    world = World(Registry(workflows=[digest], activities=[mail]), definitions=compiled(source))
+    world = World(
+        Registry(workflows=[digest], activities=[mail]), definitions=compiled(source), real=True
+    )
     world.signal("d", "event", 1, start=digest, input="ann")
     for n in (1, 2):
         world.signal("o", "item", {"n": n}, start="one", input={"base": 10 * n})

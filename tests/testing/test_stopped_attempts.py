@@ -33,7 +33,7 @@ def test_a_loser_that_was_recording_a_part_is_compensated():
         return name
 
     registry = Registry(workflows=[Workflow("race", 1, _race)], lint=False)
-    world = World(registry, mocks={"book": book, "unbook": booked.remove})
+    world = World(registry, mocks={"book": book, "unbook": booked.remove}, real=True)
     world.start("race")
     world.run()
     assert world.status("run") == "completed"

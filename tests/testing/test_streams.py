@@ -52,7 +52,7 @@ def test_a_mock_can_emit_and_emit_needs_no_mock():
 
 def test_a_world_has_a_stream_for_each_run():
     """Values can be read as a type."""
-    world = World(Registry(workflows=[turns, speech]))
+    world = World(Registry(workflows=[turns, speech]), real=True)
     world.start(turns, 0)
     world.run()
     assert values(world.stream(returns=str | Usage)) == ["a", "b", Usage(0)]
@@ -80,7 +80,7 @@ def test_a_crash_starts_only_the_unfinished_part_again():
     def talking():
         return (yield from Compute("talk", talk))
 
-    world = World(Registry(workflows=[talking], lint=False))
+    world = World(Registry(workflows=[talking], lint=False), real=True)
     world.start(talking)
     world.run()
     assert values(world.stream()) == ["a1 ", "b1 ", "b2 "]

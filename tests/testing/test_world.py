@@ -29,7 +29,7 @@ def child(n: int) -> Flow[int]:
 
 def world(**options: Any) -> World:
     """Return a world with the forest in it."""
-    return World(Registry(workflows=[*FOREST, child]), **options)
+    return World(Registry(workflows=[*FOREST, child]), **options, real=True)
 
 
 def grown(flow: Workflow[Any, Any], crash_after: int = -1) -> tuple[World, list[str]]:
@@ -91,7 +91,7 @@ def test_a_paused_run_settles_what_is_under_way_and_begins_nothing() -> None:
         second = yield from Compute("second", forest.add, first, 1)
         return [first, second]
 
-    one = World(Registry(workflows=[two]))
+    one = World(Registry(workflows=[two]), real=True)
     one.choose = lambda _name, _function: lambda *_args: Takes("1h", 2)
     one.start("two")
     one.at("1m", lambda: one.propose(commands.Pause(RunId("run"), "audit")))
@@ -125,7 +125,7 @@ def test_a_late_attempt_fails_in_the_words_of_a_node() -> None:
                 told.append(f"{key} {failure}")
         return told
 
-    one = World(Registry(workflows=[late]))
+    one = World(Registry(workflows=[late]), real=True)
     one.choose = lambda _name, _function: lambda *_args: Takes("1h", 2)
     one.start("late")
     one.run()
@@ -149,7 +149,7 @@ def test_older_compensations_wait_for_three_failures_also_if_an_attempt_is_lost(
         yield from Saga(body())
 
     undo = activity("undo.new", retry=True)(lambda: None)
-    one = World(Registry(workflows=[trip], activities=[undo]))
+    one = World(Registry(workflows=[trip], activities=[undo]), real=True)
     refused = Takes("1s", ConnectionRefusedError())
     tries = iter([refused] * 5)
     one.mocks = {"undo.old": None, "undo.new": lambda: next(tries, None)}

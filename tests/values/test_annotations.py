@@ -1,16 +1,15 @@
-"""Annotations that cannot be resolved where they stand: each costs its own type only, and is reported."""
+"""Annotations that cannot be resolved where they stand: each costs its own type only, and a node refuses it."""
 
 import importlib
-import logging
 import sys
 from typing import Any
 
 import pytest
 
-from raftoral import InvalidInput, Registry
+from raftoral import DefinitionRefused, InvalidInput, Registry
 from raftoral.convert import hints_of
 from raftoral.convert.hints import ALL_OR_NOTHING
-from raftoral.testing import run
+from raftoral.testing import World, run
 
 APP = """
 from dataclasses import dataclass
@@ -80,6 +79,13 @@ def app(request, tmp_path, monkeypatch):
     del sys.modules["hidden_types"]
 
 
+@pytest.fixture
+def unrefused(monkeypatch):
+    """Run the code as earlier releases did, whose histories must still replay."""
+    monkeypatch.setattr(Registry, "check_types", lambda _: None)
+
+
+@pytest.mark.usefixtures("unrefused")
 def test_the_other_annotations_keep_their_types(app):
     """Input, activity result and run result are objects, and a wrong input is refused."""
     assert run(app.order, app.Order("lamp"), real=True).result == app.Order("lamp!")
@@ -90,6 +96,7 @@ def test_the_other_annotations_keep_their_types(app):
     assert ALL_OR_NOTHING.of(app.order.function) == {}
 
 
+@pytest.mark.usefixtures("unrefused")
 def test_objects_of_a_type_that_is_missing_come_back_as_plain_data(app):
     """As input, activity result and run result."""
     assert run(app.forward, app.Order("a "), real=True).result["item"] == "a draft"
@@ -102,12 +109,12 @@ def test_an_error_keeps_its_fields(app):
     assert failed.value.details == {"code": 51}
 
 
-def test_each_type_that_is_needed_and_missing_is_named_once(app, caplog):
+def test_each_type_that_is_needed_and_missing_is_refused(app):
     """An activity's parameters and class variables are not needed."""
-    with caplog.at_level(logging.WARNING, "raftoral.registry"):
-        registry = Registry(workflows=[app.order], activities=[app.find, app.bill])
-        registry.warn_of_unresolved_types()
-    assert [message.partition(", so")[0] for message in caplog.messages] == [
+    registry = Registry(workflows=[app.order], activities=[app.find, app.bill])
+    with pytest.raises(DefinitionRefused) as refused:
+        World(registry, real=True)
+    assert [line.partition(", so")[0] for line in str(refused.value).splitlines()] == [
         f"{who}: the type of {place} cannot be resolved (name {name!r} is not defined)"
         for who, place, name in [
             ("workflow order", "parameter `invoice`", "Invoice"),

@@ -8,17 +8,19 @@ import pytest
 
 from raftoral import (
     BlockingNode,
-    CallWorkflow,
     Compute,
     ContinueAsNew,
     ReceiveSignal,
     Registry,
+    WorkflowFailed,
     activity,
     durable,
 )
-from raftoral.convert.exact import _warn_unconverted
+from raftoral.convert.arguments import arguments_by_name
+from raftoral.convert.exact import EXACT_VALUES, _warn_unconverted
 from raftoral.errors import InvalidInput, RunHeld, UsageError
 from raftoral.registry.python import PythonBody
+from raftoral.replay.calls.packing import result_bytes
 from raftoral.replay.rules import RELEASE_0_5
 from raftoral.testing import World, run
 
@@ -113,9 +115,13 @@ class Parcel(pydantic.BaseModel):
     weight: Grams
 
 
-def weigh(weight: Grams) -> Grams:
+def weigh(weight: Grams) -> int:
     """Return a converted value."""
     return weight
+
+
+def scales() -> Grams:
+    """Declare the alias as a result."""
 
 
 @durable
@@ -128,20 +134,32 @@ def carry(weight: Grams, legs: int):
 
 @durable
 def post(parcel: Parcel):
-    """Pass a converted value to a child."""
+    """Add a signal to a converted value."""
     extra = yield from ReceiveSignal("extra", Grams)
-    return extra + (yield from CallWorkflow("carry", carry, parcel.weight, 2))
+    return extra + (yield from Compute("weigh", weigh, parcel.weight))
 
 
-def test_an_alias_converts_only_in_a_model(caplog):
+def test_an_alias_that_would_convert_twice_is_refused_outside_of_a_model():
+    """That holds for an input, a signal and a result."""
+    world = World(Registry(workflows=[post, carry]), real=True)
+    with pytest.raises(InvalidInput, match="move it to a field of a model"):
+        world.start(carry, 2, 0)
+    with pytest.raises(InvalidInput, match="move it to a field of a model"):
+        EXACT_VALUES.read_message(30, Grams)
+    with pytest.raises(WorkflowFailed, match="move it to a field of a model"):
+        result_bytes("weigh", scales, 2)
+
+
+@pytest.mark.usefixtures("earlier_rules")
+def test_an_earlier_run_converts_an_alias_only_in_a_model(caplog):
     """Elsewhere the value is passed as it is, with one warning, and its limits still hold."""
     _warn_unconverted.cache_clear()
-    world = World(Registry(workflows=[post, carry]))
+    world = World(Registry(workflows=[post, carry]), real=True)
     posted = world.start(post, Parcel(weight=2))
     world.signal(posted, "extra", 30)
     world.run()
     assert world.result(posted) == 2030
-    assert caplog.text.count("input.weight of carry is passed unconverted") == 1
+    assert caplog.text.count("a message is passed unconverted") == 1
     with pytest.raises(InvalidInput, match="greater than 0"):
         world.start(carry, -1, 0)
 
@@ -162,3 +180,15 @@ def test_a_run_that_0_5_parked_at_an_alias_continues():
     assert new_input(each for each in "a") == {"weight": 2000, "legs": 0}
     with pytest.raises(InvalidInput, match="its own output"):
         new_input(catching())
+
+
+def test_text_for_a_number_is_refused_by_name():
+    """A parameter that declares text too gets it, and so does an activity that takes plain data."""
+
+    def pack(count: int, *, fragile: bool = False, label: int | str = 0): ...
+
+    for args, kwargs in ((["3"], {}), ([3], {"fragile": "false"})):
+        with pytest.raises(InvalidInput, match="gets a `str`"):
+            arguments_by_name(pack, args, kwargs, "converted")
+        assert arguments_by_name(pack, args, kwargs, "plain") == ((*args,), kwargs)
+    assert arguments_by_name(pack, [3], {"label": "7"}, "converted") == ((3,), {"label": "7"})

@@ -117,7 +117,7 @@ def app(tmp_path):
 
 def history(shop, rules, monkeypatch):
     """Return the history of a whole run under some rules."""
-    world, command = World(shop.registry), World._start_command
+    world, command = World(shop.registry, real=True), World._start_command
     check = world._loader.checked_input
     with monkeypatch.context() as patch:
         patch.setattr(

@@ -17,7 +17,7 @@ EXAMPLES = 200
 def relayed(kind, value):
     """Send a value by every way, with a crash and a replay in between; return what arrived, by way."""
     seen = {}
-    world = World(relay(kind, value, seen))
+    world = World(relay(kind, value, seen), real=True)
     world.start("relay", [value])
     world.run(until=lambda: "token" in seen)
     world.signal("run", "tell", value)

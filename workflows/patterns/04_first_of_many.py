@@ -9,6 +9,4 @@ def first_of_many(item: str, houses: list[str]) -> Flow[Money]:
         return Compute("price", "quotes.ask", house, item).best_effort()
 
     quotes = yield from ForEach("quotes", houses, ask, by=str).enough(2)
-    if quotes.reason != "enough successful":
-        quotes.raise_first()
     return min(quotes.values(), key=lambda price: price.amount)

@@ -10,8 +10,6 @@ def send(person: str) -> Compute[str]:
 @durable("patterns.tolerance", version=2)
 def tolerance(people: list[str]) -> Flow[int]:
     sent = yield from ForEach("sent", people, send, by=str, limit=10).tolerate(percent=40)
-    if sent.reason == "too many failures":
-        sent.raise_first()
     return len(sent.values())
 
 

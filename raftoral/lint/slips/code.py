@@ -6,7 +6,7 @@ import ast
 from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from raftoral.lint.kinds import Names, innermost_call
+from raftoral.lint.kinds import GROUPS, Names, innermost_call
 from raftoral.lint.modules import Function, Project, arguments_of, own_nodes, per_project
 from raftoral.lint.names import External
 from raftoral.lint.uses import decorated_as
@@ -21,7 +21,7 @@ Found: TypeAlias = "Iterator[tuple[ast.AST, str, str]]"
 
 
 class DeepNames(Names):
-    """Also infers kinds from the bodies of helpers. It is for warnings; new errors would refuse deployed code."""
+    """Also infers kinds from the bodies of helpers."""
 
     def _result_kind(self, function: Function) -> Kind | None:
         kind = super()._result_kind(function)
@@ -131,6 +131,8 @@ class Code:
             case ast.YieldFrom(ast.Call() as call) | ast.Yield(ast.Call() as call):
                 if effect := self.names.effect(call):
                     return [step_of(effect, call)]
+                if step := self._group_in_variable(call):
+                    return [step]
                 if isinstance(helper := self.names.target(call.func), Function):
                     code = Code.of(self.names.project, helper)
                     if isinstance(helper.node.body[-1], ast.Return):
@@ -147,6 +149,21 @@ class Code:
                 return []
             steps += found
         return steps
+
+    def _group_in_variable(self, call: ast.Call) -> Step | None:
+        """Return the step of a chain such as ``group.tolerate(...)``, if that variable is assigned once."""
+        options: dict[str, ast.Call] = {}
+        node: ast.expr = call
+        while isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
+            options[node.func.attr], node = node, node.func.value
+        match self.bindings.get(getattr(node, "id", "")):
+            case [ast.Assign(_, ast.Call() as built)] if (
+                effect := self.names.effect(built) or ""
+            ) in GROUPS:
+                step = step_of(effect, built)
+                return step._replace(options=step.options | options)
+            case _:
+                return None
 
     def is_tested(self, node: ast.AST) -> bool:
         """Return whether an expression's truth is tested."""

@@ -25,7 +25,7 @@ _TO_PATH: Final = ("joinpath", "relative_to", "with_name", "with_stem", "with_su
 
 
 def check_paths(code: Code, uses: list[ast.Attribute], findings: Findings) -> None:
-    """Warn of the ``uses`` that are methods of a path. If the same expression creates the path, that is an error."""
+    """Report the ``uses`` that are methods of a path; as I/O, if the same expression creates the path."""
     if not uses:
         return
     names, module = _PathNames(code), code.function.module

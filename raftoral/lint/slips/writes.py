@@ -16,6 +16,7 @@ _MUTATORS: Final = frozenset(
     | {"pop", "popleft", "popitem", "remove", "discard", "clear"}
 )
 _LOOPS: Final = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
+_LOST_CHANGE: Final = "this step's change of `{}` is not recorded, so the workflow loses it"
 _FIX: Final = "pass values to a step as arguments, and use what it returns"
 
 
@@ -31,12 +32,8 @@ def check(code: Code) -> Found:
                     f"write `yield from {ast.unparse(owner)}.set(...)`",
                 )
             case ast.Call(callee, [_, function, *_]) if code.library_name(callee) == "Compute":
-                for name in sorted(_changed_by_step(code, node, function)):
-                    yield (
-                        function,
-                        f"this step's change of `{name}` is not recorded, so the workflow loses it",
-                        _FIX,
-                    )
+                for name in sorted(_changed_by_step(code, function)):
+                    yield function, _LOST_CHANGE.format(name), _FIX
                 yield from _check_capture(code, node, function)
             case ast.Call(ast.Attribute(_, "compensate"), [function, *_]) if code.names.effect(
                 node
@@ -59,6 +56,24 @@ def check(code: Code) -> Found:
             code, changed
         ):
             yield changed, f"all runs share the class's `{changed.attr}`", "create it in `__init__`"
+
+
+def check_arguments(code: Code) -> Found:
+    """Yield the steps that change their copy of an argument, if the workflow then seems to look for the change."""
+    for node in code.nodes:
+        match node:
+            case ast.Expr(ast.YieldFrom(step) | ast.Yield(step)) if (
+                isinstance(step, ast.Call)
+                and code.library_name(step.func) == "Compute"
+                and len(step.args) > 1
+            ):
+                function, *args = step.args[1:]
+                for name in sorted(_changed_by_call(code, function, args, step.keywords)):
+                    is_read = any(each.lineno > (step.end_lineno or 0) for each in code.reads[name])
+                    if is_read and _is_of_workflow(code, name):
+                        yield function, _LOST_CHANGE.format(name), _FIX
+            case _:
+                pass
 
 
 def _is_checkpoint(code: Code, node: ast.AST) -> bool:
@@ -186,17 +201,9 @@ def _changed_by_call(
     return {_variable_of(value) for name, value in passed.items() if name in changed}
 
 
-def _changed_by_step(code: Code, step: ast.Call, function: ast.expr) -> set[str]:
+def _changed_by_step(code: Code, function: ast.expr) -> set[str]:
     """Return the workflow's variables that a step visibly changes."""
     changed = _changed_by_call(code, function, [], [])
-    statement = code.parents.get(code.parents[step])
-    if isinstance(statement, ast.Expr):
-        # An activity may change its copy of an argument, unless the workflow then looks for the change.
-        changed |= {
-            name
-            for name in _changed_by_call(code, function, step.args[2:], step.keywords)
-            if any(each.lineno > (step.end_lineno or 0) for each in code.reads[name])
-        }
     if (closure := _closure(code, function)) is not None:
         inside = _changed_in(closure) | (_nonlocals(closure) & _assigned(closure))
         for call in ast.walk(closure):
@@ -205,9 +212,11 @@ def _changed_by_step(code: Code, step: ast.Call, function: ast.expr) -> set[str]
                 if (inner := _closure(code, call.func)) is not None:
                     changed |= (_changed_in(inner) | _nonlocals(inner)) & _free_variables(inner)
         changed |= inside & _free_variables(closure)
-    return {
-        name for name in changed if (owner := code.owner_of(name)) and owner.function.is_generator
-    }
+    return {name for name in changed if _is_of_workflow(code, name)}
+
+
+def _is_of_workflow(code: Code, variable: str) -> bool:
+    return (owner := code.owner_of(variable)) is not None and owner.function.is_generator
 
 
 def _check_capture(

@@ -1,4 +1,4 @@
-"""Tell from the stack whether workflow code has made a call, and warn if that was a call of an activity."""
+"""Tell from the stack whether workflow code has made a call, and refuse it if that was a call of an activity."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.advice import slips
 from raftoral.replay.muting import current_log_fields
-from raftoral.replay.slips.reporting import definition_of, location_of, module_of, running_workflow
+from raftoral.replay.slips.reporting import definition_of, location_of, module_of, refuse_at
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +58,7 @@ def is_allowed_in(stack: list[FrameType], code: str) -> bool:
 
 
 def check_caller(caller: FrameType | None, name: str, function: Callable[..., Any]) -> None:
-    """Warn if the caller of an activity is workflow code. The call must go ahead, or live runs would not replay."""
+    """Refuse the call of an activity if its caller is workflow code."""
     if caller is None:
         return
     if (checks := _checks.get(None)) is None:
@@ -77,8 +77,8 @@ def check_caller(caller: FrameType | None, name: str, function: Callable[..., An
     outcome = "nothing awaits it" if is_async else "it runs again in each replay"
     message = (
         f"the activity `{name}` is called directly, so it is not recorded, and {outcome}; "
-        f'call it as a step: `yield from Compute("key", activity, ...)`. {slips.how_to_allow()}'
+        'call it as a step: `yield from Compute("key", activity, ...)`'
     )
     # The stack is empty if the activity itself is an update's handler, for example.
     at = next(filter(None, map(location_of, stack)), None) or definition_of(function)
-    slips.warn(message, at, workflow=running_workflow())
+    refuse_at(at, message)

@@ -45,7 +45,9 @@ def run(one: Requirement, case: Case, *, crash_after: int = -1) -> Ran:
         workflows=[flow for flow in flows if isinstance(flow, Workflow)],
         activities=[Activity(name, fn) for name, fn in case.activities.items()],
     )
-    world = World(registry, definitions=[one for one in flows if isinstance(one, Definition)])
+    world = World(
+        registry, definitions=[one for one in flows if isinstance(one, Definition)], real=True
+    )
     times: list[int] = []
     waiting = list(one.actions)
 

@@ -513,7 +513,9 @@ def _sagas(name, options, parts, version):
 
 
 def _tolerance(options):
-    return {key: options[key] for key in ("failures", "percent") if key in options}
+    return {key: options[key] for key in ("failures", "percent") if key in options} | {
+        "outcomes": True
+    }
 
 
 def _tolerate(name, options, parts, version):

@@ -70,7 +70,9 @@ class _Calls:
             for service in SERVICES
             for suffix in SUFFIXES
         }
-        world = World(registry, mocks={**mocks, "service.publish": self._publish}, start=EPOCH_MS)
+        world = World(
+            registry, mocks={**mocks, "service.publish": self._publish}, start=EPOCH_MS, real=True
+        )
         world.settled = self._settled
         routing = SimpleNamespace(
             serve=lambda *_: None, serve_plain=lambda *_: None, state=lambda _: world.reader

@@ -34,7 +34,7 @@ def twice(name: str, flag: bool) -> Flow[None]:
     yield from Sleep("1s", key="c")  ### RPY03: the step `c` appears twice
     try:
         yield from Compute("d", work, name).raises("Refused")
-    except Exception:
+    except Exception:  ### RPY36: a bug takes
         yield from Compute("d", work, name)  ### RPY03: the step `d` appears twice
     finally:
         yield from Log("done", key="d")  ### RPY03: the step `d`

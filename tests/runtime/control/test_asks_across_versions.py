@@ -94,7 +94,7 @@ def test_a_world_omits_them_too():
     units = [
         unit for text in (OLD, NEW + CLERK) for unit in compile_source(Source("x.rwf", text)).units
     ]
-    world = World(Registry(), definitions=[*map(rwf_definition, units)])
+    world = World(Registry(), definitions=[*map(rwf_definition, units)], real=True)
     world.start("shelf", {}, run_id="s", version=1)
     run = world.start("clerk", {"id": "s"})
     world.run()

@@ -1,5 +1,7 @@
 """What the author of a batch is told about its names, its queues and its repair."""
 
+import asyncio
+
 import pytest
 
 from raftoral import Compute, ForEach, Queue, Registry, activity, durable
@@ -63,10 +65,23 @@ def scans(queue: str, by_name: bool):
 @pytest.mark.warns("has no effect in queue")
 @pytest.mark.parametrize("by_name", [False, True])
 @run
-async def test_a_step_that_leaves_the_queue_of_its_activity_warns_once(caplog, by_name):
+async def test_a_step_that_leaves_the_queue_of_its_activity_parks(by_name):
     """Giving it a key in the same queue does not."""
     registry = Registry(workflows=[scans], activities=[scan], queues=[Queue("other", per_key=5)])
     async with virtual_node(registry) as node:
-        for queue, warnings in ("scanner", 0), ("other", 1), ("other", 1):
-            await node.run(scans, queue, by_name)
-            assert caplog.text.count("queue scanner do not apply") == warnings
+        await node.run(scans, "scanner", by_name)
+        started = await node.start(scans, "other", by_name)
+        await asyncio.sleep(60)
+        view = await started.status()
+        assert (view.status, "queue scanner" in view.reason) == ("parked", True)
+
+
+@run
+async def test_a_step_whose_function_has_a_registered_namesake_parks():
+    """Neither function is called."""
+    namesake = activity("scan")(lambda: pytest.fail("it is called"))
+    async with virtual_node(Registry(workflows=[scans], activities=[namesake])) as node:
+        started = await node.start(scans, "scanner", False)
+        await asyncio.sleep(60)
+        view = await started.status()
+        assert (view.status, "another function" in view.reason) == ("parked", True)

@@ -313,7 +313,7 @@ def test_a_signal_starts_a_failed_run_anew_once_it_is_deleted():
 
 def test_the_world_deletes_as_a_node_does():
     """It has the same rules and errors."""
-    world = World(registry())
+    world = World(registry(), real=True)
     world.start(tree, 2, SECRET, run_id="r")
     world.start(leaves, run_id="busy")
     world.run()

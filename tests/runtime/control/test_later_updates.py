@@ -78,7 +78,7 @@ def hold():
     if order == "fail":
         raise WorkflowFailed("Broken")
     if order == "continue":
-        yield from ContinueAsNew()
+        yield from ContinueAsNew()  # raftoral: allow RPY29 because the test is about that
     if order in ("respond", "twice"):
         yield from add.respond(add.value)
     if order == "twice":

@@ -228,7 +228,7 @@ async def test_a_verdict_covers_no_later_generation(is_late):
 def test_a_world_follows_the_verdict():
     """Here a sibling's failure has cancelled the step."""
     reset(card="lost", check="declined")
-    world, retry = World(REGISTRY), commands.RetryRun(RunId("run"), 0, thorough=True)
+    world, retry = World(REGISTRY, real=True), commands.RetryRun(RunId("run"), 0, thorough=True)
     world.start(buy, "sibling")
     world.run()
     with pytest.raises(UsageError, match="--fail"):

@@ -41,6 +41,7 @@ def book():
 
 def booking():
     """Take a seat, and then pay."""
+    # raftoral: allow RPY38 because the test is about that
     seat = Compute("seat", "serve", "seat").idempotency_key("seat-1")
     yield from seat.compensate("serve", "release")
     yield from Compute("charge", "serve", "charge").raises("Declined")

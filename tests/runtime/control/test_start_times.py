@@ -167,7 +167,7 @@ async def test_an_invalid_time_starts_nothing(options, message):
             await node.start_run(note.task, ["a"], **options)
         assert await node.list() == []
     with pytest.raises(InvalidInput, match=message):
-        World(registry()).start(note.task, "a", **options)
+        World(registry(), real=True).start(note.task, "a", **options)
 
 
 @in_virtual_time
@@ -348,7 +348,7 @@ async def test_the_development_clock_advances_to_an_alarm(option):
 
 def test_a_world_has_both():
     """Its clock skips to each."""
-    world = World(registry())
+    world = World(registry(), real=True)
     started = world.clock
     world.start(trip, "wait", delay="3d", cancel_after="1h")
     world.run()

@@ -5,10 +5,9 @@ from typing import Annotated, Literal
 
 import pytest
 
-from raftoral import Registry, durable
-from raftoral.advice import slips
+from raftoral import Registry, UsageError, durable
 from raftoral.registry.apps import load_app, load_file
-from raftoral.registry.unregistered import TABLE_ITEMS_MAX, Unregistered, warn_of_namesake
+from raftoral.registry.unregistered import TABLE_ITEMS_MAX, Unregistered, refuse_namesake
 from tests.runtime.definitions.editing import UNNAMED, WITH_TOUR, Hotel, write_app
 from tests.runtime.executors import run
 
@@ -75,17 +74,16 @@ async def test_only_the_release_that_drops_a_name_warns(tmp_path, caplog):
 
 @pytest.mark.long
 @run
-async def test_a_child_with_a_registered_namesake_draws_a_warning(tmp_path):
-    """The registered function runs, as in earlier releases."""
+async def test_a_child_with_a_registered_namesake_is_refused(tmp_path):
+    """The registered function would run in its place."""
     calls_namesake = {
         "from raftoral import (": "from raftoral import (CallWorkflow,",
         "# accepted": 'yield from CallWorkflow("tour", other)',
         "def booking": '@durable("tour")\ndef other():\n    yield from ()\n\ndef booking',
     }
     async with Hotel(tmp_path) as hotel:
-        with slips.capture() as found:
+        with pytest.raises(UsageError, match=r"workflow tour: .* same name"):
             await hotel.open(1, WITH_TOUR, calls_namesake, runs={})
-    assert [(each.workflow, "same name" in each.message) for each in found] == [("tour", True)]
 
 
 def test_a_namesake_is_another_function_of_the_program(tmp_path):
@@ -96,10 +94,10 @@ def test_a_namesake_is_another_function_of_the_program(tmp_path):
     module, again = load_file(file), load_file(file)
     registered = durable(module.make())
     registry = Registry.of(registered)
-    for function, count in ((module.make(), 1), (again.make(), 0), (registered.function, 0)):
-        with slips.capture() as found:
-            warn_of_namesake(registry, durable(function))
-        assert len(found) == count
+    with pytest.raises(UsageError, match="same name"):
+        refuse_namesake(registry, durable(module.make()))
+    for function in (again.make(), registered.function):
+        refuse_namesake(registry, durable(function))
 
 
 def unregistered_in(*tables):

@@ -112,7 +112,9 @@ def rounding() -> Flow[list[str]]:
 
 def test_each_branch_keeps_its_own_context_across_waits():
     with unchecked():
-        world = World(Registry(workflows=[rounding, report], activities=[on_loop, in_thread]))
+        world = World(
+            Registry(workflows=[rounding, report], activities=[on_loop, in_thread]), real=True
+        )
     with localcontext(prec=1):
         world.start(rounding, run_id="a")
         world.start(report, run_id="b")

@@ -809,6 +809,7 @@ async def test_a_step_may_have_an_idempotency_key_of_its_own() -> None:
     @durable
     def w() -> Flow[None]:
         yield from Compute("a", note)
+        # raftoral: allow RPY38 because the test is about that
         yield from Compute("b", note).idempotency_key("order-7")
 
     async with cluster(registry(w)) as made:

@@ -84,7 +84,9 @@ async def test_a_loser_takes_back_the_step_that_ends_while_it_is_stopped() -> No
 def test_a_test_has_the_outcome_of_a_node_for_a_stopped_attempt() -> None:
     """In the test world too the booking of a loser comes through and is undone."""
     world = World(
-        Registry(workflows=[racing]), mocks={"book": Takes("50ms", "room"), "unbook": None}
+        Registry(workflows=[racing]),
+        mocks={"book": Takes("50ms", "room"), "unbook": None},
+        real=True,
     )
     world.start("racing")
     world.run()
@@ -193,6 +195,7 @@ def endless(way: str) -> Flow[Any]:
             if way == "steps":
                 yield from Compute(f"turn-{turn}", book, "turn")
             elif way == "branches":
+                # raftoral: allow RPY27 because either outcome will do
                 yield from Parallel(
                     f"both-{turn}", Sleep("1ms"), ReceiveSignal("more").timeout("1ms")
                 )

@@ -86,6 +86,7 @@ def urgent(page: int, deadline: str) -> Flow[int]:
 def limited(page: int, limit: str = "") -> Flow[str]:
     step = Compute("scan", scan, page, 0.5).best_effort()
     if limit in ("sleep", "signal"):
+        # raftoral: allow RPY27 because either outcome will do
         timer = Sleep("3s") if limit == "sleep" else ReceiveSignal("stop").timeout("3s")
         return (yield from Race("race", scanned=step, late=timer)).name
     yield from step.queue(WIDE, priority=1 if limit == "priority" else 5)

@@ -74,7 +74,7 @@ async def test_earlier_attempts_are_counted():
 @pytest.mark.parametrize("once", [False, True])
 def test_the_test_world_agrees(once):
     """Its owners do not request permits."""
-    world = World(registry(concurrency=0))
+    world = World(registry(concurrency=0), real=True)
     world.start(check, False, once)
     world.run()
     with pytest.raises(WorkflowFailed) as raised:

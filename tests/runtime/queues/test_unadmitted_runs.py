@@ -46,7 +46,7 @@ def moor(first: str = "wait"):
     try:
         yield from Checkpoint("state", "moored")
         if first == "continue":
-            yield from ContinueAsNew("wait")
+            yield from ContinueAsNew("wait")  # raftoral: allow RPY29 because the test is about that
         yield from ForEach("ropes", [1, 2], lambda _: Sleep("1h"))
     finally:
         yield from Compute("free", "dock.free")

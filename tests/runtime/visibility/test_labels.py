@@ -136,7 +136,7 @@ def test_invalid_labels_are_refused_by_the_caller(labels, message):
 
 def test_the_world_has_labels():
     """A UUID counts as its string."""
-    world, tenant = World(REGISTRY), uuid.uuid4()
+    world, tenant = World(REGISTRY, real=True), uuid.uuid4()
     world.signal("r", "go", start=parent, labels={"tenant": tenant})
     world.run()
     assert world.result("r") == {"tenant": str(tenant)}

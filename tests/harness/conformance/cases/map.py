@@ -29,7 +29,7 @@ def empty(given: list[str]) -> Flow[list[Any]]:
 def throwing(given: Any) -> Flow[list[Any]]:
     """The first one fails, and its failure is raised from the outcomes."""
     group = ForEach("throwing", [BROKEN, "never"], gives)
-    outcomes = yield from group.tolerate(failures=0).limit(1)
+    outcomes = yield from group.tolerate(failures=0, outcomes=True).limit(1)
     outcomes.raise_first()
     return outcomes.values()
 
@@ -38,7 +38,7 @@ def throwing(given: Any) -> Flow[list[Any]]:
 def tolerated(given: Any) -> Flow[Any]:
     """One failure is tolerated."""
     group = ForEach("tolerated", ["a", BROKEN, "c"], gives)
-    return summary((yield from group.tolerate(failures=1).limit(1)), COUNTS)
+    return summary((yield from group.tolerate(failures=1, outcomes=True).limit(1)), COUNTS)
 
 
 @requirement("9-11")

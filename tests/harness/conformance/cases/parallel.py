@@ -70,7 +70,7 @@ def mixed(given: Any) -> Flow[list[Any]]:
 def fail_fast(given: Any) -> Flow[Any]:
     """The first failure is the last branch."""
     group = Parallel("failfast", **branches("ok", BROKEN, "never"))
-    return summary((yield from group.tolerate(failures=0).limit(1)), COUNTS)
+    return summary((yield from group.tolerate(failures=0, outcomes=True).limit(1)), COUNTS)
 
 
 @requirement("8-8")
@@ -78,7 +78,7 @@ def enough(given: Any) -> Flow[Any]:
     """Two successes are enough."""
     group = Parallel("min-successful", **branches("a", "b", "c", "d"))
     keys = ("completionReason", "successCount", "totalCount")
-    return summary((yield from group.enough(2).limit(1)), keys)
+    return summary((yield from group.enough(2, outcomes=True).limit(1)), keys)
 
 
 @requirement("8-11")
@@ -92,14 +92,14 @@ def share(given: Any) -> Flow[Any]:
     """More than a quarter fails."""
     group = Parallel("tolerated-pct", **branches(BROKEN, BROKEN, "c", "d"))
     keys = ("completionReason", "successCount", "failureCount", "totalCount")
-    return summary((yield from group.tolerate(percent=25).limit(1)), keys)
+    return summary((yield from group.tolerate(percent=25, outcomes=True).limit(1)), keys)
 
 
 @requirement("8-17")
 def not_enough(given: Any) -> Flow[Any]:
     """The successes that are wanted never come."""
     group = Parallel("min-not-reached", **branches("a", BROKEN, "c"))
-    return summary((yield from group.enough(3).limit(1)), COUNTS)
+    return summary((yield from group.enough(3, outcomes=True).limit(1)), COUNTS)
 
 
 @requirement("8-19")
@@ -113,11 +113,11 @@ def accessors(given: Any) -> Flow[Any]:
     """What can be asked of the outcomes."""
     group = Parallel("accessors", **branches("a", BROKEN, "c"))
     keys = ("hasFailure", "successCount", "failureCount", "errorCount")
-    return summary((yield from group.tolerate(failures=1).limit(1)), keys)
+    return summary((yield from group.tolerate(failures=1, outcomes=True).limit(1)), keys)
 
 
 @requirement("8-22")
 def boundary(given: Any) -> Flow[Any]:
     """Exactly a quarter fails."""
     group = Parallel("pct-boundary", **branches(BROKEN, "b", "c", "d"))
-    return summary((yield from group.tolerate(percent=25).limit(1)), COUNTS)
+    return summary((yield from group.tolerate(percent=25, outcomes=True).limit(1)), COUNTS)

@@ -225,6 +225,7 @@ def wait(n: int) -> Flow[list[Any]]:
     """Take signals in their order."""
     taken: list[Any] = []
     for _ in range(n % 3 + 1):
+        # raftoral: allow RPY27 because either outcome will do
         taken.append((yield from ReceiveSignal("go").timeout("3s")))
     dice = yield from Random(6)
     return [taken, dice < 6]

@@ -1,6 +1,6 @@
-"""Warn of an argument that lacks its declared type, where Python would compute a wrong result instead of raising.
+"""Find an argument that lacks its declared type, where Python would compute a wrong result instead of raising.
 
-A call by function passes its arguments unchanged. So ``"20" * 100`` repeats a string, and ``"false"`` is true.
+A number or a bool is passed to an activity unchanged. So ``"20" * 100`` repeats a string, and ``"false"`` is true.
 """
 
 from __future__ import annotations
@@ -11,11 +11,10 @@ from decimal import Decimal
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Union
 
-from raftoral.convert import signature_of
-from raftoral.replay.slips.reporting import report
+from raftoral.convert.annotations import signature_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
 
 _FIXES: Final = {
     "Decimal": "Decimal(str(value))",
@@ -39,7 +38,7 @@ class Scalar(NamedTuple):
 
 
 def scalar_parameters(function: Callable[..., Any]) -> list[Scalar]:
-    """Return the parameters whose arguments `check_scalars` checks."""
+    """Return the parameters whose arguments `scalar_problem` checks."""
     is_plain = inspect.isfunction(function) or inspect.ismethod(function)
     if not is_plain or hasattr(function, "__wrapped__"):
         return []  # A decorator may supply or convert arguments.
@@ -61,17 +60,16 @@ def _scalar_name(annotation: Any) -> str:
     return next((each.__name__ for each in (Decimal, int, float, bool) if annotation is each), "")
 
 
-def check_scalars(
-    activity: str, parameters: list[Scalar], args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> None:
-    """Warn of a string for one of these parameters, and of a float for a `Decimal`."""
+def scalar_problem(parameters: list[Scalar], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Describe a string for one of these parameters, or a float for a `Decimal`; empty if there is none."""
     for name, position, declared in parameters:
         if position is not None and position < len(args):
             given = type(args[position])
         else:
             given = type(kwargs.get(name))
         if given is str or (given is float and declared == "Decimal"):
-            report(
-                f"`{name}` of activity {activity} is declared as `{declared}`, but gets a "
-                f"`{given.__name__}`, which is not converted; pass `{_FIXES[declared]}`"
+            return (
+                f"`{name}` is declared as `{declared}`, but gets a `{given.__name__}`, which is not converted; "
+                f"pass `{_FIXES[declared]}`, or declare `{declared} | {given.__name__}`"
             )
+    return ""

@@ -1,0 +1,38 @@
+"""Recognize the statements whose text only people read. Showing a handle there changes no result."""
+
+from __future__ import annotations
+
+import ast
+from typing import Final
+
+_WRITERS: Final = frozenset(
+    {"Log", "print", "log", "trace", "debug", "info", "success"}
+    | {"warn", "warning", "error", "exception", "critical", "fatal"}
+)
+
+
+def is_message(statement: ast.AST) -> bool:
+    """Return whether a statement writes a log line, or words an error."""
+    match statement:
+        case ast.Raise():
+            return True
+        case ast.Expr(
+            ast.Call(callee) | ast.Yield(ast.Call(callee)) | ast.YieldFrom(ast.Call(callee))
+        ):
+            return getattr(callee, "attr", getattr(callee, "id", "")) in _WRITERS
+        case _:
+            return False
+
+
+def message_lines(text: str) -> set[int]:
+    """Return the lines of the statements in some source for which `is_message` holds."""
+    try:
+        nodes = ast.walk(ast.parse(text))
+    except (SyntaxError, ValueError):
+        return set()  # The file has changed since it was imported.
+    return {
+        line
+        for node in nodes
+        if isinstance(node, ast.stmt) and is_message(node)
+        for line in range(node.lineno, (node.end_lineno or node.lineno) + 1)
+    }

@@ -1,0 +1,87 @@
+"""Raw data that validation turns into a secret is refused, as the object would be."""
+
+import re
+from dataclasses import dataclass
+
+import pytest
+from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
+
+from raftoral import InvalidInput, ReceiveSignal, Registry, WorkflowFailed, durable
+from raftoral.convert import EXACT_VALUES
+from raftoral.replay.calls.packing import result_bytes
+from raftoral.testing import World
+
+
+class Account(BaseModel):
+    """It cannot be stored as an object, even without a token."""
+
+    filter: re.Pattern = re.compile(".")
+    token: SecretStr = SecretStr("anonymous")
+
+
+class Vault(BaseModel):
+    """Its secrets are nested."""
+
+    keys: dict[str, list[SecretBytes]] = {}
+    pin: Secret[int] | None = None
+
+
+@dataclass
+class Door:
+    """A class of another library."""
+
+    account: Account
+
+
+@pytest.mark.parametrize(
+    ("kind", "raw", "place"),
+    [
+        (Account, {"token": "4711"}, "it.token"),
+        (list[Account | int], [1, {"token": "4711"}], "it[1].token"),
+        (Vault, {"keys": {"a": ["4711"]}}, "it.keys.a[0]"),
+        (Vault, {"pin": 4711}, "it.pin"),
+        (Door, {"account": {"token": "4711"}}, "it.account.token"),
+        (RootModel[SecretStr], "4711", "it"),
+    ],
+)
+def test_the_refusal_names_the_place_and_not_the_secret(kind, raw, place):
+    """The secret may be at any depth."""
+    with pytest.raises(InvalidInput, match="clear text") as refused:
+        EXACT_VALUES.encode_as(raw, kind, "it")
+    assert str(refused.value).startswith(place)
+    assert "4711" not in str(refused.value)
+
+
+def test_raw_data_without_a_secret_is_stored():
+    """A default is not in it."""
+    assert EXACT_VALUES.encode_as({"filter": "a+"}, Account) == {"filter": "a+"}
+
+
+@durable
+def sync(account: Account):
+    """Take an account as the input and as a signal."""
+    other = yield from ReceiveSignal("other", Account)
+    return account.token == other.token
+
+
+def test_no_input_signal_or_result_stores_one():
+    """Each arrives as plain data."""
+
+    def log_in() -> Account: ...
+
+    world, raw = World(Registry.of(sync)), {"token": "4711"}
+    with pytest.raises(InvalidInput, match="clear text"):
+        world.start(sync, raw)
+    with pytest.raises(InvalidInput, match="clear text"):
+        EXACT_VALUES.encode_payload(raw, [Account], "signal other")
+    with pytest.raises(WorkflowFailed, match="clear text"):
+        result_bytes("log_in", log_in, raw)
+
+
+@pytest.mark.usefixtures("earlier_rules")
+def test_a_run_of_an_earlier_release_still_reads_one():
+    """It reads a signal that was not validated when it arrived."""
+    world, raw = World(Registry.of(sync)), {"token": "4711"}
+    world.signal(world.start(sync, {}), "other", raw)
+    world.run()
+    assert world.result("run") is False
