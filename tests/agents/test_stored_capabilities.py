@@ -27,12 +27,12 @@ from pydantic_ai.models.test import TestModel
 
 import raftoral.agents
 from raftoral import Compute, UsageError, activity, current_attempt, durable, remember
-from raftoral.advice import slips
 from raftoral.agents import Durable
 from raftoral.testing import crash_at_every_event
 from tests.agents.playing import (
     Scripted,
     after_outage,
+    attempt,
     attempt_with,
     fail_first,
     is_first,
@@ -582,8 +582,8 @@ def test_the_option_is_checked(monkeypatch):
 
 
 # ------------------------------------------------------------------ without the option
-def test_one_warning_names_what_an_agent_would_lose(caplog):
-    """It comes before any failure, and is logged once."""
+def test_an_agent_that_would_lose_something_must_state_the_option():
+    """It is refused before its first request."""
 
     class Rebuilt(AbstractCapability):
         requests: ClassVar = State(list)
@@ -592,25 +592,22 @@ def test_one_warning_names_what_an_agent_would_lose(caplog):
     agent = Agent(
         Scripted("done"), name="loser", capabilities=[Durable(), Counting(), Service(), *harmless]
     )
-    with slips.capture() as found:
-        output_of(agent)
-        output_of(agent)
-    (message,) = caplog.messages
-    assert "done: Counting (state), Service (durable operations). " in message
-    assert [each.at.file for each in found] == [__file__] * 2
+    with pytest.raises(UsageError, match=r"Counting \(state\), Service \(durable operations\)\. "):
+        attempt({}, agent.run("hi"))
 
 
-def test_a_comment_silences_the_warning(caplog):
-    """It stands at the line of `Durable`."""
-    first = Durable()  # raftoral: allow RPY38 because the state is only a cache
-    with slips.capture() as found:
-        output_of(Agent(Scripted("done"), capabilities=[first, Counting()]))
-    assert (found, caplog.messages) == ([], [])
+def test_the_option_accepts_the_loss(caplog):
+    """The state may be only a cache."""
+    listed = [Durable(stored_capabilities=False), Counting()]
+    assert (output_of(Agent(Scripted("done"), capabilities=listed)), caplog.messages) == (
+        "done",
+        [],
+    )
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_crashes_show_the_warning_and_repeat_no_part(is_stored):
-    """It fails nothing by itself."""
+def test_crashes_repeat_no_part(is_stored):
+    """That holds with the option on and off."""
     service = Service()
     listed = [Durable(by="prompt", stored_capabilities=is_stored), service, hooks_calling(service)]
     agent = Agent(TestModel(), tools=[nothing], capabilities=listed)
@@ -623,15 +620,13 @@ def test_crashes_show_the_warning_and_repeat_no_part(is_stored):
     def ticket():
         return (yield from Compute("ask", ask))
 
-    with slips.capture() as found:
-        crash_at_every_event(ticket, real=True)
-    assert any("stored_capabilities" in each.message for each in found) != is_stored
+    crash_at_every_event(ticket, real=True)
 
 
 @pytest.mark.parametrize("program", ["no id", "operations per run", "model per run", "override"])
 def test_without_the_option_nothing_is_refused(program):
     """An engine would refuse these."""
-    first = Durable(by="prompt")  # raftoral: allow RPY38 because the option is off on purpose
+    first = Durable(by="prompt", stored_capabilities=False)
     service = Service(id=None if program == "no id" else "service")
     listed = [service, hooks_calling(service)]
     model = Scripted(["nothing"], after_outage("done"))

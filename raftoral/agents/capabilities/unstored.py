@@ -1,4 +1,4 @@
-"""Warns of the capabilities whose state or operations a later attempt loses without ``stored_capabilities``.
+"""Refuses the capabilities whose state or operations a later attempt loses without ``stored_capabilities``.
 
 A later attempt of the activity reuses the stored results of tool calls. It therefore lacks what those calls changed
 in a capability's *state*, its `CapabilityState` attributes. It also repeats the capability's *operations*, its
@@ -18,13 +18,11 @@ from pydantic_ai.capabilities import HandleDeferredToolCalls, durable_operation
 from raftoral.agents.capabilities.state import declared_states, takes_part_in_calls
 from raftoral.agents.outer_hooks import all_capabilities
 from raftoral.caches import by_type
+from raftoral.errors import UsageError
 from raftoral.introspection import proxied
-from raftoral.replay.activity.agent_warnings import warn
 
 if TYPE_CHECKING:
     from pydantic_ai import RunContext
-
-    from raftoral.advice.slips import Location
 
 
 @durable_operation("sample")
@@ -32,19 +30,18 @@ async def _sample(_self: object) -> None:
     """Provide the code object that the wrappers of all operations share. There is no public list of operations."""
 
 
-def warn_of_unstored(ctx: RunContext[Any], agent: str, at: Location | None) -> None:
-    """Warn if a later attempt would lose the state or the operations of any of a run's capabilities."""
+def refuse_unstored(ctx: RunContext[Any], agent: str) -> None:
+    """Raise `UsageError` if a later attempt would lose the state or the operations of any of a run's capabilities."""
     losses = {
         f"{type(each).__name__} ({loss})"
         for each in all_capabilities(ctx)
         if (loss := _loss(type(each))) and not _is_plain_handler(each)
     }
     if losses:
-        warn(
+        raise UsageError(
             f"a later attempt of agent {agent!r} loses what these capabilities have done: "
             f"{', '.join(sorted(losses))}. A limit may then be exceeded, or work repeated. "
-            "Pass `Durable(stored_capabilities=True)`",
-            at,
+            "Pass `Durable(stored_capabilities=True)`, or `False` to accept that"
         )
 
 
