@@ -135,3 +135,13 @@ def test_a_folder_without_workflows_says_so(
     """Checking nothing is no success that goes unnoticed."""
     assert main(["lint", str(tmp_path)]) == 0
     assert "no workflow was found" in capsys.readouterr().err
+
+
+def test_activities_that_declare_nothing_are_listed(app, capsys):
+    """That is no finding, even with `--strict`."""
+    options = {"bare": "", "safe": "(idempotent=True)", "single": "(retry=False)"}
+    options["saved"] = "\n@sql.transactional"
+    functions = (f"@activity{text}\ndef {name}(): ...\n" for name, text in options.items())
+    (app / "steps.py").write_text("from raftoral import activity\n" + "".join(functions))
+    assert main(["lint", "--strict", "steps.py"]) == 0
+    assert "never retried after an error: bare. If" in capsys.readouterr().err

@@ -44,7 +44,9 @@ def lint(
     results = [_lint_target(target) for target in targets or _default_targets()]
     reports = {report.source.path: report for one in results for report in one.reports}
     checked = Checked(
-        tuple(name for one in results for name in one.workflows), tuple(reports.values())
+        tuple(name for one in results for name in one.workflows),
+        tuple(reports.values()),
+        unretried=tuple(name for one in results for name in one.unretried),
     )
     match output:
         case Format.TEXT:
@@ -101,6 +103,7 @@ def _lint_target(target: str) -> Checked:
             Report(Source(_relative(cwd, one.source.path), one.source.text), one.diagnostics)
             for one in checked.reports
         ),
+        unretried=checked.unretried,
     )
 
 
@@ -118,6 +121,12 @@ def _print_text(checked: Checked) -> None:
     count = len(checked.workflows)
     if not count:
         print("no workflow was found: nothing is decorated with @durable", file=sys.stderr)
+    if checked.unretried:
+        print(
+            f"note: these activities are never retried after an error: {', '.join(checked.unretried)}. If that "
+            "is not meant, declare `idempotent=True`, or `retry=True` for a single request; else `retry=False`",
+            file=sys.stderr,
+        )
     summary = f"{_plural(count, 'workflow')} checked"
     if not severities:
         print(f"{summary}: no problems found")
