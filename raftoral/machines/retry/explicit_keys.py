@@ -28,7 +28,12 @@ if TYPE_CHECKING:
 
 def identity(stored: bytes) -> str:
     """Return the path of the record for an `ActivityEnded.attempted_key`, which no step has; empty without a key."""
-    return f"\1{digest_of(normalize_packed(stored).hex())}" if stored else ""
+    return f"\1{digest(stored)}" if stored else ""
+
+
+def digest(stored: bytes) -> str:
+    """Return what stands for an `ActivityEnded.attempted_key` in any run."""
+    return digest_of(normalize_packed(stored).hex())
 
 
 def to_send(reader: Reader, run: Run, path: str, key: str, stored: bytes) -> str:
@@ -84,6 +89,17 @@ def record(
             reuse.put(context, run, end.path, step._replace(renewal=renewal, key=key))
     for key in sorted(renewed - in_use):
         reuse.put(context, run, key, new_key)
+
+
+def spent(events: Sequence[Event]) -> set[str]:
+    """Return the `digest` of each key whose work a history has compensated, and of those compensations' keys."""
+    outcomes, undone, ends = step_outcomes(events), compensated_steps(events), _keyed_ends(events)
+    undone_work = {_work(end) for end in ends if end.path.removeprefix(UNDO) in undone}
+    lasting = (
+        end for end in ends if _work(end) not in undone_work and outcomes[end.path].may_have_effect
+    )
+    keys = {digest(end.attempted_key) for end in ends if _work(end) in undone_work}
+    return keys - {digest(end.attempted_key) for end in lasting}
 
 
 def _work(end: ActivityEnded) -> tuple[str, bytes]:

@@ -20,7 +20,7 @@ from raftoral.machines.runs import (
     owners,
     retention,
 )
-from raftoral.machines.starts import generations, transitions
+from raftoral.machines.starts import generations, renewed_keys, transitions
 from raftoral.machines.starts.starting import (
     check_capacity,
     enqueue,
@@ -174,6 +174,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         run = enqueue(context, run, command.queue, command.key, command.priority)
         events.append(history.Paused(queued_runs.reason_of(run)))
         times.append(now)
+    renewed_keys.store(context, run.id, command.renewed_keys)
     generations.rebuild(context, run, events)
     generations.store_history(context, None, run, events, times, originals)
     return ["ok", "started", run.version]

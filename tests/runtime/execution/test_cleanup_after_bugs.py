@@ -154,7 +154,7 @@ def test_other_ways_to_the_fix(way, tmp_path):
             await project.node.terminate("r")
             await project.node.retry("r", version=2)
         elif way == "fork":
-            await project.node.fork("r", view.events, new_id="f", version=2)
+            await project.node.fork("r", view.events, new_id="f", version=2, replace=True)
         else:
             await project.node.migrate("r", 2)
         assert (await project.view("f" if way == "fork" else "r", 3)).status == "completed"

@@ -66,6 +66,7 @@ def attempts_keep_their_policy(record):
         if options.get("once") and len(calls) > 1 + revivals + len(renewals):
             yield f"limits/an at_most_once {first.service} is repeated", first.key
         own_key = first.key.partition("/retry-")[0] if revivals else first.key
+        own_key = own_key.partition("/redo-")[0]
         if options.get("own_key", own_key) != own_key:
             yield "limits/a step does not get its own idempotency key", first.key
         if first.service != "work":

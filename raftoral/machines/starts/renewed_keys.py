@@ -1,0 +1,68 @@
+"""Renews the explicit idempotency keys of compensated steps for a run that does their work again.
+
+A service that has seen a key ignores it, even if that work was undone since. A run that replaces or forks another
+therefore stores how often each such key was *spent*, and sends it with that number. Its children inherit the numbers.
+Keys of work that stands are sent unchanged, so that the service still deduplicates it.
+
+A command carries the numbers as entries of the form ``NUMBER DIGEST``.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import UsageError
+from raftoral.ids import RunId
+from raftoral.machines import keyspace
+from raftoral.machines.records import runs
+from raftoral.machines.retry import explicit_keys
+from raftoral.replay import history
+from raftoral.replay.effects.sagas import UNDO
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from raftoral.kv import Reader
+    from raftoral.machines.context import CommandContext
+
+_ENTRY: Final = re.compile(r"([0-9]{1,9}) ([0-9a-f]{32})")
+
+
+def to_send(reader: Reader, run_id: RunId, key: str, stored: bytes) -> str:
+    """Return an explicit key with its number, if it has one. ``stored`` is as in `explicit_keys.identity`."""
+    number = reader.get(keyspace.renewed_key(run_id, explicit_keys.digest(stored)))
+    return key if number is None else f"{key}/redo-{number.decode()}"
+
+
+def of_run(reader: Reader, run_id: str) -> list[str]:
+    """Return the entries with which a run sends its keys."""
+    return _entries(_numbers(reader, RunId(run_id)))
+
+
+def after_run(reader: Reader, run_id: RunId) -> list[str]:
+    """Return the entries for a run that does the work of this one again."""
+    numbers, stored = _numbers(reader, run_id), runs.history(reader, run_id)
+    if any(UNDO.encode() in data for data in stored):  # Most histories need no decoding.
+        for digest in explicit_keys.spent([*map(history.decode, stored)]):
+            numbers[digest] = numbers.get(digest, 0) + 1
+    return _entries(numbers)
+
+
+def store(context: CommandContext, run_id: RunId, entries: Iterable[str]) -> None:
+    """Give a run some entries. Of several for one key, the highest number applies."""
+    for entry in entries:
+        if (match := _ENTRY.fullmatch(entry)) is None:
+            raise UsageError(f"{entry!r:.60} is no renewal of a key")
+        key = keyspace.renewed_key(run_id, match[2])
+        if int(match[1]) > int(context.txn.get(key) or 0):
+            context.txn.put(key, match[1].encode())
+
+
+def _numbers(reader: Reader, run_id: RunId) -> dict[str, int]:
+    prefix = keyspace.renewed_key(run_id, "")
+    return {key[len(prefix) :].decode(): int(number) for key, number in reader.scan(prefix)}
+
+
+def _entries(numbers: Mapping[str, int]) -> list[str]:
+    return [f"{number} {digest}" for digest, number in sorted(numbers.items())]

@@ -1,0 +1,83 @@
+"""A run that repeats compensated work sends its explicit keys anew, and all others unchanged."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftoral import CallWorkflow, Compute, Registry, Saga, activity, current_attempt, durable
+from tests.runtime.virtual_node import virtual_node
+from tests.virtual import in_virtual_time
+
+SENT, NO_SEAT = [], []
+
+
+class FullError(Exception):
+    """No seat is left."""
+
+
+@activity(idempotent=True)
+async def bank() -> None:
+    """Note the key."""
+    SENT.append(current_attempt().idempotency_key)
+
+
+@activity(idempotent=True, raises=(FullError,))
+async def seat() -> None:
+    """Fail while the flight is full."""
+    if NO_SEAT:
+        raise FullError
+
+
+def paid_seat():
+    """Refund the fare if there is no seat."""
+    refund = Compute("refund", bank).idempotency_key("refund")
+    yield from Compute("fare", bank).idempotency_key("fare").undone_by(lambda _: refund)
+    yield from Compute("seat", seat)
+
+
+@durable
+def flight(depth: int):
+    """Take a fee that stands, and book in a descendant at that depth."""
+    if depth:
+        yield from CallWorkflow("leg", flight, depth - 1)
+    else:
+        yield from Compute("fee", bank).idempotency_key("fee")
+        yield from Saga(paid_seat())
+
+
+@asynccontextmanager
+async def refunded(depth):
+    """Yield a node on which run ``r`` has failed after its refund."""
+    SENT.clear()
+    NO_SEAT[:] = [True]
+    async with virtual_node(Registry.of(flight, bank, seat)) as node:
+        await node.start(flight, depth, id="r")
+        await node.reaches("r", "failed")
+        assert SENT == ["fee", "fare", "refund"]
+        SENT.clear()
+        yield node
+
+
+@pytest.mark.parametrize("depth", [0, 2])
+@in_virtual_time
+async def test_each_restart_renews_the_keys_of_compensated_work(depth):
+    """That includes the compensation's own key."""
+    async with refunded(depth) as node:
+        for number in 1, 2:
+            await node.start(flight, depth, id="r", policy="retry_failed")
+            await asyncio.sleep(5)
+            assert ["fee", f"fare/redo-{number}", f"refund/redo-{number}"] == SENT
+            SENT.clear()
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@in_virtual_time
+async def test_the_forks_of_a_run_share_its_renewed_keys(depth):
+    """So the service takes the fare once more, and only once."""
+    async with refunded(depth) as node:
+        NO_SEAT.clear()
+        for fork in "fg":
+            await node.fork("r", 1, new_id=fork)
+            await node.reaches(fork, "completed")
+        assert SENT == ["fee", "fare/redo-1"] * 2
