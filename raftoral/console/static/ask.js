@@ -104,16 +104,20 @@ async function call(url, body) {
     return text;
   }
 
-  // Returns the bodies that a bulk action sends to one run. For verdicts, the form names the fields that a hold must have.
+  // Returns the bodies that a bulk action sends to one run, and whether one may repeat work.
+  // For verdicts, the form names the fields that a hold must have.
   async function requestsFor(form, run) {
     const body = JSON.parse(form.dataset.body);
-    if (form.dataset.each !== "resolve") return [{ ...body, generation: run.generation }];
-    const isCut = run.holds.length >= form.dataset.holdsListed;
-    const { holds } = isCut ? JSON.parse(await call(`${base}/v1/runs/${encodeURIComponent(run.id)}`)) : run;
-    return holds
+    if (form.dataset.each !== "resolve") return { requests: [{ ...body, generation: run.generation }], mayRepeat: run.id.includes("/") };
+    const needsDetails = body.in_doubt || run.holds.length >= form.dataset.holdsListed;
+    const shown = needsDetails ? JSON.parse(await call(`${base}/v1/runs/${encodeURIComponent(run.id)}`)) : run;
+    const holds = shown.holds
       .filter(hold => Object.entries(body).every(([name, value]) => hold[name] === value))
-      .filter(hold => !hold.ended && !(hold.in_doubt && hold.at_most_once))
-      .map(hold => ({ step: hold.path, verdict: "again", held_since: hold.since }));
+      .filter(hold => !hold.ended && !(hold.in_doubt && hold.at_most_once));
+    return {
+      requests: holds.map(hold => ({ step: hold.path, verdict: "again", held_since: hold.since })),
+      mayRepeat: body.in_doubt && !shown.attempts.some(each => each.activity === body.activity && each.repeatable),
+    };
   }
 
   // Returns the runs that a bulk action applies to, each with its requests. It stops once it has more than the form takes.
@@ -122,8 +126,8 @@ async function call(url, body) {
     for (let url = form.action; url && found.length <= form.dataset.size;) {
       const { runs, after } = JSON.parse(await call(url));
       for (const run of runs) {
-        const requests = await requestsFor(form, run);
-        if (requests.length) found.push({ ...run, requests });
+        const planned = await requestsFor(form, run);
+        if (planned.requests.length) found.push({ ...run, ...planned });
       }
       url = runs.length && after && `${form.action}&after=${encodeURIComponent(after)}`;
     }
@@ -138,12 +142,12 @@ async function call(url, body) {
     const matching = await matchingRuns(form), listed = matching.slice(0, form.dataset.size);
     $(".cut", form).hidden = listed.length === matching.length;
     const count = number => `${number} run${number === 1 ? "" : "s"}`;
-    const topLevel = listed.filter(run => !(isRetry && run.id.includes("/")));
-    $(".children", form).hidden = topLevel.length === listed.length;
-    $(".children span", form).textContent = `Include ${count(listed.length - topLevel.length)} that a parent started.`;
+    const safe = listed.filter(run => !run.mayRepeat);
+    $(".children", form).hidden = safe.length === listed.length;
+    $(".children span", form).textContent = `Include ${count(listed.length - safe.length)} ${isRetry ? "that a parent started" : "whose step is not idempotent"}.`;
     box.onchange = () => {
-      form.runs = box.checked ? listed : topLevel;
-      $(".cli", form).textContent = box.checked ? `${command} --children` : command;
+      form.runs = box.checked ? listed : safe;
+      $(".cli", form).textContent = box.checked ? `${command} ${isRetry ? "--children" : "--in-doubt"}` : command;
       $(".chosen", form).textContent = count(form.runs.length) + (form.runs.length ? `: ${form.runs.map(run => run.id).join(", ")}` : "");
       submit.textContent = form.dataset.label.replace(/^Retry( all)?( [\d,]+)?/, `Retry ${form.runs.length}`);
     };
