@@ -67,11 +67,23 @@ def test_show_names_the_verdicts(node, capsys):
     assert (node.wait("lost").result, CALLS) == ("é", ["ship"])
 
 
-@pytest.mark.parametrize(("verdict", "left"), [("--again", {"once"}), ("--fail", {"once", "lost"})])
-def test_bulk_leaves_out_what_it_could_do_twice(node, verdict, left):
-    """Those need a verdict each."""
-    assert main(["bulk", "resolve", verdict, "--yes"]) == 0
+@pytest.mark.parametrize(
+    ("verdict", "left"),
+    [
+        ("--again", {"lost", "once"}),
+        ("--again --in-doubt", {"once", "bug"}),
+        ("--fail", {"lost", "once", "keyed"}),
+    ],
+)
+def test_bulk_leaves_out_what_it_could_do_twice(node, verdict, left, capsys):
+    """An idempotent step may be repeated, whatever its outcome."""
+    FAULTS.update(keyed="lost")
+    with pytest.raises(RunHeld):
+        node.run(pay, "keyed retry", "keyed", id="keyed")
+    reset()
+    assert main(["bulk", "resolve", *verdict.split(), "--yes"]) == 0
     assert held(node) == left
+    assert ("add --in-doubt" in capsys.readouterr().out) == (verdict == "--again")
 
 
 def test_bulk_resolves_all_steps_of_a_run(node):

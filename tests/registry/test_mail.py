@@ -20,7 +20,7 @@ from raftoral import (
     Update,
     durable,
 )
-from raftoral.errors import InvalidInput
+from raftoral.errors import InvalidInput, UsageError
 from raftoral.registry.definition import python_definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.effects import Workflow
@@ -180,3 +180,15 @@ def test_what_was_taken_fits() -> None:
                 )
                 taken += 1
     assert taken > 5
+
+
+def test_one_signal_has_one_type_unless_their_union_is_declared() -> None:
+    """An early signal would meet the wrong wait."""
+
+    def form() -> Flow[None]:
+        yield from ReceiveSignal("form", str)
+        yield from ReceiveSignal("form", int)
+
+    with pytest.raises(UsageError, match="`form` as str and as int"):
+        Registry(workflows=[durable(form)])
+    Registry(workflows=[durable(signals={"form": str | int})(form)])

@@ -12,7 +12,15 @@ import msgspec
 import pydantic
 import pytest
 
-from raftoral import AsyncClient, Flow, InvalidInput, Node, ReceiveSignal, Registry, durable
+from raftoral import (
+    AsyncClient,
+    Flow,
+    InvalidInput,
+    Node,
+    ReceiveSignal,
+    Registry,
+    durable,
+)
 from raftoral.api.server import serve
 from raftoral.cli.shared.options import client
 from raftoral.convert.screening import check_bytes, check_objects, unknown_fields

@@ -57,3 +57,14 @@ async def test_each_time_during_a_bug_gets_a_run(repair):
         await asyncio.sleep(60)
         assert (await node.schedule("s")).fired > fired
         assert max(SEEN) == 1
+
+
+@in_virtual_time
+async def test_a_run_that_no_node_can_execute_blocks_no_later_time():
+    """Here its activity is missing."""
+    async with virtual_node(Registry()) as node:
+        await node.deploy(source(1, "(n + 1)"))
+        await node.put_schedule("s", "job", [0], when="every 1m")
+        await asyncio.sleep(245)
+        assert len(await node.list(status="parked")) >= 3
+        assert (await node.schedule("s")).left_out == 0
