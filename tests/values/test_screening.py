@@ -24,7 +24,9 @@ from raftoral import (
 from raftoral.api.server import serve
 from raftoral.cli.shared.options import client
 from raftoral.convert.screening import check_bytes, check_objects, unknown_fields
+from raftoral.errors import RunConflict
 from raftoral.registry.screening import UNKNOWN_FIELDS, Screening, log_once
+from raftoral.testing import World
 
 
 @dataclass
@@ -259,3 +261,16 @@ def test_base64_is_not_taken_for_text_unless_the_model_says_so(kind, raw, config
     with pytest.raises(InvalidInput, match="val_json_bytes") if is_refused else nullcontext():
         check_bytes([{"pdf": raw}], [list[model]], "x")
     check_bytes({"pdf": raw}, [make_dataclass("Plain", [("pdf", kind)])], "x")
+
+
+def test_the_world_refuses_what_a_node_refuses():
+    """A misspelt field in an input or a signal, and another time for a run."""
+    world = World(Registry(workflows=[bill]))
+    with pytest.raises(InvalidInput, match="did you mean seats"):
+        world.start(bill, {"seat": 5})
+    world.start(bill, Plan(), run_id="r", delay="1h")
+    with pytest.raises(InvalidInput, match="did you mean seats"):
+        world.signal("r", "change", {"seat": 5})
+    world.start(bill, Plan(), run_id="r", delay="1h")
+    with pytest.raises(RunConflict, match="is set for"):
+        world.start(bill, Plan(), run_id="r", delay="2h")

@@ -29,10 +29,10 @@ async def seat() -> None:
         raise FullError
 
 
-def paid_seat():
+def paid_seat(leg: int):
     """Refund the fare if there is no seat."""
-    refund = Compute("refund", bank).idempotency_key("refund")
-    yield from Compute("fare", bank).idempotency_key("fare").undone_by(lambda _: refund)
+    refund = Compute("refund", bank).idempotency_key(f"refund{leg}")
+    yield from Compute("fare", bank).idempotency_key(f"fare{leg}").undone_by(lambda _: refund)
     yield from Compute("seat", seat)
 
 
@@ -42,8 +42,8 @@ def flight(depth: int):
     if depth:
         yield from CallWorkflow("leg", flight, depth - 1)
     else:
-        yield from Compute("fee", bank).idempotency_key("fee")
-        yield from Saga(paid_seat())
+        yield from Compute("fee", bank).idempotency_key(f"fee{depth}")
+        yield from Saga(paid_seat(depth))
 
 
 @asynccontextmanager
@@ -54,7 +54,7 @@ async def refunded(depth):
     async with virtual_node(Registry.of(flight, bank, seat)) as node:
         await node.start(flight, depth, id="r")
         await node.reaches("r", "failed")
-        assert SENT == ["fee", "fare", "refund"]
+        assert SENT == ["fee0", "fare0", "refund0"]
         SENT.clear()
         yield node
 
@@ -67,7 +67,7 @@ async def test_each_restart_renews_the_keys_of_compensated_work(depth):
         for number in 1, 2:
             await node.start(flight, depth, id="r", policy="retry_failed")
             await asyncio.sleep(5)
-            assert ["fee", f"fare/redo-{number}", f"refund/redo-{number}"] == SENT
+            assert ["fee0", f"fare0/redo-{number}", f"refund0/redo-{number}"] == SENT
             SENT.clear()
 
 
@@ -80,4 +80,4 @@ async def test_the_forks_of_a_run_share_its_renewed_keys(depth):
         for fork in "fg":
             await node.fork("r", 1, new_id=fork)
             await node.reaches(fork, "completed")
-        assert SENT == ["fee", "fare/redo-1"] * 2
+        assert SENT == ["fee0", "fare0/redo-1"] * 2
