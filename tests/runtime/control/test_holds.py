@@ -371,7 +371,9 @@ def test_a_release_changes_a_held_call_only_without_doubt(tmp_path, error):
         assert (await app.start()).held
         await app.release(body)
         assert (await app.view()).held
-        assert "another idempotency key" in await app.refusal(body[:-1] + '.idempotency_key("k"))')
+        assert "another idempotency key" in await app.refusal(
+            body[:-1] + ".idempotency_key(str(7)))"
+        )
         if error is KeyError:
             await app.release(body.replace("bad", "good"))
         else:

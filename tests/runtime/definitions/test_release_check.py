@@ -374,11 +374,11 @@ async def test_a_step_in_its_first_attempt_keeps_its_name_call_and_key(
 ):
     """Its owner reports the attempt, and records it when it stops."""
     slow = {"    return Quote(5)": "    import asyncio\n    await asyncio.sleep(3600)"}
-    keyed = {'"hello")': '"hello").idempotency_key("private")'}
+    keyed = {'"hello")': '"hello").idempotency_key(str("private"))'}
     async with Hotel(tmp_path, encryption=keys if is_encrypted else None) as hotel:
         await hotel.open(nodes, slow, keyed, runs={"new": 0, "quoted": 1})
         owner = (await hotel.node().show("quoted")).owner - 1
-        edits = RENAMED_STEP, {"hello": "hi"}, {'"private")': f'"other"){MARK}'}
+        edits = RENAMED_STEP, {"hello": "hi"}, {'"private"))': f'"other")){MARK}'}
         refused = [hotel.code(), *(hotel.code(keyed, edit) for edit in edits)]
         marked = hotel.code(keyed, {'"hello")': f'"hi"){MARK}'})
         assert not (await hotel.check(marked)).is_refused

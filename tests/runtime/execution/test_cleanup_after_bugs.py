@@ -198,7 +198,8 @@ def test_an_encrypted_run_on_three_nodes(tmp_path):
         assert project.calls == ["book car", "send release", "undo car"]
 
 
-ALERT = 'except Exception:\n    yield from Compute("alert", "send", "alert")\n    raise'
+CATCH_ALL = "except Exception:  # raftoral: allow RPY36 because the bug must take its steps"
+ALERT = f'{CATCH_ALL}\n    yield from Compute("alert", "send", "alert")\n    raise'
 
 
 def test_a_matching_handler_sees_the_bug_and_blocks_no_release(tmp_path, caplog):
@@ -228,7 +229,7 @@ def test_an_encrypted_run_that_has_cleaned_up_blocks_no_release(parked_in, tmp_p
     """Its history has no step that shows the clean-up. If it was parked without a kind, its next owner adds that."""
     project = Project(tmp_path, encrypted=True)
     cleanup = 'yield from state.set("closed")'
-    handler = f"except Exception:\n    {cleanup}\n    raise"
+    handler = f"{CATCH_ALL}\n    {cleanup}\n    raise"
 
     @project.play
     async def _():
