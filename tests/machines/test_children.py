@@ -105,7 +105,7 @@ def test_the_end_of_a_child_is_taken_once() -> None:
     group = parent_and_child()
     group.settle(DONE, run_id=KID)
     assert deliver(group, 2, done=False) == ["ok", "told"]
-    assert group.history()[-1] == ChildEnded("kid", True, "fine")
+    assert group.history()[-1] == ChildEnded("kid", True, "fine", version=1)
     assert deliver(group, 2, done=False) == ["ok", "dropped"]
     assert group.kinds() == ["RunStarted", "ChildRequested", "ChildEnded"]
 
@@ -115,7 +115,7 @@ def test_a_failed_child_tells_its_failure() -> None:
     group = parent_and_child()
     group.settle(RunEnded("failed", FAILED), run_id=KID)
     deliver(group, 2)
-    assert group.history()[-1] == ChildEnded("kid", False, FAILED)
+    assert group.history()[-1] == ChildEnded("kid", False, FAILED, version=1)
 
 
 def test_a_child_is_kept_until_its_end_is_told() -> None:

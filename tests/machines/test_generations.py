@@ -383,7 +383,7 @@ def test_a_retried_child_is_told_again() -> None:
     assert sorted(group.waiting()) == [1]
     group.settle(RunEnded("completed", "at last"), run_id=kid)
     group.apply(commands.Delivered(1, 3, 1, command_of(group.waiting()[3])))
-    assert group.history()[-1] == ChildEnded("kid", True, "at last")
+    assert group.history()[-1] == ChildEnded("kid", True, "at last", version=1)
 
 
 def test_a_retry_counts_against_the_bound_of_live_runs(monkeypatch: pytest.MonkeyPatch) -> None:

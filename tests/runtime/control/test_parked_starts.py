@@ -26,7 +26,10 @@ from raftoral import (
     durable,
 )
 from raftoral.interface.explanations import why
-from raftoral.testing import run
+from raftoral.kv import Overlay
+from raftoral.machines.records import runs
+from raftoral.machines.runs import restored_runs
+from raftoral.testing import World, run
 from tests.waiting import until
 
 freed = []
@@ -188,6 +191,16 @@ def test_a_parked_start_outlasts_a_restart(tmp_path):
         assert second.show("patient/0/fare").park_code == "refused_start"
         second.deploy(fare("patient"))
         assert second.wait("patient").result == 14
+
+
+def test_a_restore_marks_a_parked_start():
+    """The lost cluster may have started it, and done its steps."""
+    world = World(registry())
+    world.start(plain, "absent")
+    world.run()
+    txn = Overlay(world.reader)
+    list(restored_runs.mark_runs(txn))
+    assert runs.find(txn, "run/0/fare").restored
 
 
 def test_a_test_names_the_child_that_cannot_start():
