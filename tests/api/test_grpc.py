@@ -138,11 +138,11 @@ def test_a_refusal_has_its_name_and_details(rpc):
 
 def test_an_unknown_field_is_a_warning_or_is_rejected(rpc):
     """A warning is printable ASCII, whatever the key."""
-    fields = {"name": "label", "input_json": json.dumps([{"txet": "", "界\n" * 200: ""}])}
+    fields = {"name": "label", "input_json": json.dumps([{"origin": "", "界\n" * 200: ""}])}
     _, call = rpc("Start", **fields)
     warnings = [value for key, value in call.trailing_metadata() if key == WARNING_KEY]
     assert (call.code(), len(warnings)) == (grpc.StatusCode.OK, 2)
-    assert "txet" in warnings[0]
+    assert "origin" in warnings[0]
     _, call = rpc("Start", {"raftoral-unknown-fields": "reject"}, **fields)
     assert call.code() == grpc.StatusCode.INVALID_ARGUMENT
 
