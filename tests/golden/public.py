@@ -40,7 +40,7 @@ RETURNED = {
 """Classes that the library constructs, like all views: their members are public, their constructors are not."""
 
 PLUMBING = {
-    "World": "paced propose reader random_below is_limited held_step wait_at",
+    "World": "paced propose reader random_below is_limited repetition held_step wait_at",
     "Activity": "with_arguments",
     "Call": "of_activity of_ask of_child",
     "Coverage": "begin",

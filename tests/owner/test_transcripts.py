@@ -26,6 +26,7 @@ from raftoral.owner import interruptions, protocol
 from raftoral.owner.core import RunOwner
 from raftoral.registry.python import start_python
 from raftoral.replay.display.describe import describe
+from raftoral.replay.effects.repetition import Repetition
 from raftoral.replay.history import decode
 from raftoral.replay.interpreter import Replay
 from tests import transcript
@@ -69,7 +70,7 @@ class Story:
 
     def repetition(self, wait):
         """Return what the call declares."""
-        return wait.effect.call.repetition
+        return Repetition.of(wait.effect.call)
 
     def is_limited(self, wait: ComputeWait) -> bool:
         """Return whether a step has a queue."""

@@ -45,6 +45,7 @@ from raftoral.replay.effects import (
     scope,
     undo_now,
 )
+from raftoral.replay.effects.repetition import Repetition
 from raftoral.replay.history import (
     AttemptClaimed,
     CallbackEnded,
@@ -472,7 +473,7 @@ class Gambler:
 
     def repetition(self, wait):
         """Return what the call declares."""
-        return wait.effect.call.repetition
+        return Repetition.of(wait.effect.call)
 
     def is_limited(self, _wait: ComputeWait) -> bool:
         """Tell that no step waits in a queue."""

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from raftoral.replay.effects.activities import Activity, Invocation
 
 
 class Repetition(IntEnum):
@@ -15,8 +19,8 @@ class Repetition(IntEnum):
     """``idempotent=True``: also after an attempt that may have done the work."""
 
     @classmethod
-    def of(cls, *, retry: bool, idempotent: bool) -> Repetition:
-        """Return the meaning of the options of `activity`."""
-        if idempotent:
+    def of(cls, declaring: Activity[..., Any] | Invocation) -> Repetition:
+        """Return what an activity declares, or a call as far as its caller knows its activity."""
+        if declaring.idempotent:
             return cls.ALWAYS
-        return cls.AFTER_REFUSAL if retry else cls.NEVER
+        return cls.AFTER_REFUSAL if declaring.retry else cls.NEVER

@@ -26,6 +26,7 @@ from raftoral.errors import (
     Unavailable,
     UsageError,
 )
+from raftoral.replay.effects.repetition import Repetition
 from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution.remote import contract_checks, protocol
 from raftoral.runtime.execution.remote.protocol import POOLS
@@ -296,8 +297,8 @@ class Link:
 
     async def _declare(self) -> None:
         """Say which activities may be attempted again, for the steps that call them by name."""
-        activities = self.taker.activities.items()
-        if repetitions := {name: each.repetition for name, each in activities if each.repetition}:
+        repetitions = {name: Repetition.of(each) for name, each in self.taker.activities.items()}
+        if any(repetitions.values()):
             with suppress(InvalidInput):  # A node of 1.2 neither knows nor needs this request.
                 await self._call("declare", protocol.Declare(self.session, repetitions))
 
