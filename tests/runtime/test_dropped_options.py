@@ -3,7 +3,6 @@
 import asyncio
 import functools
 import logging
-from contextlib import suppress
 from datetime import UTC, datetime
 
 import httpx
@@ -83,7 +82,6 @@ def has_only(found, text, count=1):
         ({"queue": "keyed"}, "a start without a key", {"key": 0}),
         ({"queue": plain, "key": "a"}, "`per_key` or `fair`", {"queue": Queue("f", fair=True)}),
         ({"queue": Queue("plain", concurrency=1)}, "are ignored", {"queue": "plain"}),
-        ({"request": "q"}, "`request` has no effect", {"id": "one"}),
         ({"policy": "retry_failed"}, "`policy` has no effect", {"id": "two"}),
     ],
 )
@@ -94,6 +92,12 @@ def test_a_start_warns_at_its_callers_line(node, found, options, text, fix):
             caller.start_run(ping.task, **options)
             caller.start_run(ping.task, **options | fix)
     assert has_only(found, text, 2)
+
+
+def test_a_request_without_an_id_is_refused(node):
+    """Its duplicate would start another run."""
+    with pytest.raises(UsageError, match="pass its value as `id`"):
+        node.start_run(ping.task, request="q")
 
 
 @pytest.mark.long
@@ -108,7 +112,9 @@ def test_every_path_has_the_warning(node, found):
     World(REGISTRY, real=True).start(ping.task, key="a")
     assert main(["run", "ping", "--queue", "keyed", "--node", node.url]) == 0
     body = httpx.post(
-        f"{node.url}/v1/runs", json={"name": "ping", "key": "a", "request": "q"}, trust_env=False
+        f"{node.url}/v1/runs",
+        json={"name": "ping", "key": "a", "policy": "reject"},
+        trust_env=False,
     ).json()
     assert ["`key`" in each.message for each in found] == [True] * 3
     assert len(body["input_warnings"]) == 2
@@ -189,13 +195,12 @@ def test_a_delay_of_rwf(node, found):
 
 
 @pytest.mark.parametrize("time", ["09.30Z", "09:30+05.30"])
-def test_a_point_for_a_colon_is_not_silent(node, found, time):
-    """Some Pythons refuse it."""
+def test_a_point_for_a_colon_is_refused(node, found, time):
+    """Some Pythons would read it as a fraction of a second."""
     node.start_run(ping.task, start_at="2100-01-01T09:30:00.5+05:30")
     assert not found
-    with suppress(InvalidInput):
+    with pytest.raises(InvalidInput):
         node.start_run(ping.task, start_at=f"2100-01-01T{time}")
-        assert has_only(found, "write a colon")
 
 
 def test_a_schedule_that_never_fires(node, found):

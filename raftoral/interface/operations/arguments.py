@@ -28,7 +28,6 @@ from raftoral.convert import (
 )
 from raftoral.errors import CorruptionError, InvalidInput, UsageError
 from raftoral.ids import ID_LENGTH_MAX, fit_id
-from raftoral.registry.screening import warn_caller
 from raftoral.replay.effects import Queue, as_span
 from raftoral.values import EPOCH, INT_MAX, format_span, member_names, millis_of, span_of
 from raftoral.values.limits import VALUE_BYTES_MAX, without_large
@@ -251,14 +250,14 @@ def check_time(value: object) -> datetime:
     if not isinstance(time, datetime) or time.utcoffset() is None:
         raise expected("a time with a time zone, such as 2026-11-25T09:00:00Z", value)
     if isinstance(value, str):
-        warn_of_fraction(value)
+        check_fraction(value)
     return time
 
 
-def warn_of_fraction(time: str) -> None:
-    """Warn of an ISO 8601 time with a point after its hour or minute, which Python reads as a part of a second."""
+def check_fraction(time: str) -> None:
+    """Raise `InvalidInput` for an ISO 8601 time with a point after its hour or minute, which Python misreads."""
     if _EARLY_FRACTION.search(time):
-        warn_caller(
+        raise InvalidInput(
             "in a time, the digits after a point or comma are a fraction of a second; "
             "write a colon before minutes and seconds, as in 09:30+05:30"
         )
