@@ -134,7 +134,7 @@ def desk(size: int):
     ("declared", "argument", "result"),
     [
         ("string -> Seat", '"ann"', ["ann", "4"]),
-        ("int -> Seat", "1", "has not ended: it is parked"),
+        ("int -> Seat", "1", "would park run.*book"),
         ("string -> Other", '"ann"', "result.row is missing"),
     ],
 )

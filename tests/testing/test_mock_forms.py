@@ -11,13 +11,14 @@ from raftoral import (
     Compute,
     ContinueAsNew,
     Flow,
+    InvalidInput,
     Parallel,
     Registry,
     WorkflowFailed,
     activity,
     durable,
 )
-from raftoral.errors import NonDeterminismError, UsageError
+from raftoral.errors import UsageError
 from raftoral.testing import InTurn, Takes, World, crash_at_every_event, run, run_twice
 from raftoral.testing.world import START_TIME
 
@@ -169,8 +170,8 @@ def test_a_lost_attempt_does_not_use_up_an_outcome(second: str, span: str) -> No
     assert crash_at_every_event(both, second, mocks={"a": mock, "b": mock}).result == 1
 
 
-def test_a_parent_names_the_annotation_of_a_child_that_returned_another_type() -> None:
-    """The child completes, and the parent's error gives the cause."""
+def test_a_child_that_returns_another_type_ends_the_test() -> None:
+    """A node would park the child."""
 
     @durable
     def count() -> Flow[int]:
@@ -180,6 +181,5 @@ def test_a_parent_names_the_annotation_of_a_child_that_returned_another_type() -
     def parent() -> Flow[int]:
         return (yield from CallWorkflow("child", count))
 
-    assert run(count, mocks={"count": None}).status == "completed"
-    with pytest.raises(NonDeterminismError, match="its annotation does not allow"):
+    with pytest.raises(InvalidInput, match="a bug in workflow count: its result cannot be stored"):
         run(parent, children=[count], mocks={"count": None})

@@ -302,11 +302,11 @@ class CallChecks:
         is_complete = len(responses) == len(self._routing.nodes())
         # Release 1.2 does not send the last item.
         cautions = {
-            node: each[-1] if each[len(calls) :] else () for node, each in responses.items()
+            node: each[len(calls)] if each[len(calls) :] else () for node, each in responses.items()
         }
         results: dict[Call, list[str]] = {}
         for at, call in enumerate(calls):
-            known = [
+            known: list[list[str]] = [
                 [*map(Caution, each[at])] if at in cautions[node] else each[at]
                 for node, each in responses.items()
                 if each[at] is not None

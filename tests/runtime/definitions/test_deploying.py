@@ -38,7 +38,7 @@ def test_a_text_is_compiled_in_another_thread_than_the_loops(
     async def deploy() -> None:
         asyncio.get_running_loop().call_soon(turned.set)
         definitions = deploying.DefinitionService(
-            cast("Any", SimpleNamespace(check_room=lambda _group: None))
+            cast("Any", SimpleNamespace(check_room=lambda _group: None, serve_plain=Mock()))
         )
         with pytest.raises(DefinitionRefused, match="contains no workflow"):
             await definitions.deploy_text("empty.rwf", "const A = 1")
@@ -62,7 +62,9 @@ def test_listing_reads_each_version_a_fixed_number_of_times():
             standing = catalog.Standing(at=1, percent=10 if (name, version) == ("b", 30) else 100)
             catalog.add(state, replace(first, name=name, version=version), standing)
     state.get.reset_mock()
-    views = deploying.DefinitionService(SimpleNamespace(topology=state)).definitions()
+    views = deploying.DefinitionService(
+        SimpleNamespace(topology=state, serve_plain=Mock())
+    ).definitions()
     shares = {(each.name, each.version): each.share for each in views if each.share}
     assert shares == {("a", 30): 100, ("b", 29): 90, ("b", 30): 10}
     assert state.get.call_count <= 2 * len(views) == 120

@@ -10,7 +10,6 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from raftoral.errors import RaftoralError
-from raftoral.ids import RunId
 from raftoral.machines.commands import Forget
 from raftoral.machines.records import runs
 from raftoral.machines.runs import retention
@@ -19,7 +18,7 @@ from raftoral.system.loggers import OwnLogger
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftoral.ids import GroupId, Millis
+    from raftoral.ids import GroupId, Millis, RunId
     from raftoral.runtime.base.routing import Routing
 
 log = OwnLogger("raftoral.node")
@@ -69,9 +68,9 @@ class KeptChildren:
         await asyncio.gather(*(fetch(*each) for each in by_group.items()))
         return found
 
-    async def _serve_live_keys(self, group: GroupId, run_ids: list[str]) -> list[int | None]:
+    async def _serve_live_keys(self, group: GroupId, run_ids: list[RunId]) -> list[int | None]:
         self._routing.check_here([group])
         await self._routing.barrier(group)
         self._routing.check_here([group])
-        found = (runs.find(self._routing.state(group), RunId(each)) for each in run_ids)
+        found = (runs.find(self._routing.state(group), each) for each in run_ids)
         return [run.keys if run is not None and run.live else None for run in found]
