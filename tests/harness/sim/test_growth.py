@@ -126,7 +126,7 @@ def test_no_call_fails_during_two_growths():
             for _ in range(6):
                 cluster.load.race(pause_s=4)
             cluster.grow(count)
-        cluster.sleep(3)
+        cluster.sleep(10)  # Long enough for the load to start an id again whose run was purged.
         cluster.is_loaded = False
 
     cluster = Directed(story)
