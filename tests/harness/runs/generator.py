@@ -14,7 +14,12 @@ from raftoral.interface.views import Overlap, Policy
 from tests.harness.runs.bugs import add_bugs, twin_story
 from tests.harness.runs.coordination import add_coordination
 from tests.harness.runs.hazards import add_hazards
-from tests.harness.runs.holds import add_late_verdicts, let_rivals_lose, with_holds
+from tests.harness.runs.holds import (
+    add_bulk_verdicts,
+    add_late_verdicts,
+    let_rivals_lose,
+    with_holds,
+)
 from tests.harness.runs.loops import looping_story
 from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
@@ -163,6 +168,7 @@ def _story(seed, without):
         add_hazards(story, Random(f"hazards {seed}"))
     if seed >= WITH_HOLDS and (seed % 2 or ONLY_HOLDS <= seed < WITH_BUGS):
         story = with_holds(story, Random(f"holds {seed}"))
+        add_bulk_verdicts(story, Random(f"bulk verdicts {seed}"))
         if seed >= WITH_LATE_VERDICTS:
             add_late_verdicts(story, Random(f"late verdicts {seed}"))
     if seed >= WITH_BUGS and seed % 5 in (1, 2):

@@ -139,6 +139,13 @@ def _add_operator(story, random):
         actions.insert(random.randint(0, len(actions) - ("id_retention" in story)), action)
 
 
+def add_bulk_verdicts(story, random):
+    """Let some verdicts be the default of `bulk resolve --again`."""
+    for action in story["actions"]:
+        if action["do"] == "resolve" and random.random() < 0.4:
+            action["bulk"] = True
+
+
 def add_late_verdicts(story, random):
     """Follow some stops of a run with a verdict on a step that they leave in doubt, and with a retry."""
     actions = story["actions"]

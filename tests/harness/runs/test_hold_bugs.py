@@ -43,6 +43,9 @@ STORIES = {
     "take a bug for no work": story("late_bug"),
     "give a compensation up": failing_saga(script=["no"]),
     "list no failed compensation": failing_saga(script=["no"], raises=["Exception"]),
+    "offer a late refusal to bulk verdicts": story(
+        "late_busy", {"do": "resolve", "bulk": True}, bare=True
+    ),
     "retry any activity": story("late_busy", bare=True),
     "take a count for a promise": story("lost", tries=3),
     "let a saga repeat any step": story("lost", {"do": "cancel"}, kind="book"),

@@ -25,10 +25,20 @@ async def _true_verdict(player, view, path, *, again):
     return {"verdict": "done", "result": done[-1].result} if done else {"verdict": "fail"}
 
 
+def _is_taken_in_bulk(view, hold):
+    """Return whether `bulk resolve --again` takes a step by default, without a look at its service."""
+    is_repeatable = any(each.repeatable for each in view.attempts if each.path == hold.path)
+    return not hold.ended and (is_repeatable or not hold.in_doubt)
+
+
 async def resolve(player, action, view, hold):
     """Resolve a hold. The request may be sent ``twice``, and a second operator may send the same verdict ``late``."""
     again = action.get("again") and not hold.ended
     options = await _true_verdict(player, view, hold.path, again=again)
+    if action.get("bulk") and _is_taken_in_bulk(view, hold):
+        options = {"verdict": "again"}
+    else:
+        action = action | {"bulk": False}
     options |= {"by": "ann", "held_since": hold.since} if "signed" in action else {}
     name = f"verdict{len(player.record.requests)}"
 

@@ -139,6 +139,7 @@ def only_repeatable_work_is_repeated(record):
             each
             for each in record.accepted(first.run, "resolve")
             if subject_of(each.name) == first.path
+            and (not each.action.get("bulk") or record.services.is_hidden(first.key))
         ]
         for one, other in pairwise([*step.calls, None]):
             if not one.has_worked:
