@@ -47,6 +47,7 @@ class Compensations:
             return None
         caller.blocked = step
         step.sequential = not rules.compensates_concurrently
+        step.records_failure = rules.records_unbuilt_compensations
         return self.new_branch(caller, step)
 
     def new_branch(self, caller: Branch, step: Compensate) -> Branch:

@@ -25,8 +25,8 @@ def parked(obstacle):
 
 
 def test_each_kind_that_an_owner_reports_has_a_row():
-    """Only the group knows that no member is up."""
-    assert {*Kind} - {*TABLE} == {Kind.UNASSIGNED}
+    """Only the group knows that no member is up, or that no version accepts a start."""
+    assert {*Kind} - {*TABLE} == {Kind.UNASSIGNED, Kind.REFUSED_START}
 
 
 @pytest.mark.sampled

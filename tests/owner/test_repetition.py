@@ -15,6 +15,11 @@ from raftoral import (
     current_attempt,
     durable,
 )
+from raftoral.errors import UsageError
+from raftoral.machines.commands import RetryRun, Terminate
+from raftoral.owner.failure_table import Action, Facts, judge
+from raftoral.replay.effects.repetition import Repetition
+from raftoral.replay.errors.error_kinds import ErrorKind
 from raftoral.testing import World
 
 
@@ -32,12 +37,26 @@ def failed_assertion():
     assert not "paid"
 
 
+def wrapped_bug():
+    """Replace an unexpected error by one of the application."""
+    try:
+        {}["id"]
+    except KeyError:
+        raise RuntimeError("the payment has failed") from None
+
+
 class Refused(Exception):
     """An error of the application."""
 
 
 LOST, REFUSAL, OWN = map(raising, (TimeoutError(), ConnectionRefusedError(), Refused()))
-BUGS = (lambda: {}["id"], lambda: json.loads("<html>"), lambda: int("x"), failed_assertion)
+BUGS = (
+    lambda: {}["id"],
+    lambda: json.loads("<html>"),
+    lambda: int("x"),
+    failed_assertion,
+    wrapped_bug,
+)
 
 
 def play(fault, option=lambda step: step, *, by_name=False, cancels=False, **declared):
@@ -189,3 +208,63 @@ def test_a_refund_that_fails_stays_listed_although_the_code_catches_it(is_given_
     world.resolve("r", "undo/pay", "done")
     world.run()
     assert (world.status("r"), world.holds("r")) == ("completed", [])
+
+
+def sold_out(undo, *, catches):
+    """Run a saga that fails after a charge, whose refund is refused. ``undo`` builds that."""
+
+    def steps():
+        yield from Compute("pay", "charge").undone_by(undo)
+        raise WorkflowFailed("SoldOut")
+
+    @durable("order")
+    def order():
+        try:
+            yield from Saga(steps())
+        except WorkflowFailed:
+            if not catches:
+                raise
+
+    world = World(Registry.of(order), mocks={"charge": "p-1", "refund": Refused()})
+    world.start("order", run_id="r")
+    world.run()
+    return world
+
+
+def debts(world):
+    """Return the path and the error of each entry whose step has ended."""
+    return [(each.path, each.error) for each in world.holds("r") if each.ended]
+
+
+def test_a_compensation_that_cannot_be_built_stays_listed():
+    """The code has caught that."""
+    world = sold_out(lambda _: raising(WorkflowFailed("NoReceipt"))(), catches=True)
+    assert (world.status("r"), debts(world)) == ("completed", [("undo/pay", "NoCompensation")])
+
+
+def test_so_does_one_that_is_held_when_its_run_is_terminated():
+    """It is not in doubt."""
+    world = sold_out(lambda _: Compute(None, "refund"), catches=True)
+    world.propose(Terminate("r", ""))
+    assert debts(world) == [("undo/pay", "Refused")]
+
+
+def test_a_retry_does_not_repeat_a_refund_that_was_made_by_hand():
+    """It is refused."""
+    world = sold_out(lambda _: Compute(None, "refund").raises(Refused), catches=False)
+    world.resolve("r", "undo/pay", "done")
+    with pytest.raises(UsageError, match="`undo/pay` of run r was done by hand"):
+        world.propose(RetryRun("r", 0, thorough=True))
+
+
+@pytest.mark.parametrize(
+    ("kind", "repetition", "expected"),
+    [
+        (ErrorKind.RESEND_REFUSED, Repetition.ALWAYS, (Action.RAISE, False)),
+        (ErrorKind.RESEND_REFUSED, Repetition.AFTER_REFUSAL, (Action.HOLD, True)),
+        (ErrorKind.RESEND_DENIED, Repetition.ALWAYS, (Action.HOLD, True)),
+    ],
+)
+def test_a_declared_refusal_of_a_resend(kind, repetition, expected):
+    """Only a service that recognizes the key would have responded with the earlier result."""
+    assert judge(Facts(kind, is_declared=True, is_named=True, repetition=repetition)) == expected

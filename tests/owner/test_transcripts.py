@@ -69,8 +69,8 @@ class Story:
         return below // 2
 
     def repetition(self, wait):
-        """Return what the call declares."""
-        return Repetition.of(wait.effect.call)
+        """Return what the call declares. An activity that it only names has ``retry=True``."""
+        return max(Repetition.of(wait.effect.call), Repetition.AFTER_REFUSAL)
 
     def is_limited(self, wait: ComputeWait) -> bool:
         """Return whether a step has a queue."""

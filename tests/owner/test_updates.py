@@ -30,7 +30,7 @@ from raftoral.machines import commands
 from raftoral.machines.runs import mail
 from raftoral.owner import capacity
 from raftoral.replay import history as h
-from raftoral.replay.rules import CURRENT, RELEASE_0_4
+from raftoral.replay.rules import CURRENT, RELEASE_0_4, RELEASE_1_2
 from tests.runtime import executors
 from tests.runtime.virtual_node import virtual_node
 
@@ -97,7 +97,8 @@ async def test_a_timer_yields_to_all_older_messages(shape, cause):
             send(cluster, number, bid, shape)
 
     async with executors.cluster(*[executors.registry(lot)] * 3) as cluster:
-        start(cluster, lot, shape=shape)
+        # Only earlier rules set an invalid signal aside. Now it parks the run.
+        start(cluster, lot, RELEASE_1_2 if shape == "signal" else CURRENT, shape=shape)
         await cluster.until(lambda: has(cluster, h.TimerStarted))
         if cause == "in flight":
             commit = cluster.commit
@@ -282,7 +283,7 @@ def test_a_timer_does_not_fire_before_a_time_with_microseconds(kind):
     @durable
     def nap():
         waits = {"until": SleepUntil(clock + span), "sleep": Sleep(span)}
-        yield from waits.get(kind) or ReceiveSignal("s", int).timeout(span)
+        yield from waits.get(kind, ReceiveSignal("s", int).timeout(span))
         return (yield from Now())
 
     assert testing.run(nap, clock=clock).result == clock + timedelta(milliseconds=1001)

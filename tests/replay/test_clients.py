@@ -155,8 +155,8 @@ HTTP = {
     "cut": "lost",
     "303": "lost",
     "see 429": "lost",
-    "see 404": "lost",
-    "see 400": "lost",
+    "see 404": "resend_denied",
+    "see 400": "resend_refused",
 }
 
 
@@ -177,7 +177,7 @@ def test_a_retry_adapter_hides_neither_the_status_nor_its_resend():
 
     retry = Retry(2, status_forcelist=[429, 503])
     expected = {"429": "lost", "503": "lost", "crash": "lost", "reset 408": "lost"}
-    expected |= {"reset 412": "lost", "412": "denied"}
+    expected |= {"reset 412": "resend_denied", "412": "denied"}
     assert kinds_by_script(partial(_by_requests, retry=retry), expected) == expected
 
 
@@ -192,7 +192,7 @@ def test_a_library_that_passes_an_error_on_may_have_resent():
     import tenacity
 
     retrying = tenacity.Retrying(stop=tenacity.stop_after_attempt(2), reraise=True)
-    expected = {"crash": "lost", "reset 412": "lost", "reset 400": "lost"}
+    expected = {"crash": "lost", "reset 412": "resend_denied", "reset 400": "resend_refused"}
     assert kinds_by_script(partial(retrying, _by_httpx), expected) == expected
     once = tenacity.Retrying(stop=tenacity.stop_after_attempt(1), reraise=True)
     assert kinds_by_script(partial(once, _by_httpx), ["412"]) == {"412": "denied"}
@@ -202,12 +202,15 @@ def test_a_redirect_adds_doubt_only_after_a_request_that_can_work():
     """By default httpx follows none, and reports it as an error."""
     import httpx
     import requests
+    import tenacity
 
     def read(url):
         requests.get(url, timeout=PATIENT).raise_for_status()
 
     expected = {"see 404": "denied", "see 429": "busy", "303": "unsent"}
     assert kinds_by_script(read, expected) == expected
+    retrying = tenacity.Retrying(stop=tenacity.stop_after_attempt(2), reraise=True)
+    assert kinds_by_script(partial(retrying, read), ["404"]) == {"404": "denied"}
     unfollowed = kinds_by_script(lambda url: httpx.post(url).raise_for_status(), ["see"])
     assert unfollowed == {"see": "bug"}
 
@@ -281,7 +284,7 @@ def test_an_sdk_proves_a_refusal_only_by_its_count_of_resends(name):
     assert kinds_by_script(partial(client, retries=0), ONE_REQUEST | own) == ONE_REQUEST | own
     resent = dict.fromkeys(["crash", "reset 429"], "lost")
     if name != "stripe":  # It keeps no count, but sends an idempotency key of its own.
-        resent |= dict.fromkeys(["reset 400", "reset 412"], "lost")
+        resent |= {"reset 400": "resend_refused", "reset 412": "resend_denied"}
     assert kinds_by_script(client, resent) == resent
 
 
@@ -307,7 +310,7 @@ def test_a_response_that_botocore_cannot_parse_is_lost():
 )
 def test_an_error_event_in_a_stream_is_like_its_status(name, event):
     """The response itself has the status 200."""
-    expected = {event: "lost", "invalid_request_error": "bug"}
+    expected = {event: "lost", "invalid_request_error": "bug" if name == "openai" else "other"}
     assert kinds_by_script(partial(_by_model, name, stream=True), expected) == expected
 
 

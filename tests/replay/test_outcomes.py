@@ -295,7 +295,7 @@ def test_a_saga_stops_asking_a_service_that_never_tells(statuses):
     """After a day, its question is held."""
     responses = itertools.chain([504], itertools.cycle(statuses))
 
-    @activity("charge")
+    @activity("charge", idempotent=True)
     def charge() -> None:
         with urllib.error.HTTPError("/charges", next(responses), "", None, None) as error:
             raise error

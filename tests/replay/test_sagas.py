@@ -185,11 +185,12 @@ def test_after_three_failures_older_compensations_go_on() -> None:
     def trip() -> Flow[Any]:
         def body() -> Flow[Any]:
             yield from Compute("payment", charge, 30).compensate(refund, RESULT)
-            yield from Compute("room", work, "room").compensate("cancel", RESULT)
+            yield from Compute("room", work, "room").compensate(free, RESULT)
             yield from Compute("flight", "fly").raises("OutOfStock")
 
         return (yield from Saga(body()))
 
+    free = activity("cancel", retry=True)(lambda _room: None)
     gateway, told = Gateway(), []
 
     def cancel(_room: str) -> None:
@@ -433,7 +434,7 @@ def test_a_step_keeps_its_idempotency_key_over_a_retry() -> None:
 
     @durable
     def plain() -> Flow[str]:
-        return str((yield from Compute("payment", charge, 30).timeout("1m")))
+        return str((yield from Compute("payment", charge, 30).timeout("1m").retry(1)))
 
     gateway = Gateway()
     gateway.trouble = ["2m"]

@@ -161,10 +161,12 @@ def on_skipped(txn: Transaction, run: Run, path: str) -> Run:
     return run
 
 
-def on_run_ended(txn: Transaction, run: Run) -> Run:
+def on_run_ended(txn: Transaction, run: Run, *, keeps_compensations: bool) -> Run:
     """End the steps that are still held, and list those again that were being checked."""
     for hold in [each for each in of_run(txn, run) if each.is_checked or not each.has_ended]:
         _end(txn, run, hold, in_doubt=hold.in_doubt)
+        if keeps_compensations and not hold.in_doubt and hold.path.startswith(UNDO):
+            _put(txn, run, hold._replace(has_ended=True))
     return summarized(txn, run)
 
 

@@ -15,7 +15,7 @@ from raftoral.machines.retry import not_done
 from raftoral.machines.runs import held_runs, lifecycle, restored_runs
 from raftoral.machines.runs.appends import append_arrival, capacity_for_parts
 from raftoral.replay import history
-from raftoral.replay.effects.sagas import OUTCOME
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
 
 if TYPE_CHECKING:
     from raftoral.machines.base import Result
@@ -82,6 +82,8 @@ def _close(context: CommandContext, run: Run, hold: held_steps.Hold, verdict: st
         )
     if verdict == "fail":
         not_done.record(context, run, hold)
+    elif hold.path.startswith(UNDO) and context.supports("failed_compensations"):
+        context.txn.put(keyspace.undone_by_hand_key(run.id), hold.path.encode())
     closed = held_steps.remove(context.txn, run, hold)
     runs.put(context.txn, closed, run)
     context.events.append(Parked(closed))  # Its owner needs the new record.
