@@ -1,5 +1,6 @@
 """A mismatch between a parent and its child waits for the right code, and fails nothing."""
 
+import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -15,6 +16,7 @@ from raftoral import (
     InvalidInput,
     Now,
     Queue,
+    ReceiveSignal,
     Registry,
     RunRef,
     Saga,
@@ -29,7 +31,13 @@ from raftoral.interface.explanations import why
 from raftoral.kv import Overlay
 from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
+from raftoral.registry.definition import rwf_definition
+from raftoral.runtime.cluster import registration
+from raftoral.runtime.history.rhx import child_requests
 from raftoral.testing import World, run
+from tests.lang.pair_runs import compiled
+from tests.runtime.control.asks import virtual
+from tests.runtime.virtual_node import virtual_node
 from tests.waiting import until
 
 freed = []
@@ -180,6 +188,65 @@ def test_a_declared_refusal_is_raised(node):
     parked_child(node, cautious, "picky")
     node.deploy(fare("fussy"))
     assert node.run(cautious, "fussy") == "InvalidInput"
+
+
+CATCHER = """
+workflow absent version 1 () -> int
+
+workflow catcher version 1 () -> int {{
+  try {{
+    call miles = absent() {clause}
+    return miles
+  }} catch {caught} {{
+    return 0
+  }}
+}}
+"""
+
+
+@pytest.mark.parametrize("clause", ["", "timeout 1h best_effort", 'limit "fares"'])
+def test_a_catch_declares_the_refusal_that_it_names(clause):
+    """A bare `catch`, or one of another name, leaves the child parked."""
+
+    def waits(caught):
+        source = CATCHER.format(clause=clause, caught=caught)
+        world = World(definitions=[*map(rwf_definition, compiled(source))])
+        world.start("catcher")
+        started_at = world.now()
+        world.run()
+        return runs.find(world.reader, "run").live or world.now() - started_at >= 3_600_000
+
+    assert not waits("UnknownDefinition")
+    assert waits("InvalidInput")
+    assert waits("")
+
+
+@durable
+def form() -> Flow[str]:
+    """Expect the refusal of a child twice."""
+    for key in ("first", "second"):
+        with suppress(WorkflowFailed):
+            yield from CallWorkflow(key, "fare", miles="many").raises(InvalidInput)
+            return "accepted"
+        yield from ReceiveSignal("go")
+    return "refused"
+
+
+@virtual
+async def test_a_declaration_holds_across_an_upgrade(monkeypatch):
+    """It is stored only once every node can read it."""
+    monkeypatch.setattr(registration, "NEWEST", 8)
+    async with virtual_node(Registry.of(form)) as node:
+        await node.deploy(fare("fare"))
+        old = await node.start(form, id="old")
+        await asyncio.sleep(5)
+        monkeypatch.undo()
+        await node.finish_upgrade()
+        for _ in range(2):
+            await old.signal("go")
+        assert await old.result("1m") == "refused"
+        history = await node.history("old")
+        assert [each.raises for each in child_requests(history)] == ["", "InvalidInput"]
 
 
 @pytest.mark.long
