@@ -17,7 +17,8 @@ from raftoral import (
     Money,
     ReceiveSignal,
     Registry,
-    WorkflowFailed,
+    RunParked,
+    UsageError,
     durable,
 )
 from raftoral.advice import slips
@@ -69,6 +70,7 @@ PLAIN = [
     (dict[str, int], {"Ann": 1}, {"Ann": 1}),
     (str | None, "Ann", "Ann"),
     (int | str | None, "Ann", "Ann"),
+    (int | Plan | None, 3, 3),
     (tuple[int, ...], (1, 2), (1, 2)),
     (Iterator[Effect], "Ann", "Ann"),
     (Iterator[Receipt], {"id": "r"}, Receipt("r")),  # As release 0.9 has read it.
@@ -98,18 +100,17 @@ def test_a_plain_annotation_makes_no_result_unreadable(node, case):
     ],
 )
 def test_an_annotation_that_would_fail_the_run_draws_a_warning(annotation, form):
-    """It comes at registration, before any work."""
+    """It comes when a node starts, before any work."""
     with slips.capture() as found:
-        Registry.of(returning("flow", annotation))
+        Registry.of(returning("flow", annotation)).check_types()
     assert [f"write `-> {form}`" in each.message for each in found] == [True] * bool(form)
 
 
 @pytest.mark.long
-def test_the_failure_of_an_undeclared_result_names_flow(node):
-    """The stored message stays, since a parent can read it."""
-    with slips.capture(), pytest.raises(WorkflowFailed, match=r"-> Flow\[Receipt\]") as caught:
+def test_the_refusal_of_an_undeclared_result_names_flow(node):
+    """The run is parked until the annotation is corrected."""
+    with slips.capture(), pytest.raises(RunParked, match=r"-> Flow\[Receipt\]"):
         node.run(returning("undeclared", Receipt, Receipt("r")))
-    assert "Flow" not in str(caught.value)
 
 
 @pytest.mark.long
@@ -130,11 +131,10 @@ def test_a_handle_reaches_an_existing_run(node):
 
 
 @pytest.mark.long
-def test_a_start_of_a_namesake_warns_and_runs_the_registered_function():
+def test_a_start_of_a_namesake_is_refused():
     """Both come from one line of one file."""
     first, second = (returning("twin", str, each) for each in ("first", "second"))
     with BlockingNode(Registry.of(first), groups=1, listen="127.0.0.1:0") as node:
-        for workflow, warnings in ((first, 0), (second, 1)):
-            with slips.capture() as found:
-                assert node.run(workflow) == "first"
-            assert ["same name" in each.message for each in found] == [True] * warnings
+        assert node.run(first) == "first"
+        with pytest.raises(UsageError, match="same name"):
+            node.run(second)
