@@ -34,7 +34,7 @@ from raftoral.errors import RunHeld
 from raftoral.registry.definition import python_definition
 from raftoral.registry.python import PythonBody, python_arguments, python_input
 from raftoral.registry.schemas import schemas_of
-from raftoral.replay.rules import CURRENT, EARLIER, RELEASE_0_4, RELEASE_0_5
+from raftoral.replay.rules import CURRENT, EARLIER, RELEASE_0_4, RELEASE_0_5, RELEASE_1_2
 from raftoral.testing import Signal, run, rwf
 
 T = TypeVar("T")
@@ -176,10 +176,15 @@ def test_a_tightened_limit_does_not_affect_a_stored_value():
     assert python_arguments(taking(Positive), stored) == {"value": -5}
 
 
+UNSTABLE = "changes or rejects its own output"
+
+
 def test_a_validator_outside_of_a_class_must_accept_its_own_output():
     """Otherwise each generation would convert the value again."""
     assert received(list[Lower], ["Bo"]) == ["bo"]
-    assert received(Scaled, 5) == 5
+    with pytest.raises(InvalidInput, match=UNSTABLE):
+        received(Scaled, 5)
+    assert received(Scaled, 5, RELEASE_1_2) == 5
 
 
 @pytest.mark.parametrize(
@@ -400,9 +405,11 @@ class Payment(pydantic.BaseModel):
 
 
 def test_a_validator_that_converts_in_place_is_not_applied_twice():
-    """Outside of a class it is skipped, unless a second call leaves its output as it is."""
+    """Outside of a class it is refused, unless a second call leaves its output as it is. Runs of 1.2 skip it."""
     for kind, raw in (ScaledInPlace, {"amount": 1}), (list[ScaledInPlace], [{"amount": 1}]):
-        assert received(kind, raw) in ({"amount": 1}, [{"amount": 1}])
+        with pytest.raises(InvalidInput, match=UNSTABLE):
+            received(kind, raw)
+        assert received(kind, raw, RELEASE_1_2) in ({"amount": 1}, [{"amount": 1}])
     assert received(Payment, {"price": {"amount": 1}}).price == {"amount": 100}
     rename = pydantic.BeforeValidator(lambda data: data.update(new=data.pop("old")) or data)
     assert received(Annotated[dict, rename], {"old": 1}) == {"new": 1}
@@ -416,7 +423,9 @@ def test_a_run_of_0_5_replays_with_the_input_that_it_converted_twice():
         lambda rules: PythonBody(flow.function(None), flow, True, rules).new_input(given),
     ):
         assert validate(RELEASE_0_5) == {"value": {"amount": 10_000}}
-        assert validate(CURRENT) == {"value": {"amount": 1}}
+        assert validate(RELEASE_1_2) == {"value": {"amount": 1}}
+        with pytest.raises(InvalidInput, match=UNSTABLE):
+            validate(CURRENT)
 
 
 @pytest.mark.parametrize("rules", [CURRENT, RELEASE_0_4, EARLIER], ids=lambda each: each.number)

@@ -47,14 +47,14 @@ class Failing(Refusing):
         self.leaders[1].poll(1)
         return number
 
-    async def command(self, run_id, *args, **options):
+    async def from_stored(self, run_id, *args, **options):
         """Resolve a start."""
         self.attempts[run_id] += 1
         if run_id in self.broken:
             await asyncio.sleep(self.seconds() if callable(self.seconds) else self.seconds)
             if self.error and run_id in self.broken:
                 raise self.error
-        return await super().command(run_id, *args, **options)
+        return await super().from_stored(run_id, *args, **options)
 
 
 @pytest.mark.long

@@ -45,9 +45,10 @@ class Project:
     def write(self, body, options="version=1, since=1", parameters="", more=""):
         """Return a module whose workflow runs ``body`` as a saga. ``more`` follows it."""
         file = self.folder / f"release_{next(_numbers)}.py"
+        allow = "  # raftoral: allow RPY29 because every body is a saga" * ("ContinueAsNew" in body)
         file.write_text(
             f"{_HEAD}@durable({options})\ndef flow({parameters}):\n    def body():\n"
-            f"{indent(dedent(body), ' ' * 8)}\n    return (yield from Saga(body()))\n{dedent(more)}"
+            f"{indent(dedent(body), ' ' * 8)}\n    return (yield from Saga(body())){allow}\n{dedent(more)}"
         )
         return load_file(file)
 
