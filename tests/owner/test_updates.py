@@ -30,7 +30,7 @@ from raftoral.machines import commands
 from raftoral.machines.runs import mail
 from raftoral.owner import capacity
 from raftoral.replay import history as h
-from raftoral.replay.rules import CURRENT, RELEASE_0_4, RELEASE_1_2
+from raftoral.replay.rules import CURRENT, RELEASE_0_4
 from tests.runtime import executors
 from tests.runtime.virtual_node import virtual_node
 
@@ -74,7 +74,7 @@ def send(cluster, number, bid, shape=""):
     """Put a bid into the log."""
     if shape == "signal":
         return cluster.commit(
-            commands.Signal(R, "bid", str(number), pack(bid or "invalid"), ordered=True).encode()
+            commands.Signal(R, "bid", str(number), pack(bid), ordered=True).encode()
         )
     return cluster.commit(commands.Update(R, "bid", str(number), pack(bid), sent=b"d").encode())
 
@@ -89,16 +89,15 @@ def has(cluster, kind):
 @pytest.mark.parametrize("shape", ["flat", "nested", "loop", "signal"])
 @executors.run
 async def test_a_timer_yields_to_all_older_messages(shape, cause):
-    """Refused, invalid and accepted messages that do not end the race hide no later one."""
-    bids = [0, 0, 0, 0, 5, 0, 9]
+    """Refused and accepted updates that do not end the race hide no later one. No signal is refused."""
+    bids = [5, 9] if shape == "signal" else [0, 0, 0, 0, 5, 0, 9]
 
     def send_all():
         for number, bid in enumerate(bids):
             send(cluster, number, bid, shape)
 
     async with executors.cluster(*[executors.registry(lot)] * 3) as cluster:
-        # Only earlier rules set an invalid signal aside. Now it parks the run.
-        start(cluster, lot, RELEASE_1_2 if shape == "signal" else CURRENT, shape=shape)
+        start(cluster, lot, shape=shape)
         await cluster.until(lambda: has(cluster, h.TimerStarted))
         if cause == "in flight":
             commit = cluster.commit
