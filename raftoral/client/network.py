@@ -56,7 +56,7 @@ def resolve(
     if (
         url is DEFAULT_URL
         and not has_transport
-        and os.environ.get("RAFTORAL_NODE", "") not in ("", url)
+        and _names_other_node(os.environ.get("RAFTORAL_NODE", ""))
     ):
         raise UsageError(
             f"RAFTORAL_NODE names another node than {url}, and only commands read it; pass the node's URL"
@@ -79,6 +79,12 @@ def resolve(
     via = None if has_transport else _resolve_proxy(proxy, extra)
     context = _resolve_tls(tls, nodes)
     return [each._replace(tls=context, proxy=None if each.path else via) for each in nodes], extra
+
+
+def _names_other_node(variable: str) -> bool:
+    """Return whether a value of ``RAFTORAL_NODE`` is set, and is no spelling of the default URL."""
+    url = variable.strip().lower().rstrip("/").replace("//localhost:", "//127.0.0.1:")
+    return bool(variable) and url != DEFAULT_URL
 
 
 def async_wire(transport: httpx.AsyncBaseTransport | None) -> Wire:

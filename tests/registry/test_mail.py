@@ -77,6 +77,7 @@ def registered() -> Registry:
         name = f"a-{n}"
         yield from receive(name)
         yield from ReceiveSignal(f"{n}-b", str)
+        yield from ReceiveSignal(f"a-{n}-note", str)
         yield from ReceiveSignal("sum[" + str(n) + "]", int)
         yield from ReceiveSignal("%02d%%" % n, int)  # noqa: UP031
         yield from ReceiveSignal("x{}".format(n), int)  # noqa: UP032
@@ -113,6 +114,7 @@ def checked(place: str, payload: object) -> object:
         ("computed signal approve-1", ANN, ANN),
         ("formatted signal other", "whatever", "whatever"),
         ("formatted signal a-1-b", 1, 1),
+        ("formatted signal a-1-note", "1", "1"),
         ("formatted signal a-1-b", "1", "1"),
         ("handed signal any", 1, 1),
         ("handed update any", 1, 1),
@@ -144,6 +146,7 @@ def test_what_fits_is_stored_plain(place: str, payload: object, stored: object) 
         ("plain update add", "1", "update add: Expected `int`, got `str`; .* takes int"),
         ("plain update approve", ANN, "takes no update approve; it takes add"),
         ("computed signal typed", "1", "takes int"),
+        ("formatted signal a-1-note", 5, "takes str"),
         ("computed signal approve-1", "whatever", "takes Approval"),
         *(
             (f"formatted {place}", "1", "takes int")
@@ -192,3 +195,15 @@ def test_one_signal_has_one_type_unless_their_union_is_declared() -> None:
     with pytest.raises(UsageError, match="`form` as str and as int"):
         Registry(workflows=[durable(form)])
     Registry(workflows=[durable(signals={"form": str | int})(form)])
+
+
+def test_two_spellings_of_a_type_are_one_type() -> None:
+    """Either wait can read what the other can."""
+
+    def form() -> Flow[None]:
+        yield from ReceiveSignal("form", dict)
+        yield from ReceiveSignal("form", dict[str, Any])
+        yield from ReceiveSignal("rows", list)
+        yield from ReceiveSignal("rows", list[Any])
+
+    Registry(workflows=[durable(form)])

@@ -257,6 +257,13 @@ def test_the_settings_of_a_node(monkeypatch, tmp_path, variables, options, text)
     assert [text in each for each in warnings] == [True] * bool(text)
 
 
+@pytest.mark.parametrize("url", ["http://localhost:7480", "http://127.0.0.1:7480/"])
+def test_a_client_accepts_another_spelling_of_its_default_node(monkeypatch, url):
+    """It sends nothing yet."""
+    monkeypatch.setenv("RAFTORAL_NODE", url)
+    Client().close()
+
+
 @pytest.mark.long
 def test_a_script_is_told_what_it_ignores_and_leaves(monkeypatch, found, caplog):
     """A client does not read the command line's variable either."""

@@ -260,6 +260,9 @@ def test_base64_is_not_taken_for_text_unless_the_model_says_so(kind, raw, config
     model = pydantic.create_model("Scan", __config__=config, pdf=(kind, ...))
     with pytest.raises(InvalidInput, match="val_json_bytes") if is_refused else nullcontext():
         check_bytes([{"pdf": raw}], [list[model]], "x")
+    record = pydantic.dataclasses.dataclass(make_dataclass("Scan", [("pdf", kind)]), config=config)
+    with pytest.raises(InvalidInput, match="val_json_bytes") if is_refused else nullcontext():
+        check_bytes({"pdf": raw}, [record], "x")
     check_bytes({"pdf": raw}, [make_dataclass("Plain", [("pdf", kind)])], "x")
 
 
