@@ -68,6 +68,7 @@ EVERY: list[Command] = [
     commands.Reschedule("nightly", Index(3), Millis(1_000), Millis(2_000)),
     commands.RefuseStart(RunId("s@1"), "w", Version(0), b"", b"", "InvalidInput", "why", Millis(1)),
     commands.StartParked(1, b"start"),
+    commands.NoteFork(RunId("r-1"), RunId("f-1")),
     commands.PutQueue("emails", 10, 100, 60_000, 1, True, "q-1"),
     commands.AskPermits(
         NodeId(2), "boot1x1", 3, [1], [2, 3], ["a", "b"], ["", "x"], [5, 1], [7, 8], ["old"], "r-1"

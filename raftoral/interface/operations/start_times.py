@@ -55,6 +55,18 @@ class PlannedStart(NamedTuple):
     asked_at: int
     starts_at: int
     start_date: int
+    status: str
+    cancel_asked: bool
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the run was cancelled or terminated, or is being cancelled."""
+        return self.status in ("cancelled", "terminated") or self.is_cancelling
+
+    @property
+    def is_cancelling(self) -> bool:
+        """Whether the run is live, and was asked to cancel."""
+        return self.cancel_asked and self.status in ("running", "paused", "parked")
 
 
 class StartTimes(NamedTuple):
@@ -86,10 +98,14 @@ class StartTimes(NamedTuple):
         """Raise `RunConflict` if these times ask for another start than an existing run has.
 
         A duplicate has the same time, or the same distance from its call. A start without a time joins any run.
+        After a cancellation, the same distance is more likely a new request, so only the same ``start_at`` joins.
         """
         if not (self.delay or self.start_at):
             return
         wanted = self.start_at or now + self.delay
+        if existing.is_stopped:
+            self._check_stopped(run_id, existing, wanted)
+            return
         planned = existing.starts_at or existing.start_date
         differences = [wanted - planned, (wanted - now) - (planned - existing.asked_at)]
         if planned and min(map(abs, differences)) <= SAME_TIME_MS:
@@ -106,4 +122,14 @@ class StartTimes(NamedTuple):
         raise RunConflict(
             f"run {run_id} {when}, so this start would not happen at {instant_of(wanted).isoformat()}. Use another "
             "id; or, unless the run has completed, cancel it and start it with the policy `retry_failed`"
+        ).quoting("")
+
+    def _check_stopped(self, run_id: str, existing: PlannedStart, wanted: int) -> None:
+        if self.start_at and self.start_at in (existing.start_date, existing.starts_at):
+            return
+        state = "is being cancelled" if existing.is_cancelling else f"was {existing.status}"
+        wait = "wait for its end, and " if existing.is_cancelling else ""
+        raise RunConflict(
+            f"run {run_id} {state}, so this start would not happen at {instant_of(wanted).isoformat()}. Use another "
+            f"id; or {wait}start it with the policy `retry_failed`"
         ).quoting("")

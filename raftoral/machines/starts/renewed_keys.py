@@ -2,7 +2,8 @@
 
 A service that has seen a key ignores it, even if that work was undone since. A run that replaces or forks another
 therefore stores how often each such key was *spent*, and sends it with that number. Its children inherit the numbers.
-Keys of work that stands are sent unchanged, so that the service still deduplicates it.
+Keys of work that stands are sent unchanged, so that the service still deduplicates it. A run records its forks, since
+they may spend the same keys again.
 
 A command carries the numbers as entries of the form ``NUMBER DIGEST``.
 """
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.errors import UsageError
 from raftoral.ids import RunId
 from raftoral.machines import keyspace
+from raftoral.machines.context import check_slot
 from raftoral.machines.records import runs
 from raftoral.machines.retry import explicit_keys
 from raftoral.replay import history
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from raftoral.kv import Reader
+    from raftoral.machines.base import Result
+    from raftoral.machines.commands import NoteFork
     from raftoral.machines.context import CommandContext
 
 _ENTRY: Final = re.compile(r"([0-9]{1,9}) ([0-9a-f]{32})")
@@ -47,6 +51,34 @@ def after_run(reader: Reader, run_id: RunId) -> list[str]:
         for digest in explicit_keys.spent([*map(history.decode, stored)]):
             numbers[digest] = numbers.get(digest, 0) + 1
     return _entries(numbers)
+
+
+def relatives(reader: Reader, run_id: RunId) -> list[str]:
+    """Return the runs that may have spent a run's keys: its source, forks and children, completed children last."""
+    if (run := runs.find(reader, run_id)) is None:
+        return []
+    kinds = history.ChildRequested, history.ChildEnded
+    events = [
+        history.decode(data)
+        for data in runs.history(reader, run_id)
+        if any(history.is_kind(data, kind) for kind in kinds)
+    ]
+    completed = {each.path for each in events if isinstance(each, history.ChildEnded) and each.ok}
+    children = [each for each in events if isinstance(each, history.ChildRequested)]
+    children.sort(key=lambda each: each.path in completed)
+    prefix = keyspace.fork_key(run_id, "")
+    forks = [key[len(prefix) :].decode() for key, _ in reader.scan(prefix)]
+    source = [run.source.rpartition("@")[0]] if run.source else []
+    return [*source, *forks, *(each.id for each in children)]
+
+
+def note_fork(context: CommandContext, command: NoteFork) -> Result:
+    """Record a fork of a run, unless that run is gone."""
+    fork_id = runs.check_run_id(command.fork_id)
+    check_slot(context.txn, runs.check_known_id(command.run_id))
+    if runs.find(context.txn, command.run_id) is not None:
+        context.txn.put(keyspace.fork_key(command.run_id, fork_id), b"")
+    return ["ok"]
 
 
 def store(context: CommandContext, run_id: RunId, entries: Iterable[str]) -> None:

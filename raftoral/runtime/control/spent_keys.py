@@ -1,6 +1,6 @@
-"""Collects the explicit keys that a run and its descendants have compensated, for a run that repeats their work.
+"""Collects the explicit keys that a run and its relatives have compensated, for a run that repeats their work.
 
-See `raftoral.machines.starts.renewed_keys`. The descendants are in any group, so `apply` cannot read them.
+See `raftoral.machines.starts.renewed_keys`. Those runs are in any group, so `apply` cannot read them.
 """
 
 from __future__ import annotations
@@ -8,12 +8,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from raftoral.machines.commands import NoteFork
 from raftoral.machines.records import runs
 from raftoral.machines.starts import renewed_keys
-from raftoral.replay.history import ChildEnded, ChildRequested, decode, is_kind
 from raftoral.runtime.base.routing import rerouted
 
 if TYPE_CHECKING:
+    from raftoral.ids import RunId
     from raftoral.runtime.base.routing import Routing
 
 RUNS_MAX: Final = 500
@@ -36,10 +37,15 @@ class SpentKeys:
         entries, family, done = set[str](), [run_id], 0
         while batch := family[done : min(done + BATCH, RUNS_MAX)]:
             done += len(batch)
-            for own, children in await asyncio.gather(*map(self._read, batch)):
+            for own, relatives in await asyncio.gather(*map(self._read, batch)):
                 entries.update(own)
-                family += children
+                family = [*dict.fromkeys(family + relatives)]
         return sorted(entries)
+
+    async def note_fork(self, source_id: RunId, fork_id: RunId) -> None:
+        """Make a fork one of its source's family. Call it before the fork starts."""
+        if self._routing.supports("renewed_keys"):
+            await self._routing.propose_for_run(source_id, NoteFork(source_id, fork_id).encode())
 
     @rerouted
     async def _read(self, run_id: str) -> list[list[str]]:
@@ -47,7 +53,7 @@ class SpentKeys:
         return await self._method.on_group(group, run_id)
 
     async def _read_here(self, run_id: str) -> list[list[str]]:
-        """Return a run's entries and its children. Those that have not completed come first."""
+        """Return a run's entries and its relatives."""
         checked_id, routing = runs.check_known_id(run_id), self._routing
         group = await routing.find_group(checked_id)
         routing.check_here([group])
@@ -56,16 +62,5 @@ class SpentKeys:
         state = routing.state(group)
         if runs.find(state, checked_id) is None:
             return [[], []]
-        stored = runs.history(state, checked_id)
-        events = [
-            decode(data)
-            for data in stored
-            if is_kind(data, ChildRequested) or is_kind(data, ChildEnded)
-        ]
-        completed = {each.path for each in events if isinstance(each, ChildEnded) and each.ok}
-        children = [each for each in events if isinstance(each, ChildRequested)]
-        children.sort(key=lambda each: each.path in completed)
-        return [
-            renewed_keys.after_run(state, checked_id),
-            [each.id for each in children[:RUNS_MAX]],
-        ]
+        relatives = renewed_keys.relatives(state, checked_id)
+        return [renewed_keys.after_run(state, checked_id), relatives[:RUNS_MAX]]

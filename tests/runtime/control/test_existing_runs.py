@@ -113,6 +113,35 @@ async def test_a_start_joins_only_a_run_with_its_time():
             await start(delay="1h")
 
 
+@pytest.mark.parametrize("stop", ["cancel", "terminate"])
+@in_virtual_time
+async def test_the_same_delay_does_not_join_a_stopped_run(stop):
+    """The caller would believe that its reminder is set again."""
+    async with virtual_node(REGISTRY) as node:
+        await node.start_run(lease, [1], id="r", delay="3d")
+        await getattr(node, stop)("r")
+        for pause in 0, 60:
+            await asyncio.sleep(pause)
+            with pytest.raises(RunConflict, match="or start it with the policy `retry_failed`"):
+                await node.start_run(lease, [1], id="r", delay="3d")
+        await node.start_run(lease, [1], id="r", delay="3d", policy="retry_failed")
+        assert (await node.show("r")).delayed
+
+
+@in_virtual_time
+async def test_a_start_with_a_time_is_told_to_wait_for_a_long_cancellation():
+    """That way on works."""
+    async with virtual_node(REGISTRY) as node:
+        await node.start_run(lease, [60], id="r")
+        await asyncio.sleep(1)
+        await node.cancel("r")
+        with pytest.raises(RunConflict, match=r"is being cancelled.*wait for its end"):
+            await node.start_run(lease, [60], id="r", delay="1h", policy="retry_failed")
+        await node.reaches("r", "cancelled", 100)
+        await node.start_run(lease, [60], id="r", delay="1h", policy="retry_failed")
+        assert (await node.show("r")).delayed
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "option",

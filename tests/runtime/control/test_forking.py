@@ -167,6 +167,74 @@ async def test_a_fork_shares_no_open_saga_with_a_live_source():
         await node.fork("taken", (await node.show("taken")).events, new_id="after-the-saga")
 
 
+@durable
+def tour():
+    """Wait for a trip."""
+    yield from CallWorkflow("trip", trip)
+
+
+def keyed_booking(room: str):
+    """Keep a saga open on a step with an explicit key."""
+    yield from Compute("book", book, "book").idempotency_key(room).compensate(book, "release")
+    yield from Sleep("1d")
+
+
+@durable
+def keyed_trip(room: str):
+    """Book once, whichever run asks."""
+    yield from Saga(keyed_booking(room))
+
+
+@run
+async def test_a_fork_replaces_its_source_only_with_all_its_duties():
+    """Those are its compensations, also if the fork exists already, and its result for a parent."""
+    async with virtual_node(Registry.of(tour, trip, book)) as node:
+        await node.start("tour", id="p")
+        await asyncio.sleep(1)
+        (child,) = [each for each in await node.list() if each.parent]
+        with pytest.raises(UsageError, match="run p waits for its child"):
+            await node.fork(child.id, child.events, replace=True)
+        with pytest.raises(UsageError, match=r"same work\. `raftoral fork"):
+            await node.fork(child.id, child.events)
+        await node.start("trip", id="r")
+        await asyncio.sleep(1)
+        for _ in range(2):
+            with pytest.raises(UsageError, match="`book`, which the fork would not copy"):
+                await node.fork("r", 1, new_id="f", replace=True)
+            await node.fork("r", 1, new_id="f")
+        assert {each.status for each in await node.list()} == {"running"}
+
+
+@run
+async def test_a_replaced_run_has_no_second_successor():
+    """Each would compensate the same booking."""
+    async with virtual_node(Registry.of(trip, book)) as node:
+        await node.start("trip", id="r")
+        await asyncio.sleep(1)
+        await node.fork("r", 2, new_id="f", replace=True)
+        for replace in True, False:
+            with pytest.raises(UsageError, match="replaced by its fork f"):
+                await node.fork("r", 2, replace=replace)
+        with pytest.raises(UsageError, match="replaced by its fork f"):
+            await node.retry("r")
+        await node.fork("f", 2, replace=True)
+
+
+@run
+async def test_no_fork_shares_an_explicit_key_that_its_source_can_compensate():
+    """Both ways on work."""
+    async with virtual_node(Registry.of(keyed_trip, book)) as node:
+        await node.start("keyed_trip", "12", id="r")
+        await asyncio.sleep(1)
+        for position in 1, 2:
+            with pytest.raises(UsageError, match="explicit idempotency key"):
+                await node.fork("r", position)
+        await node.fork("r", 2, new_id="f", replace=True)
+        await node.cancel("f")
+        await node.reaches("f", "cancelled")
+        await node.fork("f", 1)
+
+
 @pytest.mark.parametrize(
     "attempts",
     [

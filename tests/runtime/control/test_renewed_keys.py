@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftoral import CallWorkflow, Compute, Registry, Saga, activity, current_attempt, durable
+from raftoral.testing import World
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import in_virtual_time
 
@@ -81,3 +82,27 @@ async def test_the_forks_of_a_run_share_its_renewed_keys(depth):
             await node.fork("r", 1, new_id=fork)
             await node.reaches(fork, "completed")
         assert SENT == ["fee0", "fare0/redo-1"] * 2
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@in_virtual_time
+async def test_a_key_that_a_fork_has_spent_is_spent_for_its_whole_family(depth):
+    """That is its source, the other forks, and their forks."""
+    async with refunded(depth) as node:
+        for source, fork in "rf", "rg", "fh":
+            await node.fork(source, 1, new_id=fork)
+            await node.reaches(fork, "failed")
+        await node.start(flight, depth, id="r", policy="retry_failed")
+        await asyncio.sleep(5)
+        assert SENT[1::3] == [f"fare0/redo-{number}" for number in (1, 2, 3, 4)]
+
+
+def test_the_world_renews_the_keys_of_descendants():
+    """As a node does."""
+    SENT.clear()
+    NO_SEAT[:] = [True]
+    world = World(Registry.of(flight, bank, seat), real=True)
+    for _ in range(3):
+        world.start(flight, 2, run_id="r", policy="retry_failed")
+        world.run()
+    assert SENT[1::3] == ["fare0", "fare0/redo-1", "fare0/redo-2"]

@@ -51,7 +51,11 @@ class World:
     def lead(self) -> None:
         """Let a node lead the group, in place of the one that did."""
         self.stand_still()
-        self.leader = ScheduleRunner(cast("Routing", _Routing(self)), lambda _group: self.now)
+        self.leader = ScheduleRunner(
+            cast("Routing", _Routing(self)),
+            lambda _group: self.now,
+            lambda _runs: asyncio.sleep(0, False),
+        )
         self.leader.on_leadership(GROUP, is_leader=True)
 
     def stand_still(self) -> None:

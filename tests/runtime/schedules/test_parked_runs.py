@@ -1,4 +1,4 @@
-"""A parked run lets its schedule continue, and takes its turn once it is repaired."""
+"""A parked run blocks its schedule, which catches up after the repair."""
 
 import asyncio
 
@@ -24,47 +24,54 @@ def source(version, divisor):
     """Return a job that has a bug if ``divisor`` is ``n``."""
     return (
         f"activity work()\nworkflow job version {version} (n: int) {{\n"
-        f"sleep 1s\nlet share = 1 // {divisor}\ncompute work()\n}}"
+        f"compute work()\nlet share = 1 // {divisor}\n}}"
     )
 
 
-@pytest.mark.parametrize("repair", ["amend", "migrate"])
+PARENT = "workflow nightly version 1 (n: int) {\ncall job(n)\n}"
+
+
+@pytest.mark.parametrize("overlap", ["skip", "buffer_one"])
+@pytest.mark.parametrize("workflow", ["job", "nightly"])
 @in_virtual_time
-async def test_each_time_during_a_bug_gets_a_run(repair):
-    """The repaired runs do not overlap, and a resume or a cancellation does not block the schedule."""
+async def test_each_time_during_a_bug_gets_its_run_after_the_repair(workflow, overlap):
+    """No later run repeats what the parked run or child has done so far."""
     SEEN.clear()
     async with virtual_node(Registry(activities=[work])) as node:
+        await node.deploy(source(1, "n") + "\n" + PARENT)
+        await node.put_schedule("s", workflow, [0], when="every 1m", overlap=overlap)
+        await asyncio.sleep(310)
+        assert (SEEN, len(await node.list(status="parked"))) == ([1], 1)
+        old = await node.definition("job", 1)
+        await node.amend(*compiled(source(1, "(n + 1)")), old.meaning_hash)
+        await asyncio.sleep(40)
+        schedule = await node.schedule("s")
+        assert (schedule.fired >= 5, schedule.left_out, max(SEEN)) == (True, 0, 1)
+        assert not await node.list(status="parked")
+
+
+@pytest.mark.parametrize("overlap", ["cancel_other", "terminate_other"])
+@in_virtual_time
+async def test_a_stale_parked_run_is_stopped_like_any_other(overlap):
+    """So parked runs do not pile up."""
+    async with virtual_node(Registry(activities=[work])) as node:
         await node.deploy(source(1, "n"))
-        await node.put_schedule("s", "job", [0], when="every 1m")
-        await asyncio.sleep(125)
-        first, second = sorted(run.id for run in await node.list())[:2]
-        await node.resume(first)
-        await node.cancel(second)
-        await asyncio.sleep(185)
-        parked = await node.list(status="parked")
-        assert len(parked) >= 4
-        if repair == "amend":
-            await node.amend(
-                *compiled(source(1, "(n + 1)")), (await node.definition("job", 1)).meaning_hash
-            )
-        else:
-            await node.deploy(source(2, "(n + 1)"))
-            for run in parked:
-                await node.migrate(run.id, 2)
-        for run in parked:
-            await node.reaches(run.id, "completed", 100)
-        fired = (await node.schedule("s")).fired
-        await asyncio.sleep(60)
-        assert (await node.schedule("s")).fired > fired
-        assert max(SEEN) == 1
+        await node.put_schedule("s", "job", [0], when="every 1m", overlap=overlap)
+        await asyncio.sleep(250)
+        assert len(await node.list(status="parked")) <= 1 < len(await node.list())
 
 
 @in_virtual_time
-async def test_a_run_that_no_node_can_execute_blocks_no_later_time():
-    """Here its activity is missing."""
+async def test_a_run_that_no_node_can_execute_loses_no_time():
+    """Here its activity is missing. A window for catching up still applies."""
     async with virtual_node(Registry()) as node:
         await node.deploy(source(1, "(n + 1)"))
-        await node.put_schedule("s", "job", [0], when="every 1m")
-        await asyncio.sleep(245)
-        assert len(await node.list(status="parked")) >= 3
-        assert (await node.schedule("s")).left_out == 0
+        await node.put_schedule("all", "job", [0], when="every 1m")
+        await node.put_schedule("none", "job", [0], when="every 1m", catch_up="0s")
+        await asyncio.sleep(250)
+        for run in await node.list(status="parked"):
+            await node.terminate(run.id)
+        await asyncio.sleep(1)
+        assert (await node.schedule("all")).left_out == 0
+        assert (await node.schedule("all")).fired == 2
+        assert (await node.schedule("none")).left_out >= 2

@@ -1,0 +1,68 @@
+"""Finds out whether a schedule waits for a parked run, so that its due times are kept until the repair.
+
+Later runs cannot start meanwhile, since they might repeat work that the parked run has left unfinished. That run and
+its children are in any group, so `apply` cannot read them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import Unavailable
+from raftoral.machines.children import children
+from raftoral.machines.records import runs
+from raftoral.runtime.base.routing import rerouted
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.runtime.base.routing import Routing
+
+RUNS_MAX: Final = 500
+BATCH: Final = 16
+TIMEOUT_S: Final = 2.0
+"""The group's other schedules wait for the search, and must still fire punctually."""
+
+
+class ParkedRuns:
+    """One node's search for parked runs. It may read a replica that is slightly behind."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._method = routing.serve_plain("run.blockers", self._read_here)
+
+    async def block(self, run_ids: Sequence[str]) -> bool:
+        """Return whether one of these runs, or a descendant that it awaits, is parked or cannot be reached."""
+        if not self._routing.supports("kept_times"):
+            return False
+        family, done = [*run_ids], 0
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                while batch := family[done : min(done + BATCH, RUNS_MAX)]:
+                    done += len(batch)
+                    for parked, awaited in await asyncio.gather(*map(self._read, batch)):
+                        if parked:
+                            return True
+                        family += awaited
+        except (Unavailable, TimeoutError):
+            return True  # An outage loses no time either.
+        return False
+
+    @rerouted
+    async def _read(self, run_id: str) -> list[list[str]]:
+        group = await self._routing.find_group(runs.check_known_id(run_id))
+        return await self._method.on_group(group, run_id)
+
+    async def _read_here(self, run_id: str) -> list[list[str]]:
+        """Return the run's id if it is parked, and the children that it awaits."""
+        checked_id, routing = runs.check_known_id(run_id), self._routing
+        group = await routing.find_group(checked_id)
+        routing.check_here([group])
+        state = routing.state(group)
+        if (run := runs.find(state, checked_id)) is None or not run.live:
+            return [[], []]
+        if run.status == runs.PARKED:
+            return [[run.id], []]
+        awaited = [child.id for _, child in children.open_children(state, run.id) if child.awaited]
+        return [[], [*awaited[:RUNS_MAX]]]
