@@ -33,10 +33,14 @@ if TYPE_CHECKING:
 _ENTRY: Final = re.compile(r"([0-9]{1,9}) ([0-9a-f]{32})")
 
 
-def to_send(reader: Reader, run_id: RunId, key: str, stored: bytes) -> str:
-    """Return an explicit key with its number, if it has one. ``stored`` is as in `explicit_keys.identity`."""
-    number = reader.get(keyspace.renewed_key(run_id, explicit_keys.digest(stored)))
-    return key if number is None else f"{key}/redo-{number.decode()}"
+def to_send(reader: Reader, run_id: RunId, key: str, forms: Iterable[bytes]) -> str:
+    """Return an explicit key with its number, if it has one.
+
+    ``forms`` are as in `explicit_keys.identity`: plain and encrypted, since a key may have been spent as either.
+    """
+    digests = {*map(explicit_keys.digest, forms)}
+    number = sum(int(reader.get(keyspace.renewed_key(run_id, each)) or 0) for each in digests)
+    return f"{key}/redo-{number}" if number else key
 
 
 def of_run(reader: Reader, run_id: str) -> list[str]:

@@ -5,7 +5,17 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftoral import CallWorkflow, Compute, Registry, Saga, activity, current_attempt, durable
+from raftoral import (
+    BlockingNode,
+    CallWorkflow,
+    Compute,
+    Registry,
+    Saga,
+    activity,
+    current_attempt,
+    durable,
+)
+from raftoral.security.keys import create_ring
 from raftoral.testing import World
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import in_virtual_time
@@ -105,4 +115,17 @@ def test_the_world_renews_the_keys_of_descendants():
     for _ in range(3):
         world.start(flight, 2, run_id="r", policy="retry_failed")
         world.run()
+    assert SENT[1::3] == ["fare0", "fare0/redo-1", "fare0/redo-2"]
+
+
+def test_a_key_stays_spent_when_encryption_is_turned_on(tmp_path):
+    """Histories name it in another form from then on."""
+    SENT.clear()
+    NO_SEAT[:] = [True]
+    create_ring(keys := tmp_path / "keys")
+    for encryption in None, keys, keys:
+        options = {"data": tmp_path / "data", "groups": 1, "encryption": encryption}
+        with BlockingNode(Registry.of(flight, bank, seat), **options) as node:
+            node.start(flight, 0, id="r", policy="retry_failed")
+            assert node.wait("r").status == "failed"
     assert SENT[1::3] == ["fare0", "fare0/redo-1", "fare0/redo-2"]
