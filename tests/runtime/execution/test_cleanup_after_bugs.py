@@ -212,16 +212,15 @@ def test_a_matching_handler_sees_the_bug_and_blocks_no_release(tmp_path, caplog)
         assert project.calls == ["book car", "send release", "send alert"]
         assert view.reason.endswith("its clean-up has already run")
         assert "a fork repeats them" in why(view, 0).then
-        with caplog.at_level(logging.WARNING):
-            await project.node.fork("r", 3, new_id="f")
-        assert "took the clean-up step `release` and 1 more after event 3" in caplog.text
-        await project.node.terminate("f")
         with pytest.raises(DefinitionRefused, match="run r would not continue"):
             await project.release(rental(FIX, handler=ALERT).replace('("car"', '("van"'))
         await project.release(rental(FIX, handler=ALERT))
         assert "a bug has parked it after its clean-up ran" in caplog.text
         assert (await project.view()).status == "parked"
         assert len(project.calls) == 3
+        with caplog.at_level(logging.WARNING):
+            await project.node.fork("r", 3, new_id="f", replace=True)
+        assert "took the clean-up step `release` and 1 more after event 3" in caplog.text
 
 
 @pytest.mark.parametrize("parked_in", [7, 8])
