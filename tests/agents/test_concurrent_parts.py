@@ -37,7 +37,7 @@ async def paid(seconds: float = 0.05) -> None:
     await asyncio.sleep(seconds if is_first() else 0)
 
 
-@activity("embed")
+@activity("embed", retry=True)
 async def embed(seconds: float, delay: float) -> None:
     async def other():
         await asyncio.sleep(delay)

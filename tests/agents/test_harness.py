@@ -158,7 +158,7 @@ def test_without_the_option_nothing_is_refused(capability):
     async def work():
         fail_first()
 
-    durable = Durable(by="prompt")  # raftoral: allow RPY38 because the option is off on purpose
+    durable = Durable(by="prompt", stored_capabilities=False)
     assert (
         output_of(
             Agent(Scripted(["work"], "done"), tools=[work], capabilities=[durable, capability()])

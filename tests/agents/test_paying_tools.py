@@ -3,6 +3,7 @@
 import json
 import re
 import sys
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import httpx2
@@ -11,7 +12,7 @@ from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.function import FunctionModel
 
-from raftoral import Registry, current_attempt
+from raftoral import Registry, UsageError, current_attempt
 from raftoral.testing import World
 from tests.agents.playing import Scripted
 from tests.agents.sdk_recipe import calls, completion
@@ -107,7 +108,7 @@ def test_another_sdk_refunds_once(ledger, monkeypatch, sdk):
     ],
 )
 def test_a_waiting_approval_needs_a_compatible_tool(ledger, signature, entries):
-    """A release changes the tool between the two turns. The run completes, with or without its refund."""
+    """A release changes the tool between the two turns. Unless the call still fits, the run parks."""
     old, new = ledger.load(GUIDE), ledger.load(GUIDE.replace("refund(cents: int)", signature))
 
     async def take_turn(ticket_id, question, history, approvals):
@@ -119,8 +120,10 @@ def test_a_waiting_approval_needs_a_compatible_tool(ledger, signature, entries):
     ledger.fault = world.die
     world.start("claim", [7, "Refund me"])
     world.signal("run", "approval-0", True)
-    world.run()
-    assert (world.result(), ledger.entries) == ("done", entries)
+    with nullcontext() if entries else pytest.raises(UsageError, match="refund was approved, but"):
+        world.run()
+        assert world.result() == "done"
+    assert ledger.entries == entries
 
 
 @pytest.mark.parametrize(("is_adapted", "credits"), [(True, 1), (False, 2)])

@@ -211,12 +211,10 @@ def test_a_state_that_no_longer_fits_parks_the_run(monkeypatch):
     attempt(stored())
     monkeypatch.setattr(Counting.seen, "factory", list)
     with pytest.raises(
-        UsageError, match=r"`Counting\.seen` no longer fits.*remove `stored_capabilities`"
+        UsageError, match=r"`Counting\.seen` no longer fits.*pass `stored_capabilities=False`"
     ):
         attempt(stored())
-    assert (
-        attempt(Durable(by="prompt")) == "done"
-    )  # raftoral: allow RPY38 because that is the advice
+    assert attempt(Durable(by="prompt", stored_capabilities=False)) == "done"
 
 
 def test_tools_stay_parallel_without_state():
@@ -655,9 +653,9 @@ def test_without_the_option_a_state_may_name_a_temporary_folder():
             return args
 
     first, cleanup = (
-        Durable(by="prompt"),
+        Durable(by="prompt", stored_capabilities=False),
         ExitStack(),
-    )  # raftoral: allow RPY38 because the folder ends with its attempt
+    )
     agent = Agent(
         Scripted(["nothing"], after_outage(["nothing"]), "done"),
         tools=[nothing],

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from raftoral import Registry, UpdateRefused
+from raftoral import Registry, UpdateRefused, activity
 from raftoral.registry.apps import load_file
 from raftoral.testing import InTurn, Takes, World, rwf
 from tests.docs.check import ROOT, blocks_of
@@ -189,7 +189,8 @@ def test_a_saga_that_is_cancelled_during_its_payment_refunds_it(ledger, name):
     slow = InTurn(Takes("8s", lose_response), charge)
     mocks = {**CHECKS, "fraud.score": 0.1, "stock.free": None}
     if name == "cart":
-        registry = Registry.of(ledger.load(program_of("docs/write/sagas.md"))[name])
+        keyed = activity("payments.charge", idempotent=True)(lambda _items: "p-1")
+        registry = Registry.of(ledger.load(program_of("docs/write/sagas.md"))[name], keyed)
         world = World(
             registry, mocks=mocks | {"payments.charge": slow, "payments.refund": refund}, real=True
         )

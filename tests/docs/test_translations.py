@@ -7,7 +7,7 @@ import pytest
 
 from raftoral import Registry, RunHeld, WorkflowFailed
 from raftoral.cli import main
-from raftoral.testing import Signal, replay, run
+from raftoral.testing import InTurn, Signal, replay, run
 from tests.docs.check import ROOT, blocks_of
 
 
@@ -74,14 +74,13 @@ def test_a_loop_replaces_wait_condition(tmp_path):
 
 @pytest.mark.long
 def test_an_activity_is_called_by_a_name_from_the_input(tmp_path):
-    """The step is not idempotent, so a lost response holds it."""
+    """The step gets `idempotent` from the activity, so it is retried after a lost response."""
     body = f"return (yield from {_code_in_row('a dynamic activity')})"
     page = _ported(tmp_path / "dynamic.py", body)
     ported, registry = page["ported"], Registry.of(page["ported"], page["pay"])
     assert run(ported, "pay", "o-1", registry=registry, real=True).result == "refunded o-1"
-    lost = {"pay": ConnectionResetError()}
-    held = run(ported, "pay", "o-1", registry=registry, mocks=lost, allow_held=True)
-    assert (len(held.held), len(held.calls)) == (1, 1)
+    lost = {"pay": InTurn(ConnectionResetError(), "paid")}
+    assert run(ported, "pay", "o-1", registry=registry, mocks=lost).result == "paid"
 
 
 @pytest.mark.long

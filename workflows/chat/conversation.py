@@ -66,7 +66,7 @@ class Turn:
     response: str
 
 
-@activity("chat.respond", idempotent=True)
+@activity("chat.respond")
 async def respond(number: int, question: str, recent: list[Turn]) -> str:
     """Run the agent for one turn, and emit its text as the model writes it."""
 

@@ -132,7 +132,7 @@ def restore_state(turn: Turn, ctx: RunContext[Any], changes: Changes) -> None:
             except (LookupError, AttributeError, TypeError, ValueError) as error:
                 turn.park(
                     f"the stored state `{_describe(key, name)}` no longer fits ({type(error).__name__}). Undo the "
-                    "change, remove `stored_capabilities` to continue without that state, or cancel the run"
+                    "change, pass `stored_capabilities=False` to continue without that state, or cancel the run"
                 )
 
 
