@@ -582,8 +582,10 @@ def test_purges_retries_forks_and_generations_are_no_loss(bank, compare):
             node.retry(name, **options)
             assert bank.settled(name).status == "completed"
         bank.debit("source")
+        node.terminate("source")
         node.fork("source", 2, new_id="fork")
         assert bank.decide("fork").status == "completed"
+        node.retry("source")
         compare()
         assert not bank.warnings()
         assert script.purge(node, older_than="0s") > 10
