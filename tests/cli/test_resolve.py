@@ -55,7 +55,7 @@ def test_show_names_the_verdicts(node, capsys):
     assert main(["show", "lost"]) == 0
     shown = " ".join(capsys.readouterr().out.split())
     assert "raftoral resolve lost lost" in shown
-    assert "held because it is neither `idempotent` nor compensated" in shown
+    assert "held because its activity is not `idempotent`" in shown
     for wrong in (
         ["lost"],
         ["lost", "--again", "--fail"],

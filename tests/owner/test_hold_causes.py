@@ -10,6 +10,7 @@ REFUSED, RESET = ConnectionRefusedError(), ConnectionResetError()
 STEPS = {
     "plain": lambda: Compute("s", work, "x"),
     "keyed": lambda: Compute("s", keyed, "x"),
+    "bare": lambda: Compute("s", "bare"),
     "once": lambda: Compute("s", work, "x").at_most_once(),
     "twice": lambda: Compute("s", work, "x").retry(2),
     "only": lambda: Compute("s", work, "x").retry(5, only="Timeout"),
@@ -35,7 +36,7 @@ def one(kind: str):
         ),
         ("plain", RESET, "its activity is not `idempotent`"),
         ("twice", RESET, "its activity is not `idempotent`"),
-        ("plain", REFUSED, "its activity declares nothing.* adds `retry=True`"),
+        ("bare", REFUSED, "its activity declares nothing.* adds `retry=True`"),
         ("plain", lambda _: {}["id"], "KeyError is unexpected"),
         ("plain", Declined, ""),
         (
@@ -56,4 +57,4 @@ def one(kind: str):
 def test_each_row_has_its_sentence(kind, mock, cause):
     """A declared error holds nothing."""
     with pytest.raises(RunHeld if cause else WorkflowFailed, match=cause or "Declined"):
-        _ = run(one, kind, mocks={work: mock, keyed: mock}).result
+        _ = run(one, kind, mocks={work: mock, keyed: mock, "bare": mock}).result

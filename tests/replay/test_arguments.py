@@ -29,7 +29,11 @@ class Crate:
 
 def _ship(how, is_ask):
     crate = Crate(["tea"])
-    step = STORE.update("pack", crate) if is_ask else Compute("pack", "pack", crate).timeout("1s")
+    step = (
+        STORE.update("pack", crate)
+        if is_ask
+        else Compute("pack", "pack", crate).timeout("1s").retry(2, only="Timeout")
+    )
     step = {
         "argument": step.compensate("unpack", crate),
         "keyword": step.compensate("unpack", crate=crate),

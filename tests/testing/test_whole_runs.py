@@ -74,7 +74,8 @@ def listed(items):
 
 @durable
 def cook(menu: Menu):
-    yield from Checkpoint("dishes", " ".join(listed(frozenset(menu.dishes))))
+    dishes = listed(frozenset(menu.dishes))  # raftoral: allow RPY38 because the second run must find it
+    yield from Checkpoint("dishes", " ".join(dishes))
     if menu.dishes:
         yield from ContinueAsNew(Menu([]))
 

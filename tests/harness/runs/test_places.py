@@ -98,7 +98,7 @@ def test_no_wake_up_is_lost_if_each_depends_on_a_digest():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("wait", "seed"), [(SignalWait, 22), (UpdateWait, 1), (AskWait, 3)])
+@pytest.mark.parametrize(("wait", "seed"), [(SignalWait, 22), (UpdateWait, 1), (AskWait, 15)])
 def test_a_digest_that_omits_the_keys_of_a_wait_is_found(wait, seed, monkeypatch):
     """The replay of the skipped run has work."""
     monkeypatch.setitem(WATCHED_KEYS, wait, b"")

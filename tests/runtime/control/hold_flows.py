@@ -47,7 +47,7 @@ class Receipt:
     what: str
 
 
-@activity("work", raises=Declined)
+@activity("work", raises=Declined, retry=True)
 async def work(what: str) -> Receipt:
     """Do some work once for each key."""
     fault = FAULTS.get(what)
@@ -71,7 +71,7 @@ async def keyed(what: str) -> Receipt:
     return await work(what)
 
 
-@activity("revert")
+@activity("revert", retry=True)
 async def revert(receipt: Receipt) -> None:
     """Undo some work."""
     await work(f"revert {receipt.what}")

@@ -45,7 +45,8 @@ async def causes(node):
         ("", "bug", "held", "held"),
         ("", "lost", "in doubt", "in doubt"),
         ("keyed", "lost", "running", "card"),
-        ("undo", "lost", "running", "card"),
+        ("undo", "lost", "in doubt", "in doubt"),
+        ("keyed undo", "lost", "running", "card"),
         ("retry", "down", "held", "held"),
         ("undo retry", "lost", "in doubt", "in doubt"),
         ("once", "down", "held", "held"),
@@ -57,7 +58,7 @@ async def causes(node):
         ("deadline", "slow", "in doubt", "in doubt"),
         ("once deadline", "slow", "in doubt", "in doubt"),
         ("keyed deadline", "lost", "running", "card"),
-        ("undo deadline", "slow", "running", "card"),
+        ("keyed undo deadline", "slow", "running", "card"),
     ],
 )
 @virtual
@@ -161,7 +162,8 @@ async def test_a_compensation_is_resolved_or_skipped(fault, verdict, error):
         assert await state(node) == ("held" if fault == "bug" else "running")
         await (node.resolve("r", "undo/card", verdict) if verdict else node.skip("r", "undo/card"))
         view = await node.reaches("r", "failed")
-        assert (view.error.name, view.holds) == (error, [])
+        listed = [(each.path, each.ended) for each in view.holds]
+        assert (view.error.name, listed) == (error, [("undo/card", True)] * (verdict == "fail"))
 
 
 @pytest.mark.sampled
@@ -172,12 +174,11 @@ async def test_a_compensation_is_resolved_or_skipped(fault, verdict, error):
         ("", "lost", "terminate", True),
         ("", "slow", "cancel", True),
         ("keyed", "lost", "cancel", True),
-        ("undo once", "lost", "cancel", True),
         ("", "bug", "cancel", False),
         ("", "bug", "terminate", False),
         ("best", "slow", "cancel", False),
-        ("undo", "lost", "cancel", False),
-        ("undo retry", "lost", "cancel", False),
+        ("keyed undo", "lost", "cancel", False),
+        ("keyed undo retry", "lost", "cancel", False),
     ],
 )
 @virtual
@@ -190,7 +191,7 @@ async def test_a_stopped_step_in_doubt_stays_listed(how, fault, stop, is_listed)
         await getattr(node, stop)("r")
         assert await state(node) in ("cancelled", "terminated", "failed")
         assert (("in_doubt", 1) in await causes(node)) == is_listed
-        assert ("revert card" in CALLS) == (how in ("undo", "undo retry"))
+        assert ("revert card" in CALLS) == ("undo" in how)
         if is_listed:
             with pytest.raises(UsageError, match="cannot be attempted again"):
                 await node.resolve("r", "card", "again")
@@ -410,7 +411,7 @@ def test_an_encrypted_hold_outlasts_crashes():
 async def test_nobody_is_told_to_undo_what_a_saga_will_compensate():
     """The run is cancelled during an outage. It needs no verdict while its saga retries the step."""
     async with serving(card="lost") as node:
-        await node.start(pay, "undo", id="r")
+        await node.start(pay, "keyed undo", id="r")
         await state(node)
         FAULTS["card"] = "slow"
         await node.cancel("r")
@@ -428,7 +429,7 @@ async def test_nobody_is_told_to_undo_what_a_saga_will_compensate():
 async def test_a_step_that_its_saga_retries_needs_no_verdict(end):
     """It does once the run is terminated, or the saga's own attempt is held."""
     async with serving(card="lost") as node:
-        await node.start(pay, "undo", id="r")
+        await node.start(pay, "keyed undo", id="r")
         await state(node)
         FAULTS["card"] = "down"
         await node.cancel("r")
