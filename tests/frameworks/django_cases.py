@@ -124,7 +124,7 @@ def serving(write):
 def test_a_burst_stays_below_the_limit_of_connections():
     """More runs at once than PostgreSQL has connections, each with one attempt."""
     backend, release = Backend(is_async=False), threading.Event()
-    contract.behaviours["burst"] = lambda: release.wait(60)
+    contract.behaviours["burst"] = lambda: str(release.wait(60))
     with serving(backend.write) as node:
         runs = [node.start(contract.order, "burst") for _ in range(120)]
         most = 1 if connection.vendor == "sqlite" else 16
@@ -146,9 +146,10 @@ def test_no_attempt_leaves_a_connection_open(kind):
     def plain(_item):
         connections["default"].ensure_connection()
         assert kind != "failing"
+        return ""
 
     async def coroutine(item):
-        await sync_to_async(plain)(item)
+        return await sync_to_async(plain)(item)
 
     write = {"async": coroutine, "decorated": lambda item: coroutine(item)}.get(kind, plain)
     connection_created.connect(note)

@@ -44,8 +44,8 @@ def _by_sqlalchemy(port, sql):
     ids=["psycopg", "psycopg2", "asyncpg", "sqlalchemy"],
 )
 def test_postgresql_has_rolled_back_after_a_conflict(postgres, driver):
-    """A connection that the server ends is lost."""
-    expected = dict.fromkeys(["40001", "40P01", "55P03"], "unsent") | {"23505": "other"}
+    """A duplicate key may follow other work. A connection that the server ends is lost."""
+    expected = dict.fromkeys(["40001", "40P01", "55P03"], "unsent") | {"23505": "bug"}
     for state, kind in expected.items():
         sql = f"do $$ begin raise using errcode = '{state}'; end $$"
         assert kind_of(driver, postgres.port, sql) == kind, state
@@ -65,7 +65,7 @@ def test_an_empty_pool_has_sent_nothing():
 
 def test_mariadb_has_rolled_back_after_a_conflict(mariadb):
     """PyMySQL has the same rows as mysqlclient."""
-    for number, kind in {1205: "unsent", 1213: "unsent", 1062: "other"}.items():
+    for number, kind in {1205: "unsent", 1213: "unsent", 1062: "bug"}.items():
         sql = f"signal sqlstate '40001' set mysql_errno = {number}"
         assert kind_of(mariadb.query, sql) == kind, number
     with refusing() as port:

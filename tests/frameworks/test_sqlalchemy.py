@@ -272,6 +272,7 @@ def test_functions_join_only_if_their_engines_agree(request, difference):
     @second.transactional
     def inner(connection):
         connection.execute(items.insert().values(item="inner"))
+        return "written"
 
     outer = first.sql.transactional(lambda _connection, _item: inner())
     if difference == "other option":
@@ -392,7 +393,7 @@ def write(connection: sa.Connection, total: Decimal) -> Receipt:
     connection.execute(sa.text("insert into items values ('x')"))
     return Receipt(total, current_attempt().attempt)
 
-@activity("pay", process=True)
+@activity("pay", process=True, idempotent=True)
 def pay(total: Decimal) -> Receipt:
     receipt = write(total)
     assert isinstance(receipt, Receipt)

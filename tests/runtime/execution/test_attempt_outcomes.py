@@ -117,8 +117,11 @@ def application(stage, script, undone):
 @pytest.mark.sampled
 @pytest.mark.parametrize(("script", "limit", "actions", "expected"), TABLE)
 def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expected):
-    """It is the same in a task and in a thread, and a cancelled saga compensates what is done or unknown."""
-    stage, undone, seen = VirtualStage(), [], {}
+    """It is the same in a task and in a thread, and a cancelled saga compensates what is done.
+
+    For an unknown outcome it waits for a verdict, unless the end of a node has cut the last attempt off.
+    """
+    stage, undone, asked, seen = VirtualStage(), [], [], {}
     registry = application(stage, script.split(), undone)
     ids = [f"{name}-{kind}" for name, kind in product(("task", "thread"), KINDS)]
 
@@ -142,6 +145,12 @@ def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expecte
         for run_id in ids:
             if (await stage.node.show(run_id)).held:
                 await stage.node.cancel(run_id)
+                await asyncio.sleep(1)
+            if (view := await stage.node.show(run_id)).held:
+                assert [each.path for each in view.holds] == ["undo/step#outcome"]
+                assert run_id not in undone
+                await stage.node.resolve(run_id, "undo/step#outcome", "done", result="x")
+                asked.append(run_id)
             status = (await stage.node.wait(run_id, 60)).status
             events = map(decode, (await stage.node.history(run_id)).events)
             end = next(each for each in events if isinstance(each, ActivityEnded))
@@ -151,6 +160,9 @@ def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expecte
 
     assert stage.run(story()) == []
     assert seen == dict(zip(ids, 2 * expected.split(), strict=True))
+    is_cut_off = actions.startswith("pause")
+    in_doubt = [each for each in ids if each.endswith("saga") and seen[each] == "unknown"]
+    assert asked == ([] if is_cut_off else in_doubt)
 
 
 def failed(name, path="a", outcome=""):

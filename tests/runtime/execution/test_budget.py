@@ -34,6 +34,7 @@ from raftoral.ids import NodeId
 from raftoral.interface.facade import RunCalls
 from raftoral.machines.command_codec import Decoder
 from raftoral.runtime.config import NodeConfig
+from raftoral.runtime.control.sweeps.parked_starts import CHECK_EVERY_S
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.environment import Environment
 from raftoral.runtime.handlers import LocalTransport
@@ -213,7 +214,7 @@ def test_idle_groups_cost_next_to_nothing():
     async def calls_a_second(groups):
         async with node(groups=groups) as caller:
             await caller.many(chain, 20, 45)
-            await asyncio.sleep(3)
+            await asyncio.sleep(CHECK_EVERY_S + 1)  # The start's deploy causes two passes.
             with counting() as counts:
                 await asyncio.sleep(10)
         return counts["calls"] / 10

@@ -20,7 +20,7 @@ from tests.harness.runs.virtual_stage import VirtualStage
 pytestmark = [pytest.mark.long]
 
 
-@activity("charge")
+@activity("charge", retry=True)
 async def charge(hangs: bool) -> None:
     """Never reach the service, or else never get its first response."""
     if hangs and current_attempt().attempt == 1:

@@ -24,6 +24,8 @@ from raftoral.replay.effects import (
     activity,
     durable,
 )
+from raftoral.replay.effects.repetition import Repetition
+from raftoral.replay.errors.failures import MISSING_REPETITION
 from raftoral.replay.history import ActivityEnded, RunEnded
 from raftoral.runtime.execution.activities.process_main import encode_frame
 from tests.runtime.execution.computing import (
@@ -106,7 +108,9 @@ def test_a_computation_ends_with_its_attempt(tmp_path: Path) -> None:
 
     @durable
     def w() -> Flow[None]:
-        yield from Compute("spin", spin, str(mark)).timeout("700ms").retry(2, first="1ms")
+        yield from (
+            Compute("spin", spin, str(mark)).timeout("700ms").retry(2, first="1ms", only="Timeout")
+        )
 
     assert held_alone(w)[0][0] == "Timeout"
     pids = [int(line) for line in mark.read_text().split()]
@@ -146,12 +150,16 @@ def test_a_process_that_dies_fails_its_attempt_alone() -> None:
 
     @durable
     def again() -> Flow[None]:
-        yield from Compute("fall", fall).retry(2, first="1ms")
+        yield from Compute("fall", fall).retry(2, first="1ms", only="ProcessDied")
 
     assert held_alone(w)[0][:3] == [
         "ProcessDied",
         "the process of the activity ended by signal 9",
-        {"last_heartbeat": {"page": 7}, "outcome": "unknown"},
+        {
+            "last_heartbeat": {"page": 7},
+            "outcome": "unknown",
+            MISSING_REPETITION: Repetition.ALWAYS,
+        },
     ]
     assert run_alone(again) == RunEnded("completed", None)
 

@@ -35,7 +35,7 @@ class Response(Exception):
 async def test_a_workers_error_has_the_same_effect(tmp_path, error, expected):
     """Its kind is sent with it."""
 
-    @activity("work")
+    @activity("work", retry=True)
     async def work(_seconds: int) -> str:
         if current_attempt().attempt == 1:
             raise error

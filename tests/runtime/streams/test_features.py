@@ -241,7 +241,7 @@ async def test_a_retried_attempt_starts_only_its_unfinished_part_again(stage):
     """The old items stay."""
 
     def flow():
-        return (yield from Compute("answer", answer).retry(2))
+        return (yield from Compute("answer", answer).retry(2, only=ConnectionResetError))
 
     node = await start(stage, flow)
     items = await read(node)
@@ -307,7 +307,9 @@ async def test_an_attempt_that_has_timed_out_emits_nothing(stage, is_plain):
 
     def flow():
         yield from (
-            Compute("talk", plain if is_plain else stubborn).timeout("1s").retry(2, first="200ms")
+            Compute("talk", plain if is_plain else stubborn)
+            .timeout("1s")
+            .retry(2, first="200ms", only="Timeout")
         )
 
     items = await read(await start(stage, flow))
