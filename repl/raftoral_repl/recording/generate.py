@@ -23,7 +23,7 @@ from raftoral.lang.compile import compile_source
 from raftoral.registry.files import import_loader
 from raftoral.replay import history as h
 from raftoral.replay.display.text import text_of
-from raftoral.replay.errors.failures import as_error, outcome_unknown
+from raftoral.replay.errors.failures import as_error
 from raftoral.replay.waits import (
     AskWait,
     ChildWait,
@@ -36,6 +36,7 @@ from raftoral_repl.languages.rwf import RwfCode, read_source
 from raftoral_repl.recording.python_writer import PythonWriter
 from raftoral_repl.recording.retiming import Outage, find_outages, moved_before, with_outages
 from raftoral_repl.recording.rwf_writer import RwfWriter
+from raftoral_repl.recording.stand_ins import leaves_doubt
 from raftoral_repl.recording.tree import SettledEvents, Step, Tree
 from raftoral_repl.trace import path_of
 
@@ -44,8 +45,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral_repl.history import History
-    from raftoral_repl.recording.tree import TimedEvent
-
+from raftoral_repl.recording.tree import TimedEvent
 
 ROUNDS_MAX: Final = 8
 
@@ -271,7 +271,8 @@ def _call_outcomes(
         else:
             facts[step] = (f"fails in {attempt}",)
         if call.failure and call.failure.held:
-            doubt = " in doubt" if outcome_unknown(call.failure.error) else ""
+            wait = tree.mocked_steps[call.step].wait
+            doubt = " in doubt" if leaves_doubt(call.failure, wait) else ""
             facts[f"{attempt} of {step}"] = (f"is held{doubt}",)
     return facts
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import WorkflowFailed
-from raftoral.replay.errors.failures import as_error, outcome_unknown
+from raftoral.replay.errors.failures import DOUBT_OF_BUG, as_error, outcome_unknown
+from raftoral.replay.stored_failures import failure_details
+from raftoral.replay.waits import ComputeWait
 
 if TYPE_CHECKING:
     from raftoral.replay.history import AttemptFailed
-    from raftoral.replay.waits import ComputeWait
+    from raftoral.replay.waits import Wait
 
 _BUILT_IN: Final = {
     "unknown": ("Timeout", "Interrupted", "HeartbeatTimeout"),
@@ -23,9 +25,19 @@ _BUILT_IN: Final = {
 """For each outcome, the built-in errors of `.rwf` that can stand for it."""
 
 
-def outcome_to_mock(event: AttemptFailed, *, was_in_doubt: bool) -> str:
+def leaves_doubt(event: AttemptFailed, wait: Wait) -> bool:
+    """Return whether a stand-in must leave its step in doubt.
+
+    None stands for a bug of an idempotent activity: an unknown outcome would be retried, and the bug is held.
+    """
+    is_idempotent = isinstance(wait, ComputeWait) and wait.effect.call.idempotent
+    is_bug = DOUBT_OF_BUG in failure_details(event.error)
+    return outcome_unknown(event.error) and not (is_bug and is_idempotent)
+
+
+def outcome_to_mock(event: AttemptFailed, wait: Wait, *, was_in_doubt: bool) -> str:
     """Return the ``outcome`` of an error that has the same effect on its step as the recorded one."""
-    if outcome_unknown(event.error) and not was_in_doubt:
+    if leaves_doubt(event, wait) and not was_in_doubt:
         return "unknown"
     return "failed" if event.held else "unreached"
 
