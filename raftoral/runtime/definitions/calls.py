@@ -294,10 +294,10 @@ class CallChecks:
 
     async def _ask_peers(self, calls: Sequence[Call]) -> dict[Call, list[str]]:
         """Compare calls on the nodes that have their targets. While a node is silent, it may have a missing one."""
-        from raftoral.registry.child_types import Caution
-
         if not calls:
             return {}
+        from raftoral.registry.child_types import Caution
+
         responses = await self._calls_method.on_all([*map(asdict, calls)])
         is_complete = len(responses) == len(self._routing.nodes())
         # Release 1.2 does not send the last item.
