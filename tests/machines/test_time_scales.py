@@ -25,6 +25,7 @@ DATES = {
     "machines.starts.signal_starts._restart": "a new history's time is the group's",
     "machines.queues.queued_runs.request_permit": "the queue converts it to its own log time",
     "machines.queues.queued_runs.request_after_hold": "the queue converts it to its own log time",
+    "machines.settling._add_failed_compensation": "shown; it keeps a step's holds in order",
     "machines.settling._on_attempt_failed": "shown; `held_steps.add` keeps a step's holds in order",
     "machines.starts.generations.store_history": "shown; `held_steps.add` keeps a step's holds in order",
     "machines.runs.alarms.with_times": "converts it to log time",
@@ -52,6 +53,7 @@ LOG_TIMES = {
     "machines.runs.restored_runs.add_source": "compared only with receipts",
     "runtime.group_port.now": "for the executor's alarms, and for `RunOwner.now`",
     "runtime.wiring.__init__": "for the rates of queues, and the alarms of runs",
+    "runtime.engine._create_manager": "for `KeptChildren`, which converts it as a purge does",
     "runtime.engine._record_interruptions": "compared only with the log times of steps",
     "runtime.cluster.dev_clock._is_group_idle": "compared only with alarms",
 }

@@ -25,7 +25,7 @@ class Busy(Exception):
 
 bench = Queue("bench", concurrency=1)
 
-@activity("lab.assay", raises=Spoiled)
+@activity("lab.assay", raises=Spoiled, retry=True)
 def assay(sample: int) -> int: ...
 @activity("lab.spin", queue=bench)
 def spin() -> None: ...
@@ -44,7 +44,7 @@ def measure():
 @durable
 def careless():
     def body():
-        yield from Compute("assay", assay, 1).compensate(discard)
+        yield from Compute("assay", assay, 1).compensate(discard)  # raftoral: allow RPY39 because it is the subject
         yield from Compute("named", "lab.assay", 1, 2)
     yield from Saga(body())
 

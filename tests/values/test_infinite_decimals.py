@@ -1,10 +1,11 @@
 """Raw data that validation turns into a `Decimal` that cannot be stored is refused when it enters."""
 
+import re
 from dataclasses import dataclass
 from decimal import Decimal
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import BaseModel, Field
 
 from raftoral import InvalidInput
 from raftoral.convert import EXACT_VALUES
@@ -21,7 +22,7 @@ class Bid:
 class Signed(BaseModel):
     """Is stored as raw data, because of its first field."""
 
-    secret: SecretStr
+    pattern: re.Pattern
     amount: Decimal = Field(allow_inf_nan=True)
 
 
@@ -29,7 +30,7 @@ SHAPES = [
     (Decimal, lambda text: text),
     (Bid, lambda text: {"amount": text}),
     (dict[str, list[Bid]], lambda text: {"a": [{"amount": text}]}),
-    (Signed, lambda text: {"secret": "s", "amount": text}),
+    (Signed, lambda text: {"pattern": "s", "amount": text}),
 ]
 
 

@@ -1,6 +1,7 @@
 """What is kept, what is converted and what is refused, value by value."""
 
 import json
+import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, make_dataclass
@@ -64,8 +65,14 @@ class Settings(pydantic.BaseModel, use_enum_values=True):
     link: pydantic.HttpUrl | None = None
 
 
-class Login(pydantic.BaseModel):
+class Filter(pydantic.BaseModel):
     """Validation makes something that cannot be stored."""
+
+    pattern: re.Pattern
+
+
+class Login(pydantic.BaseModel):
+    """Has a secret."""
 
     password: pydantic.SecretStr
 
@@ -178,7 +185,7 @@ def test_what_a_constructor_set_is_there_again():
             (0.1, Decimal("0.10"), [0.1]),
         ),
         (Account, from_json('{"number": "1", "score": 0.5}'), Account(number="1", score=0.5)),
-        (Login, {"password": "x"}, Login(password="x")),
+        (Filter, {"pattern": "x"}, Filter(pattern="x")),
     ],
     ids=lambda each: str(each)[:24],
 )
@@ -210,6 +217,7 @@ def circular():
         (float, 2**53 + 1, "cannot hold this number exactly"),
         (datetime, datetime(2027, 1, 1, tzinfo=Summer()), "ZoneInfo"),
         (Lossy, Lossy(1.5), "would come back with another value"),
+        (Login, {"password": "x"}, "would be stored in clear text"),
         (Login, Login(password="x"), "password: `SecretStr` cannot be stored"),
         (Any, {1: "a", "1": "b"}, "the same text"),
         (Any, circular(), "contains itself"),

@@ -407,6 +407,22 @@ def test_an_encrypted_hold_outlasts_crashes():
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("how", ["undo", "undo once", "undo retry"])
+@virtual
+async def test_a_cancelled_saga_awaits_the_verdict_on_a_step_that_it_may_not_repeat(how):
+    """It then compensates the step."""
+    async with serving(card="lost") as node:
+        await node.start(pay, how, id="r")
+        await state(node)
+        FAULTS.clear()
+        await node.cancel("r")
+        assert (await state(node), CALLS) == ("in doubt", ["card"])
+        await node.resolve("r", "undo/card#outcome", "done", result={"what": "card"})
+        assert (await state(node), CALLS) == ("cancelled", ["card", "revert card"])
+        assert not await node.list(where="held == true")
+
+
+@pytest.mark.long
 @virtual
 async def test_nobody_is_told_to_undo_what_a_saga_will_compensate():
     """The run is cancelled during an outage. It needs no verdict while its saga retries the step."""

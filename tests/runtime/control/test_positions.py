@@ -12,7 +12,7 @@ from tests.runtime.remote.rig import Site, in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
 
-@activity("resize", task=True)
+@activity("resize", task=True)  # raftoral: allow RPY38 because it is a caller of release 1
 async def old(image: str, höhe: int = 1) -> list[int]:
     """Be the first release. Its second name does not fit a header."""
     return [0, höhe]

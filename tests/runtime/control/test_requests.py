@@ -149,7 +149,7 @@ def paying(back: Compute[str]) -> Flow[str]:
 @durable
 def refunds() -> Flow[str]:
     """Take back with one attempt."""
-    return (yield from Saga(paying(Compute("back", flaky).retry(1))))
+    return (yield from Saga(paying(Compute("back", flaky).retry(1).raises("Down"))))
 
 
 @durable

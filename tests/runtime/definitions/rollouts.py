@@ -22,7 +22,7 @@ class Order:
     id: int
     {field}
 
-@activity("work", raises=["No"])
+@activity("work", raises=["No"], retry=True)
 async def work(name: str, order: Any = None) -> None:
     await Shop.current.attempt(name, order)
 
