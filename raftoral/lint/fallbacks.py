@@ -1,0 +1,167 @@
+"""Find out whether a bug that a handler swallows can lead from finished work to more work (RPY36)."""
+
+from __future__ import annotations
+
+import ast
+from typing import TYPE_CHECKING, Final
+
+from raftoral.advice.message_lines import is_message
+from raftoral.lint.indirect import is_activity_or_workflow
+from raftoral.lint.modules import Function
+from raftoral.lint.slips.code import Code
+from raftoral.lint.walking import effect_of, walk
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from raftoral.lint.kinds import Names
+
+WITHOUT_WORK: Final = frozenset(
+    {"Log", "Now", "Random", "Uuid", "ThisRun", "HistoryIsLong", "Checkpoint", "SetCell"}
+    | {"Sleep", "SleepUntil", "ReceiveSignal", "Update", "Race"}
+)
+"""The effects that do nothing outside their run. The branches of a race are judged by themselves."""
+_LOOPS: Final = (ast.For, ast.While)
+_Seen = frozenset[Function]
+
+
+def takes_steps(
+    names: Names, statements: Sequence[ast.AST], ignored: Collection[str] = WITHOUT_WORK
+) -> bool:
+    """Return whether some statements or their helpers yield anything but the ``ignored`` effects."""
+    for where, node, _ in walk(names, statements):
+        yielded = node.value if isinstance(node, ast.Yield | ast.YieldFrom) else node
+        if not isinstance(yielded, ast.Call):
+            return True  # Such as a generator that the caller has passed in.
+        is_helper = isinstance(where.target(yielded.func), Function)
+        if not is_helper and effect_of(yielded, where) not in ignored:
+            return True
+    return False
+
+
+def falls_back(
+    names: Names, guard: ast.Try | ast.TryStar | ast.With, handler: Sequence[ast.stmt]
+) -> bool:
+    """Return whether a bug after a step in the body of ``guard`` can pass through ``handler`` to another step."""
+    code = Code.of(names.project, names.function)
+    return _may_raise_after_work(code, guard.body, frozenset()) and _reaches_work(
+        code, guard, handler, frozenset()
+    )
+
+
+def _may_raise_after_work(code: Code, body: Sequence[ast.stmt], seen: _Seen) -> bool:
+    nodes = [each for statement in body for each in _unless_raised(statement)]
+    steps = [
+        each
+        for each in nodes
+        if isinstance(each, ast.Yield | ast.YieldFrom) and takes_steps(code.names, [each])
+    ]
+    if not steps:
+        return False
+    first = min(steps, key=_end)
+    inside = {*ast.walk(first)}
+    later = [each for each in nodes if each not in inside and _end(each) >= _end(first)]
+    assigned = {
+        each.id for each in nodes if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)
+    }
+    if any(_may_raise(code, each, assigned) for each in later):
+        return True
+    helpers = {code.names.target(getattr(each.value, "func", each)) for each in steps} - seen
+    return any(
+        _may_raise_after_work(Code.of(code.names.project, each), each.node.body, seen | {each})
+        for each in helpers
+        if isinstance(each, Function)
+    )
+
+
+def _unless_raised(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield a node and its parts, except those of inner functions and of `raise`, which is no bug."""
+    if not isinstance(node, ast.Raise | ast.FunctionDef | ast.Lambda):
+        yield node
+        for child in ast.iter_child_nodes(node):
+            yield from _unless_raised(child)
+
+
+def _end(node: ast.AST) -> tuple[int, int]:
+    return getattr(node, "end_lineno", 0), getattr(node, "end_col_offset", 0)
+
+
+def _may_raise(code: Code, node: ast.AST, assigned: set[str]) -> bool:
+    """Return whether a node may raise for an unexpected value. Keeping, counting or logging a result does not."""
+    match node:
+        case ast.Subscript(ctx=ast.Load()) | ast.BinOp() | ast.Assert():
+            return True
+        case ast.Assign([ast.Tuple() | ast.List()], value):
+            return not isinstance(value, ast.Tuple)
+        case ast.AugAssign(value=value):
+            return not isinstance(value, ast.Constant)
+        case ast.Attribute(owner):
+            return isinstance(owner, ast.Yield | ast.YieldFrom) or (
+                getattr(owner, "id", "") in assigned
+            )
+        case ast.For(iter=items) | ast.comprehension(iter=items):
+            return getattr(items, "id", "") in assigned
+        case ast.Call(callee):
+            parent = code.parents[node]
+            is_step = isinstance(parent, ast.Yield | ast.YieldFrom) or effect_of(node, code.names)
+            is_kept = getattr(callee, "attr", "") in ("append", "add")
+            return not (is_step or is_kept or is_message(parent))
+        case _:
+            return False
+
+
+def _reaches_work(code: Code, node: ast.AST, ahead: Sequence[ast.AST], seen: _Seen) -> bool:
+    """Return whether a step can follow if the statements ``ahead`` run, and then what is after ``node``."""
+    jump = _jump_in(ahead)
+    while jump not in (ast.Raise, ast.Return) and node is not code.function.node:
+        parent = code.parents[node]
+        rest = [] if jump else _rest_of_block(parent, node)
+        jump = jump or _jump_in(rest)
+        if (
+            isinstance(parent, _LOOPS)
+            and node in parent.body
+            and jump not in (ast.Raise, ast.Return)
+        ):
+            rest += [] if jump is ast.Break else [*parent.body, *parent.orelse]
+            jump = None
+        if takes_steps(code.names, rest):
+            return True
+        node = parent
+    return jump is not ast.Raise and _caller_reaches_work(code, seen | {code.function})
+
+
+def _rest_of_block(parent: ast.AST, node: ast.AST) -> list[ast.AST]:
+    """Return the statements after ``node`` in its block, or the branches that it decides between."""
+    if isinstance(parent, ast.If | ast.While) and node is parent.test:
+        branches = (*parent.body, *parent.orelse)
+        return [ast.If(ast.Constant(value=True), [*branches], [])]  # A jump in one is not certain.
+    for name in ("body", "orelse", "finalbody"):
+        if isinstance(block := getattr(parent, name, None), list) and node in block:
+            return block[block.index(node) + 1 :]
+    return []
+
+
+def _jump_in(statements: Sequence[ast.AST]) -> type | None:
+    """Return the class of the statement that always leaves a block, if it has one."""
+    jumps = ast.Raise | ast.Return | ast.Break | ast.Continue
+    return next((type(each) for each in statements if isinstance(each, jumps)), None)
+
+
+def _caller_reaches_work(helper: Code, seen: _Seen) -> bool:
+    """Return whether a function of a helper's module can take a step after that helper has returned."""
+    if is_activity_or_workflow(helper.function, helper.names):
+        return False
+    for function in helper.function.module.functions:
+        if function.is_generator and function not in seen:
+            code = Code.of(helper.names.project, function)
+            for node in code.nodes:
+                match node:
+                    case ast.YieldFrom(ast.Call(callee)) if (
+                        code.names.target(callee) is helper.function
+                        and not isinstance(code.parents[node], ast.Return)
+                        and _reaches_work(code, node, (), seen)
+                    ):
+                        return True
+                    case _:
+                        pass
+    return False
