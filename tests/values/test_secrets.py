@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 
 import pytest
-from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
+from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, field_serializer
 
 from raftoral import InvalidInput, ReceiveSignal, Registry, WorkflowFailed, durable
 from raftoral.convert import EXACT_VALUES
@@ -85,3 +85,25 @@ def test_a_run_of_an_earlier_release_still_reads_one():
     world.signal(world.start(sync, {}), "other", raw)
     world.run()
     assert world.result("run") is False
+
+
+class Revealing(BaseModel):
+    """Its serializer is meant for the service that needs the token."""
+
+    token: SecretStr
+
+    @field_serializer("token")
+    def _reveal(self, token):
+        return token.get_secret_value()
+
+
+@pytest.mark.parametrize("kind", [Revealing, Revealing | dict, dict | Account])
+def test_a_secret_that_could_be_stored_is_refused_too(kind):
+    """A serializer reveals it, or another member of a union takes the same data."""
+    with pytest.raises(InvalidInput, match="in clear text"):
+        EXACT_VALUES.encode_as({"token": "4711"}, kind)
+
+
+def test_data_for_the_other_member_of_a_union_is_stored():
+    """It gives the model no secret."""
+    assert EXACT_VALUES.encode_as({"name": "x"}, Revealing | dict) == {"name": "x"}
