@@ -5,6 +5,8 @@ run with version 0, and has no code, owner or permit. It collects messages like 
 it a version once one accepts it (`raftoral.runtime.control.sweeps.parked_starts`).
 
 If it is cancelled or terminated before that, it ends at once, and a parent that awaits it gets the refusal.
+
+A scheduled run whose input is refused waits in the same way. Its schedule treats it like any parked run.
 """
 
 from __future__ import annotations
@@ -42,11 +44,13 @@ def refusal_of(error: InvalidInput | UnknownDefinition) -> list[str]:
 
 
 def command_for(begin: Begin, error: RaftoralError) -> commands.StartRun | None:
-    """Return the start that parks the run of ``begin``; None if it is no child, or if other code would not help.
+    """Return the start that parks the run of ``begin``; None if other code would not help.
 
-    It is also None for an error that the parent has declared.
+    It is also None for an error that the parent has declared, and for a schedule whose workflow is gone.
     """
-    if not isinstance(error, InvalidInput | UnknownDefinition) or "/" not in begin.run_id:
+    if not isinstance(error, InvalidInput | UnknownDefinition):
+        return None
+    if "/" not in begin.run_id and isinstance(error, UnknownDefinition):
         return None
     refusal = refusal_of(error)
     if refusal[0] in begin.raises.split() or begin.policy == commands.REVIVE:
@@ -63,6 +67,7 @@ def command_for(begin: Begin, error: RaftoralError) -> commands.StartRun | None:
         rules=CURRENT.number,
         thorough=begin.policy != commands.JOIN,
         refusal=refusal,
+        parameters=begin.parameters,
     )
 
 

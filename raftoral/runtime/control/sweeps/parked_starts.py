@@ -125,7 +125,12 @@ class ParkedStarts:
         assert isinstance(first, RunStarted), "every history starts with RunStarted"
         try:
             start = await self._starts.from_stored(
-                run_id, run.name, request.version, first.input, parent=run.parent
+                run_id,
+                run.name,
+                request.version,
+                first.input,
+                parent=run.parent,
+                parameters=request.parameters,
             )
         except (InvalidInput, UnknownDefinition) as error:
             start = replace(request, refusal=parked_starts.refusal_of(error))
