@@ -6,7 +6,7 @@ import ast
 from typing import Final
 
 _WRITERS: Final = frozenset(
-    {"Log", "print", "log", "trace", "debug", "info", "success"}
+    {"print", "log", "trace", "debug", "info", "success"}
     | {"warn", "warning", "error", "exception", "critical", "fatal"}
 )
 
@@ -16,12 +16,16 @@ def is_message(statement: ast.AST) -> bool:
     match statement:
         case ast.Raise():
             return True
-        case ast.Expr(
-            ast.Call(callee) | ast.Yield(ast.Call(callee)) | ast.YieldFrom(ast.Call(callee))
-        ):
-            return getattr(callee, "attr", getattr(callee, "id", "")) in _WRITERS
+        case ast.Expr(ast.Call(callee)):
+            return _name_of(callee) in _WRITERS
+        case ast.Expr(ast.Yield(ast.Call(callee)) | ast.YieldFrom(ast.Call(callee))):
+            return _name_of(callee) == "Log"  # A helper may send its text anywhere.
         case _:
             return False
+
+
+def _name_of(callee: ast.expr) -> str:
+    return getattr(callee, "attr", getattr(callee, "id", ""))
 
 
 def message_lines(text: str) -> set[int]:

@@ -5,13 +5,15 @@ A number or a bool is passed to an activity unchanged. So ``"20" * 100`` repeats
 
 from __future__ import annotations
 
+import ast
 import inspect
-import re
 from decimal import Decimal
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Union
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, NewType, Union
 
 from raftoral.convert.annotations import signature_of
+from raftoral.convert.classes import cached_by_callable
+from raftoral.convert.wrappers import gets_its_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -22,42 +24,84 @@ _FIXES: Final = {
     "float": "float(value)",
     "bool": 'value == "true"',
 }
-_ANNOTATION: Final = re.compile(
-    rf"""['"]?(?:Optional\[)?(?:decimal\.)?({"|".join(_FIXES)})(?:]| \| None)?['"]?"""
-)
-"""Matches an annotation that is a string, which may not be evaluable yet."""
+_SCALARS: Final = (Decimal, int, float, bool)
+_DEPTH_MAX: Final = 20
+_ANNOTATED: Final[type] = type(Annotated[int, ""])
 _UNIONS: Final = (UnionType, type(Union[int, None]))  # noqa: UP007 - its class differs before Python 3.14
 
 
 class Scalar(NamedTuple):
-    """A parameter for a number or a bool. ``position`` is None if it is keyword-only."""
+    """A parameter for a number or a bool. ``position`` is None if it is keyword-only. ``declared`` names its types."""
 
     name: str
     position: int | None
-    declared: str
+    declared: tuple[str, ...]
 
 
 def scalar_parameters(function: Callable[..., Any]) -> list[Scalar]:
     """Return the parameters whose arguments `scalar_problem` checks."""
-    is_plain = inspect.isfunction(function) or inspect.ismethod(function)
-    if not is_plain or hasattr(function, "__wrapped__"):
-        return []  # A decorator may supply or convert arguments.
-    return [
+    if not (inspect.isfunction(function) or inspect.ismethod(function)):
+        return []
+    if not inspect.isfunction(inner := inspect.unwrap(getattr(function, "__func__", function))):
+        return []
+    try:
+        parameters = signature_of(function).parameters.values()
+    except (TypeError, ValueError):
+        return []
+    found = [
         Scalar(each.name, position if each.kind < each.KEYWORD_ONLY else None, declared)
-        for position, each in enumerate(signature_of(function).parameters.values())
-        if (declared := _scalar_name(each.annotation))
+        for position, each in enumerate(parameters)
+        if (declared := _members(each.annotation, inner.__globals__)) and "" not in declared
     ]
+    return found if found and gets_its_arguments(function) else []
 
 
-def _scalar_name(annotation: Any) -> str:
-    """Return the name of a scalar type, also an optional one, or an empty string. It calls no application code."""
-    if type(annotation) is str:
-        match = _ANNOTATION.fullmatch(annotation)
-        return match[1] if match else ""
-    if issubclass(type(annotation), _UNIONS):
-        members = [each for each in annotation.__args__ if each is not NoneType]
-        annotation = members[0] if len(members) == 1 else None
-    return next((each.__name__ for each in (Decimal, int, float, bool) if annotation is each), "")
+scalars_of: Final = cached_by_callable(scalar_parameters)
+
+
+def _members(kind: Any, scope: Mapping[str, Any], depth: int = 0) -> tuple[str, ...]:
+    """Name the members of a type other than None; one that is no scalar has an empty name.
+
+    A string may not be evaluable yet, so its names are only looked up. No application code is called.
+    """
+    if kind is None or kind is NoneType:
+        return ()
+    if parts := _parts(kind, scope) if depth < _DEPTH_MAX else ():
+        return tuple(name for each in parts for name in _members(each, scope, depth + 1))
+    return (next((each.__name__ for each in _SCALARS if kind is each), ""),)
+
+
+def _parts(kind: Any, scope: Mapping[str, Any]) -> Sequence[Any]:
+    """Return the types that a union, an alias or a string stands for."""
+    if type(kind) is str:
+        try:
+            return [ast.parse(kind, mode="eval").body]
+        except (SyntaxError, ValueError):
+            return ()
+    if issubclass(type(kind), ast.AST):
+        return _written_parts(kind, scope)
+    if issubclass(type(kind), _UNIONS):
+        return kind.__args__  # type: ignore[no-any-return]
+    if type(kind) is _ANNOTATED:
+        return [kind.__origin__]
+    return [kind.__supertype__] if type(kind) is NewType else ()
+
+
+def _written_parts(node: ast.AST, scope: Mapping[str, Any]) -> Sequence[Any]:
+    match node:
+        case ast.Constant(value):
+            return [value]
+        case ast.Name(name):
+            return [scope.get(name, next((one for one in _SCALARS if one.__name__ == name), Any))]
+        case ast.Attribute(ast.Name("decimal"), "Decimal"):
+            return [Decimal]
+        case ast.BinOp(left, ast.BitOr(), right):
+            return [left, right]
+        case ast.Subscript(ast.Name(form) | ast.Attribute(_, form), inner):
+            items = getattr(inner, "elts", [inner])
+            return {"Annotated": items[:1], "Optional": items, "Union": items}.get(form, ())
+        case _:
+            return ()
 
 
 def scalar_problem(parameters: list[Scalar], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -67,9 +111,10 @@ def scalar_problem(parameters: list[Scalar], args: Sequence[Any], kwargs: Mappin
             given = type(args[position])
         else:
             given = type(kwargs.get(name))
-        if given is str or (given is float and declared == "Decimal"):
+        if given is str or (given is float and "Decimal" in declared and "float" not in declared):
+            kinds = " | ".join(dict.fromkeys(declared))
             return (
-                f"`{name}` is declared as `{declared}`, but gets a `{given.__name__}`, which is not converted; "
-                f"pass `{_FIXES[declared]}`, or declare `{declared} | {given.__name__}`"
+                f"`{name}` is declared as `{kinds}`, but gets a `{given.__name__}`, which is not converted; "
+                f"pass `{_FIXES[min(declared)]}`, or declare `{kinds} | {given.__name__}`"
             )
     return ""

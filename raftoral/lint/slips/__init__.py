@@ -24,7 +24,7 @@ def check_slips(names: Names, path_uses: list[ast.Attribute], findings: Findings
             if node not in findings.reported:
                 is_harmless = conditions.is_only_shown(code, node)
                 findings.report(CODE, message, node, help=(fix,), is_warning=is_harmless)
-    for node, message, fix in writes.check_arguments(code):
+    for (node, message, fix), is_certain in writes.check_arguments(code):
         if node not in findings.reported:
-            findings.report(CODE, message, node, help=(fix,), is_warning=True)
+            findings.report(CODE, message, node, help=(fix,), is_warning=not is_certain)
     check_paths(code, path_uses, findings)

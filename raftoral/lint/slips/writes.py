@@ -6,15 +6,18 @@ import ast
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lint.modules import Class, Function
-from raftoral.lint.slips.code import bound_arguments
+from raftoral.lint.slips.code import Code, bound_arguments
 
 if TYPE_CHECKING:
-    from raftoral.lint.slips.code import Code, Found
+    from collections.abc import Iterator
+
+    from raftoral.lint.slips.code import Found
 
 _MUTATORS: Final = frozenset(
     {"append", "appendleft", "extend", "insert", "add", "update", "setdefault", "sort", "reverse"}
     | {"pop", "popleft", "popitem", "remove", "discard", "clear"}
 )
+_CONTAINERS: Final = ("list", "dict", "set")
 _LOOPS: Final = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
 _LOST_CHANGE: Final = "this step's change of `{}` is not recorded, so the workflow loses it"
 _FIX: Final = "pass values to a step as arguments, and use what it returns"
@@ -58,8 +61,8 @@ def check(code: Code) -> Found:
             yield changed, f"all runs share the class's `{changed.attr}`", "create it in `__init__`"
 
 
-def check_arguments(code: Code) -> Found:
-    """Yield the steps that change their copy of an argument, if the workflow then seems to look for the change."""
+def check_arguments(code: Code) -> Iterator[tuple[tuple[ast.AST, str, str], bool]]:
+    """Yield the steps that change their copy of an argument that is read later, and whether the slip is certain."""
     for node in code.nodes:
         match node:
             case ast.Expr(ast.YieldFrom(step) | ast.Yield(step)) if (
@@ -71,9 +74,46 @@ def check_arguments(code: Code) -> Found:
                 for name in sorted(_changed_by_call(code, function, args, step.keywords)):
                     is_read = any(each.lineno > (step.end_lineno or 0) for each in code.reads[name])
                     if is_read and _is_of_workflow(code, name):
-                        yield function, _LOST_CHANGE.format(name), _FIX
+                        is_certain = name in _only_changed(code, function, args, step.keywords)
+                        yield (function, _LOST_CHANGE.format(name), _FIX), is_certain
             case _:
                 pass
+
+
+def _only_changed(
+    code: Code, callee: ast.expr, args: list[ast.expr], keywords: list[ast.keyword]
+) -> set[str]:
+    """Return the variables that a function changes without using the change, so that it is meant for the caller."""
+    if not isinstance(target := code.names.target(callee), Function):
+        return set()
+    inner = Code.of(code.names.project, target)
+    return {
+        _variable_of(value)
+        for name, value in bound_arguments(target, args, keywords).items()
+        if _is_write_only(inner, name, is_container=code.names.kind(value) in _CONTAINERS)
+    }
+
+
+def _is_write_only(code: Code, parameter: str, *, is_container: bool) -> bool:
+    """Return whether each use of a parameter changes it, or reads a field that is not assigned."""
+    uses = [code.parents[each] for each in code.reads[parameter]]
+    written = [each for each in uses if isinstance(getattr(each, "ctx", None), ast.Store)]
+    if is_container:  # The `add` of another object may write to a database.
+        return all(
+            each in written
+            or (
+                _changed_object(call := code.parents[each]) is getattr(each, "value", each)
+                and isinstance(code.parents[call], ast.Expr)
+            )
+            for each in uses
+        )
+    fields = {getattr(each, "attr", "") for each in written}
+    return bool(fields) and all(
+        isinstance(each, ast.Attribute)
+        and (each in written or each.attr not in fields)
+        and getattr(code.parents[each], "func", None) is not each
+        for each in uses
+    )
 
 
 def _is_checkpoint(code: Code, node: ast.AST) -> bool:
@@ -130,7 +170,7 @@ def _is_shared(code: Code, field: ast.Attribute) -> bool:
                 ):
                     return False
                 if node in kind.node.body and getattr(target, "id", "") == field.attr:
-                    is_container = code.names.kind(value) in ("list", "dict", "set")
+                    is_container = code.names.kind(value) in _CONTAINERS
             case _:
                 pass
     return is_container
