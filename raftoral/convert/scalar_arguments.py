@@ -9,7 +9,7 @@ import ast
 import inspect
 from decimal import Decimal
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, NewType, Union
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, NewType, Union, get_args
 
 from raftoral.convert.annotations import signature_of
 from raftoral.convert.classes import cached_by_callable
@@ -26,7 +26,7 @@ _FIXES: Final = {
 }
 _SCALARS: Final = (Decimal, int, float, bool)
 _DEPTH_MAX: Final = 20
-_ANNOTATED: Final[type] = type(Annotated[int, ""])
+_ANNOTATED: Final[Any] = type(Annotated[int, ""])
 _UNIONS: Final = (UnionType, type(Union[int, None]))  # noqa: UP007 - its class differs before Python 3.14
 
 
@@ -83,7 +83,7 @@ def _parts(kind: Any, scope: Mapping[str, Any]) -> Sequence[Any]:
     if issubclass(type(kind), _UNIONS):
         return kind.__args__  # type: ignore[no-any-return]
     if type(kind) is _ANNOTATED:
-        return [kind.__origin__]
+        return get_args(kind)[:1]
     return [kind.__supertype__] if type(kind) is NewType else ()
 
 

@@ -7,14 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.advice.message_lines import is_message
 from raftoral.lint.indirect import is_activity_or_workflow
-from raftoral.lint.modules import Function
-from raftoral.lint.slips.code import Code
+from raftoral.lint.kinds import Names
+from raftoral.lint.modules import Function, Project, own_nodes
 from raftoral.lint.walking import effect_of, walk
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
-
-    from raftoral.lint.kinds import Names
 
 WITHOUT_WORK: Final = frozenset(
     {"Log", "Now", "Random", "Uuid", "ThisRun", "HistoryIsLong", "Checkpoint", "SetCell"}
@@ -23,6 +21,16 @@ WITHOUT_WORK: Final = frozenset(
 """The effects that do nothing outside their run. The branches of a race are judged by themselves."""
 _LOOPS: Final = (ast.For, ast.While)
 _Seen = frozenset[Function]
+
+
+class _Code:
+    """A function, with the parent of each of its nodes."""
+
+    def __init__(self, project: Project, function: Function) -> None:
+        self.function, self.names = function, Names.of(project, function)
+        self.parents = {
+            child: node for node in ast.walk(function.node) for child in ast.iter_child_nodes(node)
+        }
 
 
 def takes_steps(
@@ -43,13 +51,13 @@ def falls_back(
     names: Names, guard: ast.Try | ast.TryStar | ast.With, handler: Sequence[ast.stmt]
 ) -> bool:
     """Return whether a bug after a step in the body of ``guard`` can pass through ``handler`` to another step."""
-    code = Code.of(names.project, names.function)
+    code = _Code(names.project, names.function)
     return _may_raise_after_work(code, guard.body, frozenset()) and _reaches_work(
         code, guard, handler, frozenset()
     )
 
 
-def _may_raise_after_work(code: Code, body: Sequence[ast.stmt], seen: _Seen) -> bool:
+def _may_raise_after_work(code: _Code, body: Sequence[ast.stmt], seen: _Seen) -> bool:
     nodes = [each for statement in body for each in _unless_raised(statement)]
     steps = [
         each
@@ -68,7 +76,7 @@ def _may_raise_after_work(code: Code, body: Sequence[ast.stmt], seen: _Seen) -> 
         return True
     helpers = {code.names.target(getattr(each.value, "func", each)) for each in steps} - seen
     return any(
-        _may_raise_after_work(Code.of(code.names.project, each), each.node.body, seen | {each})
+        _may_raise_after_work(_Code(code.names.project, each), each.node.body, seen | {each})
         for each in helpers
         if isinstance(each, Function)
     )
@@ -86,7 +94,7 @@ def _end(node: ast.AST) -> tuple[int, int]:
     return getattr(node, "end_lineno", 0), getattr(node, "end_col_offset", 0)
 
 
-def _may_raise(code: Code, node: ast.AST, assigned: set[str]) -> bool:
+def _may_raise(code: _Code, node: ast.AST, assigned: set[str]) -> bool:
     """Return whether a node may raise for an unexpected value. Keeping, counting or logging a result does not."""
     match node:
         case ast.Subscript(ctx=ast.Load()) | ast.BinOp() | ast.Assert():
@@ -110,7 +118,7 @@ def _may_raise(code: Code, node: ast.AST, assigned: set[str]) -> bool:
             return False
 
 
-def _reaches_work(code: Code, node: ast.AST, ahead: Sequence[ast.AST], seen: _Seen) -> bool:
+def _reaches_work(code: _Code, node: ast.AST, ahead: Sequence[ast.AST], seen: _Seen) -> bool:
     """Return whether a step can follow if the statements ``ahead`` run, and then what is after ``node``."""
     jump = _jump_in(ahead)
     while jump not in (ast.Raise, ast.Return) and node is not code.function.node:
@@ -147,14 +155,14 @@ def _jump_in(statements: Sequence[ast.AST]) -> type | None:
     return next((type(each) for each in statements if isinstance(each, jumps)), None)
 
 
-def _caller_reaches_work(helper: Code, seen: _Seen) -> bool:
+def _caller_reaches_work(helper: _Code, seen: _Seen) -> bool:
     """Return whether a function of a helper's module can take a step after that helper has returned."""
     if is_activity_or_workflow(helper.function, helper.names):
         return False
     for function in helper.function.module.functions:
         if function.is_generator and function not in seen:
-            code = Code.of(helper.names.project, function)
-            for node in code.nodes:
+            code = _Code(helper.names.project, function)
+            for node in own_nodes(function.node):
                 match node:
                     case ast.YieldFrom(ast.Call(callee)) if (
                         code.names.target(callee) is helper.function
