@@ -58,3 +58,12 @@ async def test_a_lost_worker_holds_an_at_most_once_step(tmp_path):
         assert await state(site.client, after=20) == "in doubt"
         await site.client.resolve("r", "s", "done", result="by hand")
         assert (await state(site.client), len(site.started)) == ("by hand", 1)
+
+
+@in_virtual_time
+async def test_a_built_in_without_a_signature_is_executed(tmp_path):
+    """Its arguments are readable, although no annotation says how."""
+    async with cluster(tmp_path, registry=lambda *_: app(workflows=[pay])) as site:
+        await site.worker(activity("work")(int))
+        await site.client.start(pay, False, id="r")
+        assert await state(site.client, after=3) == 20
