@@ -445,6 +445,8 @@ def test_a_new_worker_waits_for_the_old_node_to_hand_over(
     stopping.start()
     assert call(project_node) == expected
     stopping.join()
+    # A node validates inputs once it has accepted its code.
+    contract.until(lambda: not project_node.status().waiting)
     with pytest.raises(UnknownDefinition):
         project_node.run("nothing")
     with pytest.raises(InvalidInput):
