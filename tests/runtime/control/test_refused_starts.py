@@ -6,6 +6,8 @@ import pytest
 
 from raftoral import BlockingNode, Flow, Now, Registry, StartWorkflow, durable
 from raftoral.errors import InvalidInput, UsageError
+from raftoral.interface.explanations import why
+from raftoral.machines.starts import parked_starts
 from raftoral.testing import run
 from tests.waiting import until
 
@@ -30,8 +32,26 @@ def node():
 
 
 @pytest.mark.long
-def test_a_schedule_says_why_it_starts_nothing(node):
-    """Once the cause is corrected, the refused time can be started after all."""
+def test_a_scheduled_run_with_a_wrong_input_can_be_replaced(node):
+    """It is parked, and `show` names the way."""
+    node.deploy('workflow add version 1 (a: int) { log "1" }')
+    node.put_schedule("adds", "add", {"a": 1}, when="every 1s")
+    node.deploy('workflow add version 2 (a: int, b: int) { log "2" }')
+    until(lambda: node.list("parked"))
+    parked = node.show(node.list("parked")[0].id)
+    assert "put the schedule again" in why(parked, 0).then
+    node.put_schedule("adds", "add", {"a": 1, "b": 2}, when="every 1s")
+    node.cancel(parked.id)
+    assert node.wait(node.trigger_schedule("adds")).status == "completed"
+    fired = node.schedule("adds").fired
+    until(lambda: node.schedule("adds").fired > fired)
+    node.drop_schedule("adds")
+
+
+@pytest.mark.long
+def test_a_schedule_says_why_it_starts_nothing(node, monkeypatch):
+    """As before an upgrade is finished. Once the cause is corrected, the refused time can be started after all."""
+    monkeypatch.setattr(parked_starts, "command_for", lambda *_: None)
     node.deploy('workflow sum version 1 (a: int) { log "1" }')
     node.put_schedule("often", "sum", {"a": 1}, when="every 1s")
     node.deploy('workflow sum version 2 (a: int, b: int) { log "2" }')
