@@ -490,7 +490,6 @@ def schedules_keep_their_overlap_rule(record):
         is_judged = record.tally.judges(
             after_manual_start=record.has_preceded(until, manual),
             held=_held_at(record, one.id) <= other.started_at + record.slack_ms,
-            may_park=any(tree[0] == "bug" for tree in trees(record.story)),
         )
         if is_judged and other.started_at + record.slack_ms < (one.ended_at or NEVER):
             yield "limits/runs of a schedule overlap", f"{overlap} {one.id} {other.id}"

@@ -45,14 +45,8 @@ def check_parking(player, view):
 
 
 def runs_end(record):
-    """Every run ends. One that waits for another live run is not reported, because that one is.
-
-    A child that the story never deploys stays parked, and so may the runs that wait for it.
-    """
+    """Every run ends. One that waits for another live run is not reported, because that one is."""
     live = [view for view in record.tally.judged(record.views.values()) if not view.ended]
-
-    if any(view.park_code == "refused_start" and parked_for(record, view) for view in live):
-        return
 
     def waits_for_another(view):
         has_child = any(other.parent == view.id for other in live)
