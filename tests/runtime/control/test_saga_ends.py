@@ -211,7 +211,7 @@ def test_a_fork_keeps_no_step_that_its_source_is_about_to_compensate(slow):
             await asyncio.sleep(5)
             BROKEN.clear()
             for position in (3, 4):
-                with pytest.raises(UsageError, match="(may|can still) compensate `net`") as refused:
+                with pytest.raises(UsageError, match=r"(may|still) compensate `net`") as refused:
                     await node.fork("r", position, new_id="f")
                 assert re.findall(r"--at (\d+)", str(refused.value)) == ["2"]
             await node.fork("r", 2, new_id="f")

@@ -557,7 +557,7 @@ async def test_an_activity_cannot_change_the_workflows_variables() -> None:
     @durable
     def w() -> Flow[list[int]]:
         items = [1, 2, 3]
-        yield from Compute("drain", drain, items)
+        yield from Compute("drain", drain, items)  # raftoral: allow RPY38 because it is tested
         return items
 
     async with cluster(registry(w)) as made:
