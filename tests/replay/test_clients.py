@@ -210,7 +210,8 @@ def test_a_redirect_adds_doubt_only_after_a_request_that_can_work():
     expected = {"see 404": "denied", "see 429": "busy", "303": "unsent"}
     assert kinds_by_script(read, expected) == expected
     retrying = tenacity.Retrying(stop=tenacity.stop_after_attempt(2), reraise=True)
-    assert kinds_by_script(partial(retrying, read), ["404"]) == {"404": "denied"}
+    # Tenacity repeats a whole function, which may have done work before its GET.
+    assert kinds_by_script(partial(retrying, read), ["404"]) == {"404": "resend_denied"}
     unfollowed = kinds_by_script(lambda url: httpx.post(url).raise_for_status(), ["see"])
     assert unfollowed == {"see": "bug"}
 

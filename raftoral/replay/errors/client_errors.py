@@ -11,7 +11,6 @@ import errno
 import re
 from contextlib import suppress
 from enum import IntEnum
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 if TYPE_CHECKING:
@@ -128,16 +127,6 @@ def _resend_after(responses: Iterable[tuple[str, int]]) -> Resend:
     if not statuses.isdisjoint(_REDIRECTS_AFTER_WORK):
         return Resend.RECORDED
     return Resend.POSSIBLE if statuses else Resend.NONE
-
-
-def has_only_read(error: BaseException, frames: Sequence[FrameType]) -> bool:
-    """Return whether an HTTP client's error is that of requests which do no work, however often they are sent."""
-    client = CLIENTS.get(type(error).__module__.partition(".")[0])
-    for name in ("request.method", "request_info.method") if client else ():
-        with suppress(Exception):  # The attribute is missing, or its property raises.
-            is_safe = attrgetter(name)(error) in _SAFE_METHODS
-            return is_safe and client is not None and not client.resend(error, frames)
-    return False
 
 
 def _locals_of(frames: Sequence[FrameType], *functions: str) -> list[Mapping[str, Any]]:
