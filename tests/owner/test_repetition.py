@@ -268,3 +268,39 @@ def test_a_retry_does_not_repeat_a_refund_that_was_made_by_hand():
 def test_a_declared_refusal_of_a_resend(kind, repetition, expected):
     """Only a service that recognizes the key would have responded with the earlier result."""
     assert judge(Facts(kind, is_declared=True, is_named=True, repetition=repetition)) == expected
+
+
+@pytest.mark.parametrize("end", ["wrapped", "terminated", "later"])
+def test_a_refund_by_hand_bars_each_retry_that_goes_back_to_it(end):
+    """A failure after the code has handled that of the saga can still be retried."""
+    refund = Compute(None, "refund")
+    if end != "terminated":
+        refund = refund.raises(Refused)
+
+    def steps():
+        yield from Compute("pay", "charge").undone_by(lambda _: refund)
+        raise WorkflowFailed("SoldOut")
+
+    @durable(name="order")
+    def order():
+        try:
+            yield from Saga(steps())
+        except WorkflowFailed as error:
+            if end == "wrapped":
+                raise WorkflowFailed("Sorry") from error
+        yield from Compute("mail", "mail").raises(Refused)
+
+    mocks = {"charge": "p-1", "refund": Refused(), "mail": Refused()}
+    world = World(Registry.of(order), mocks=mocks)
+    world.start("order", run_id="r")
+    world.run()
+    if end == "terminated":
+        world.propose(Terminate("r", ""))
+    world.resolve("r", "undo/pay", "done")
+    if end == "later":
+        world.propose(RetryRun("r", 0, thorough=True))
+        world.run()
+        assert [call[0] for call in world.calls] == ["charge", "refund", "mail", "mail"]
+    else:
+        with pytest.raises(UsageError, match="`undo/pay` of run r was done by hand"):
+            world.propose(RetryRun("r", 0, thorough=True))

@@ -17,7 +17,7 @@ from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.history import ActivityEnded
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from raftoral.kv import Reader
     from raftoral.machines.context import CommandContext
@@ -91,9 +91,10 @@ def record(
         reuse.put(context, run, key, new_key)
 
 
-def spent(events: Sequence[Event]) -> set[str]:
-    """Return the `digest` of each key whose work a history has compensated, and of those compensations' keys."""
-    outcomes, undone, ends = step_outcomes(events), compensated_steps(events), _keyed_ends(events)
+def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
+    """Return the `digest` of each key whose work was undone, and of those compensations' keys."""
+    outcomes, ends = step_outcomes(events), _keyed_ends(events)
+    undone = {*compensated_steps(events), *undone_by_hand}
     undone_work = {_work(end) for end in ends if end.path.removeprefix(UNDO) in undone}
     lasting = (
         end for end in ends if _work(end) not in undone_work and outcomes[end.path].may_have_effect

@@ -11,11 +11,11 @@ from raftoral.machines.base import is_refused, refusal_code, refusal_message
 from raftoral.machines.context import Refused, check_size_for, get_run, unpack_canonical
 from raftoral.machines.events import Parked
 from raftoral.machines.records import held_steps, runs
-from raftoral.machines.retry import not_done
+from raftoral.machines.retry import not_done, undone_by_hand
 from raftoral.machines.runs import held_runs, lifecycle, restored_runs
 from raftoral.machines.runs.appends import append_arrival, capacity_for_parts
 from raftoral.replay import history
-from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.effects.sagas import OUTCOME
 
 if TYPE_CHECKING:
     from raftoral.machines.base import Result
@@ -82,8 +82,8 @@ def _close(context: CommandContext, run: Run, hold: held_steps.Hold, verdict: st
         )
     if verdict == "fail":
         not_done.record(context, run, hold)
-    elif hold.path.startswith(UNDO) and context.supports("failed_compensations"):
-        context.txn.put(keyspace.undone_by_hand_key(run.id), hold.path.encode())
+    else:
+        undone_by_hand.record(context, run, hold)
     closed = held_steps.remove(context.txn, run, hold)
     runs.put(context.txn, closed, run)
     context.events.append(Parked(closed))  # Its owner needs the new record.

@@ -18,7 +18,7 @@ from raftoral.ids import RunId
 from raftoral.machines import keyspace
 from raftoral.machines.context import check_slot
 from raftoral.machines.records import runs
-from raftoral.machines.retry import explicit_keys
+from raftoral.machines.retry import explicit_keys, undone_by_hand
 from raftoral.replay import history
 from raftoral.replay.effects.sagas import UNDO
 
@@ -51,8 +51,9 @@ def of_run(reader: Reader, run_id: str) -> list[str]:
 def after_run(reader: Reader, run_id: RunId) -> list[str]:
     """Return the entries for a run that does the work of this one again."""
     numbers, stored = _numbers(reader, run_id), runs.history(reader, run_id)
-    if any(UNDO.encode() in data for data in stored):  # Most histories need no decoding.
-        for digest in explicit_keys.spent([*map(history.decode, stored)]):
+    by_hand = undone_by_hand.steps(reader, run_id)
+    if by_hand or any(UNDO.encode() in data for data in stored):  # Most need no decoding.
+        for digest in explicit_keys.spent([*map(history.decode, stored)], by_hand):
             numbers[digest] = numbers.get(digest, 0) + 1
     return _entries(numbers)
 

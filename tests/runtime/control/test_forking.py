@@ -247,3 +247,33 @@ def test_a_fork_copies_no_attempt_that_may_have_worked(attempts):
     """A later attempt that did nothing does not remove the doubt."""
     assert "fork at position 0" in explain_copied_doubt("r", attempts)
     assert not explain_copied_doubt("r", [AttemptFailed("pay", 1, NOT_DONE, 0)])
+
+
+@run
+async def test_a_key_is_renewed_after_its_work_was_undone_by_hand():
+    """The service would ignore the old one."""
+    keys = []
+
+    @activity(idempotent=True)
+    def pay() -> None:
+        keys.append(current_attempt().idempotency_key)
+
+    @activity(raises=(PermissionError,))
+    def refund() -> None:
+        raise PermissionError
+
+    def steps():
+        yield from Compute("pay", pay).idempotency_key("k").compensate(refund)
+        raise WorkflowFailed("SoldOut")
+
+    @durable(name="order")
+    def order():
+        yield from Saga(steps())
+
+    async with virtual_node(Registry.of(order, pay, refund)) as node:
+        await node.start("order", id="r")
+        await node.reaches("r", "failed")
+        await node.resolve("r", "undo/pay", "done")
+        await node.start("order", id="r", policy="retry_failed")
+        await node.reaches("r", "failed")
+        assert keys == ["k", "k/redo-1"]
