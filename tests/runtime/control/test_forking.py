@@ -192,7 +192,7 @@ async def test_a_fork_replaces_its_source_only_with_all_its_duties():
         await node.start("tour", id="p")
         await asyncio.sleep(1)
         (child,) = [each for each in await node.list() if each.parent]
-        with pytest.raises(UsageError, match="run p waits for its child"):
+        with pytest.raises(UsageError, match="p waits for its run"):
             await node.fork(child.id, child.events, replace=True)
         with pytest.raises(UsageError, match=r"same work\. `raftoral fork"):
             await node.fork(child.id, child.events)
@@ -217,7 +217,20 @@ async def test_a_replaced_run_has_no_second_successor():
                 await node.fork("r", 2, replace=replace)
         with pytest.raises(UsageError, match="replaced by its fork f"):
             await node.retry("r")
+        with pytest.raises(UsageError, match="replaced by its fork f"):
+            await node.start("trip", id="r", policy="retry_failed")
         await node.fork("f", 2, replace=True)
+
+
+@run
+async def test_a_fork_does_not_replace_the_run_that_a_schedule_waits_for():
+    """The schedule would start its next run beside the fork."""
+    async with virtual_node(Registry.of(trip, book)) as node:
+        await node.put_schedule("s", trip, when="every 1m")
+        await asyncio.sleep(70)
+        (first,) = await node.list()
+        with pytest.raises(UsageError, match="s waits for its run"):
+            await node.fork(first.id, first.events, replace=True)
 
 
 @run
