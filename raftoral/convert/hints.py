@@ -8,6 +8,7 @@ import typing
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from dataclasses import is_dataclass
 from enum import Enum
+from types import UnionType
 from typing import Any, Final
 
 from raftoral.caches import by_callable, by_type
@@ -66,7 +67,15 @@ class Hints:
         return awaited_type(self.of(function).get("return", Any))
 
     def flow_result(self, function: Callable[..., Any] | None) -> Any:
-        """Return the result type of a workflow function: the ``R`` in ``Flow[R]``."""
+        """Return the result type of a workflow function: the ``R`` in ``Flow[R]``, or a bare type with three parts."""
+        if function is not None and (written := self.of(function).get("return")):
+            is_bare = typing.get_origin(written) in (typing.Union, UnionType, tuple)
+            if is_bare and len(typing.get_args(written)) == 3:
+                return written
+        return self.third_argument(function)
+
+    def third_argument(self, function: Callable[..., Any] | None) -> Any:
+        """Return the last of three arguments of a return annotation, whether or not it is a generator's."""
         if function is None:
             return Any
         parts = typing.get_args(self.of(function).get("return", Any))
