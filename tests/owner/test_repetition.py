@@ -290,17 +290,25 @@ def test_a_refund_by_hand_bars_each_retry_that_goes_back_to_it(end):
                 raise WorkflowFailed("Sorry") from error
         yield from Compute("mail", "mail").raises(Refused)
 
-    mocks = {"charge": "p-1", "refund": Refused(), "mail": Refused()}
-    world = World(Registry.of(order), mocks=mocks)
+    def refuse():
+        refunds.append("attempt")
+        raise Refused
+
+    def mail():
+        if not is_retried:
+            raise Refused
+
+    refunds, is_retried = [], False
+    world = World(Registry.of(order), mocks={"charge": "p-1", "refund": refuse, "mail": mail})
     world.start("order", run_id="r")
     world.run()
     if end == "terminated":
         world.propose(Terminate("r", ""))
     world.resolve("r", "undo/pay", "done")
-    if end == "later":
+    if is_retried := end == "later":
         world.propose(RetryRun("r", 0, thorough=True))
         world.run()
-        assert [call[0] for call in world.calls] == ["charge", "refund", "mail", "mail"]
+        assert (world.status("r"), len(refunds)) == ("completed", 1)
     else:
         with pytest.raises(UsageError, match="`undo/pay` of run r was done by hand"):
             world.propose(RetryRun("r", 0, thorough=True))

@@ -271,22 +271,22 @@ async def test_a_key_is_renewed_after_its_work_was_undone_by_hand():
     def pay() -> None:
         keys.append(current_attempt().idempotency_key)
 
-    @activity(raises=(PermissionError,))
+    @activity(raises=(ValueError,))
     def refund() -> None:
-        raise PermissionError
+        raise ValueError
 
-    def steps():
-        yield from Compute("pay", pay).idempotency_key("k").compensate(refund)
+    def steps(key):
+        yield from Compute("pay", pay).idempotency_key(key).compensate(refund)
         raise WorkflowFailed("SoldOut")
 
     @durable(name="order")
-    def order():
-        yield from Saga(steps())
+    def order(key: str):
+        yield from Saga(steps(key))
 
     async with virtual_node(Registry.of(order, pay, refund)) as node:
-        await node.start("order", id="r")
+        await node.start(order, "k", id="r")
         await node.reaches("r", "failed")
         await node.resolve("r", "undo/pay", "done")
-        await node.start("order", id="r", policy="retry_failed")
+        await node.start(order, "k", id="r", policy="retry_failed")
         await node.reaches("r", "failed")
         assert keys == ["k", "k/redo-1"]
