@@ -107,3 +107,20 @@ def test_a_secret_that_could_be_stored_is_refused_too(kind):
 def test_data_for_the_other_member_of_a_union_is_stored():
     """It gives the model no secret."""
     assert EXACT_VALUES.encode_as({"name": "x"}, Revealing | dict) == {"name": "x"}
+
+
+class Job(BaseModel):
+    """A union in a field."""
+
+    login: dict | Account
+
+
+@pytest.mark.parametrize(
+    ("kind", "wrap"),
+    [(list[Account | dict], lambda raw: [raw]), (Job, lambda raw: {"login": raw})],
+)
+def test_so_it_is_in_a_nested_union(kind, wrap):
+    """Only data that gives the model a secret is refused."""
+    assert EXACT_VALUES.encode_as(wrap({"name": "x"}), kind)
+    with pytest.raises(InvalidInput, match="in clear text"):
+        EXACT_VALUES.encode_as(wrap({"token": "4711"}), kind)
