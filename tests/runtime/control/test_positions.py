@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from raftoral import BlockingNode, Client, DefinitionRefused, InvalidInput, Registry, activity
-from raftoral.advice import slips
 from raftoral.cli import main
 from raftoral.registry.positions import bind_by_name
 from tests.runtime.remote.rig import Site, in_virtual_time
@@ -130,19 +129,18 @@ async def split(region: str = "", account: str = "") -> str:
 
 
 @in_virtual_time
-async def test_the_value_of_a_dropped_parameter_binds_by_position(tmp_path):
-    """The node starts, and warns. A name that no earlier version had is still refused."""
+async def test_the_value_of_a_dropped_parameter_is_refused(tmp_path):
+    """By position it would go to another one. A schedule is paused, and put again after the release."""
     async with Site(tmp_path) as site:
         await site.add(0, registry=Registry(activities=[two_names]))
         await site.client.put_schedule("s", two_names.task, ["acme"], when="@yearly")
+        await site.client.pause_schedule("s")
         await site.stop(0)
-        with slips.capture() as found:
-            await site.add(0, registry=Registry(activities=[merged]))
-            node = site.client
-            assert (await node.wait(await node.trigger_schedule("s"))).result == "acme"
-            assert await node.run(two_names.task, "acme") == "acme"
+        await site.add(0, registry=Registry(activities=[merged]))
+        node = site.client
+        with pytest.raises(InvalidInput, match="customer"):
+            await node.run(two_names.task, "acme")
         with pytest.raises(InvalidInput, match="region"):
             await node.run(split.task, "north")
-        with pytest.raises(InvalidInput, match="customer"):
-            await node.run(two_names.task, "acme", "other")
-    assert "`customer` is gone, so an input binds by position" in found[-1].message
+        await node.put_schedule("s", merged.task, ["acme"], when="@yearly")
+        assert (await node.wait(await node.trigger_schedule("s"))).result == "acme"
