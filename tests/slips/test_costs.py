@@ -108,7 +108,7 @@ def test_annotations_are_compared_and_never_formatted():
     greet.__annotations__ = {"name": Annotated[str, lazy], "other": lazy}
     assert activity("greet")(greet)("declared", 1) == "declared"
     declared = [each.declared for each in scalar_parameters(takes_scalars)]
-    assert declared == ["int", "float", "Decimal", "bool"]
+    assert declared == [("int",), ("float",), ("Decimal",), ("bool",)]
 
 
 def test_no_check_resolves_a_lazy_object():
