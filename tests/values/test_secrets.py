@@ -113,6 +113,7 @@ class Job(BaseModel):
     """A union in a field."""
 
     login: dict | Account
+    paging: dict[str, str] = {}
 
 
 @pytest.mark.parametrize(
@@ -124,3 +125,17 @@ def test_so_it_is_in_a_nested_union(kind, wrap):
     assert EXACT_VALUES.encode_as(wrap({"name": "x"}), kind)
     with pytest.raises(InvalidInput, match="in clear text"):
         EXACT_VALUES.encode_as(wrap({"token": "4711"}), kind)
+
+
+def test_data_beside_a_union_is_not_read_as_its_member():
+    """It only has a key with the name of the secret."""
+    assert EXACT_VALUES.encode_as(Job(login={"name": "x"}, paging={"token": "page-2"}), Job)
+
+
+def test_the_result_of_an_activity_is_checked_in_a_union_too():
+    """Plain data is usually packed without a round trip."""
+
+    def log_in() -> list[Account | dict]: ...
+
+    with pytest.raises(WorkflowFailed, match="clear text"):
+        result_bytes("log_in", log_in, [{"token": "4711"}])
