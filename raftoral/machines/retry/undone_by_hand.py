@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.machines import keyspace
-from raftoral.machines.context import Refused
+from raftoral.machines.retry.steps import path_of
 from raftoral.machines.retry.truncation import compensation_results
 from raftoral.replay.effects.sagas import UNDO
 
@@ -37,14 +37,23 @@ def steps(reader: Reader, run_id: RunId) -> list[str]:
     return [key[len(prefix) :].decode() for key, _ in reader.scan(prefix)]
 
 
-def check_retry(reader: Reader, run: Run, kept: Sequence[Event], cut: Cut) -> None:
-    """Refuse a retry that could run such a compensation again, or could rely on the work that was undone."""
-    if not (by_hand := steps(reader, run.id)):
-        return
-    staying = {} if cut.retries_compensations else compensation_results(kept)
-    if path := next((each for each in by_hand if each not in staying), None):
-        raise Refused(
-            "usage",
-            f"an operator has stated that `{UNDO}{path}` of run {run.id} was done by hand, and a retry "
-            "could do it again. Undo any other step by hand too; to run the workflow again, use `retry_failed`",
-        )
+def explain_retry(run_id: str, by_hand: Sequence[str], events: Sequence[Event], cut: Cut) -> str:
+    """Explain why a retry could run such a compensation again, or rely on the undone work; "" if it could not."""
+    kept = () if cut.retries_compensations or not by_hand else map(events.__getitem__, cut.kept)
+    staying = compensation_results(kept)
+    path = next((each for each in by_hand if each not in staying), "")
+    return path and (
+        f"an operator has stated that `{UNDO}{path}` of run {run_id} was done by hand, and a retry "
+        "could do it again. Undo any other step by hand too; to run the workflow again, use `retry_failed`"
+    )
+
+
+def explain_fork(run_id: str, by_hand: Sequence[str], copied: Sequence[Event]) -> str:
+    """Explain why a fork cannot copy a step that was undone by hand; "" if it copies none."""
+    for position, event in enumerate(copied):
+        if (path := path_of(event)) in by_hand:
+            return (
+                f"an operator has stated that `{UNDO}{path}` of run {run_id} was done by hand, so a fork could "
+                f"rely on `{path}`, or undo it again. Fork before that step, with `--at {position}`"
+            )
+    return ""

@@ -231,6 +231,8 @@ async def test_a_fork_does_not_replace_the_run_that_a_schedule_waits_for():
         (first,) = await node.list()
         with pytest.raises(UsageError, match="s waits for its run"):
             await node.fork(first.id, first.events, replace=True)
+        await node.put_schedule("s", trip, when="every 1m", overlap="allow")
+        await node.fork(first.id, first.events, replace=True)
 
 
 @run
@@ -289,6 +291,13 @@ async def test_a_key_is_renewed_after_its_work_was_undone_by_hand():
         await node.resolve("r", "undo/pay", "fail")
         await node.reaches("r", "failed")
         await node.resolve("r", "undo/pay", "done")
+        view = await node.show("r")
+        assert "was done by hand" in view.retry_refusal
+        with pytest.raises(UsageError, match=r"was done by hand.*`--at 1`"):
+            await node.fork("r", view.events - 1)
+        await node.fork("r", 1)
+        await asyncio.sleep(1)
+        assert keys.pop() == "k/redo-1"
         await node.start(order, "k", id="r", policy="retry_failed")
         await asyncio.sleep(1)
         assert keys == ["k", "k/redo-1"]
