@@ -28,7 +28,7 @@ async def new(image: str, width: int = 0, höhe: int = 1) -> list[int]:
     [
         ("a,b", "abc", [1, 2]),
         ("a,b", "ax", [1, 2]),
-        ("a,b", "bc", [1, 2]),
+        ("a,b", "bc", {"a": 1, "b": 2}),
         ("a,b", "ba", {"a": 1, "b": 2}),
         ("a,b", "axb", {"a": 1, "b": 2}),
         ("a,b", "xyb", {"x": 1, "b": 2}),
