@@ -14,7 +14,7 @@ GRID_MS = 30_000
 QUEUES = {"desk": "concurrency=1", "pace": "rate=1, per='2m'", "each": "per_key=1"}
 
 RWF_HEAD = f"""{failing_programs.RWF_HEAD}
-activity job.served(n: int) -> int raises Declined
+activity job.served(n: int) -> int raises Declined  # raftoral: allow RWF0708 because a limit may replace its queue
 """
 ACTIVITIES = f"""
 from raftoral import *
