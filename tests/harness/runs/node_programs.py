@@ -45,7 +45,7 @@ async def back(n: int) -> None:
 async def narrow(n: int, extra: int) -> int:
     return await attempt()
 """
-REGISTRY = f"\nregistry = Registry.of(__name__, {', '.join(QUEUES)})\n"
+REGISTRY = f"\nregistry = Registry.of(__name__, {', '.join(QUEUES)}, lint=False)\n"
 TOP_START = (
     """signal first(n: int, m: int)
 update put(n: int) -> int
