@@ -1,6 +1,7 @@
 """Raw data that validation turns into a secret is refused, as the object would be."""
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import pytest
@@ -139,3 +140,23 @@ def test_the_result_of_an_activity_is_checked_in_a_union_too():
 
     with pytest.raises(WorkflowFailed, match="clear text"):
         result_bytes("log_in", log_in, [{"token": "4711"}])
+
+
+RAW = {"token": "4711"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (list[Account] | list[dict], [RAW, {"token": []}]),
+        (dict[str, Account] | dict[str, dict], {"a": RAW, "b": {"token": []}}),
+        (Job | dict, {"login": RAW}),
+        (tuple[Account, ...] | tuple[dict, ...], (RAW,)),
+        (Iterable[Account | dict], [RAW]),
+        (list[Account] | tuple[dict, ...], (RAW,)),
+    ],
+)
+def test_a_union_of_containers_hides_no_secret(kind, value):
+    """Not even if another item rules the member with the secret out."""
+    with pytest.raises(InvalidInput, match="in clear text"):
+        EXACT_VALUES.encode_as(value, kind)
