@@ -56,6 +56,7 @@ def codes(body, tmp_path):
         ('x = yield from ReceiveSignal("s", dict[str, Any]).timeout("1d")', False),
         ('x = yield from ReceiveSignal("s").timeout("1d", default=TIMED_OUT)', False),
         ('yield from ReceiveSignal("s").timeout("1d")', False),
+        ('x = (yield from ReceiveSignal("s").timeout("1d"))["by"]', False),
         ('x = yield from ReceiveSignal("s")', False),
     ],
 )
