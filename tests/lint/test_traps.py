@@ -57,6 +57,7 @@ def codes(body, tmp_path):
         ('x = yield from ReceiveSignal("s").timeout("1d", default=TIMED_OUT)', False),
         ('yield from ReceiveSignal("s").timeout("1d")', False),
         ('x = (yield from ReceiveSignal("s").timeout("1d"))["by"]', False),
+        ('with suppress(TypeError): (yield from ReceiveSignal("s").timeout("1d"))["by"]', True),
         ('x = yield from ReceiveSignal("s")', False),
     ],
 )

@@ -3,9 +3,18 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Literal
 
 import pytest
-from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, field_serializer
+from pydantic import (
+    BaseModel,
+    RootModel,
+    Secret,
+    SecretBytes,
+    SecretStr,
+    field_serializer,
+    model_validator,
+)
 
 from raftoral import InvalidInput, ReceiveSignal, Registry, WorkflowFailed, durable
 from raftoral.convert import EXACT_VALUES
@@ -160,3 +169,21 @@ def test_a_union_of_containers_hides_no_secret(kind, value):
     """Not even if another item rules the member with the secret out."""
     with pytest.raises(InvalidInput, match="in clear text"):
         EXACT_VALUES.encode_as(value, kind)
+
+
+class Envelope(BaseModel):
+    """It wraps a bare payload."""
+
+    token: SecretStr | None = None
+    body: "Envelope | dict"
+
+    @model_validator(mode="before")
+    @classmethod
+    def _wrap(cls, data):
+        return data if "body" in data else {"body": data}
+
+
+def test_data_that_cannot_be_a_secret_is_stored():
+    """Its tag is that of another member, or a validator wraps it again and again."""
+    assert EXACT_VALUES.encode_as(["page", RAW], tuple[Literal["connect"], Account] | list)
+    assert EXACT_VALUES.encode_as({"a": 1}, dict | Envelope) == {"a": 1}
