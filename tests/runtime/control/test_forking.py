@@ -270,11 +270,11 @@ async def test_a_key_is_renewed_after_its_work_was_undone_by_hand():
     keys = []
 
     @activity(idempotent=True)
-    def pay() -> None:
+    async def pay() -> None:
         keys.append(current_attempt().idempotency_key)
 
     @activity
-    def refund() -> None:
+    async def refund() -> None:
         raise ValueError
 
     def steps(key):
