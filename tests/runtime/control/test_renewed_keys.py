@@ -1,4 +1,4 @@
-"""A run that repeats compensated work sends its explicit keys anew, and all others unchanged."""
+"""A run that repeats compensated work renews its explicit keys, and sends all others unchanged."""
 
 import asyncio
 from contextlib import asynccontextmanager
