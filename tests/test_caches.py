@@ -143,7 +143,7 @@ def collect():
 @pytest.mark.long
 def test_what_remember_gets_is_freed_with_its_run():
     """The node is still running."""
-    with BlockingNode(Registry.of(job, read), groups=1) as node:
+    with BlockingNode(Registry.of(job, read), data=":memory:", groups=1) as node:
         for name in CALLABLES:
             node.run(job, name)
         until(lambda: collect() == [], 10)

@@ -27,11 +27,6 @@ def check_setup(**_: Any) -> list[checks.CheckMessage]:
 def _check_task_backends() -> Iterator[checks.CheckMessage]:
     if not (backends := configuration.task_backends()):
         return
-    from raftoral.django import project
-
-    if project.options().get("data") is None:
-        hint = 'Set RAFTORAL = {"data": BASE_DIR / "data"}.'
-        yield checks.Warning("A restart would lose the waiting tasks.", hint, id="raftoral.W002")
     if "purge_after" not in configuration.setting():
         hint = 'Set "purge_after" in RAFTORAL to more than the age of your oldest backup, such as "7d".'
         yield checks.Warning("The row of each task is kept for ever.", hint, id="raftoral.W003")

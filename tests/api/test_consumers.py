@@ -70,7 +70,7 @@ def node():
     """A node whose workflows have many kinds of types, and names that generators could confuse."""
     registry = Registry(workflows=[buy, carrying(holder(EVERYTHING))])
     anywhere = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
-    with BlockingNode(registry, groups=1, **anywhere) as made:
+    with BlockingNode(registry, data=":memory:", groups=1, **anywhere) as made:
         made.deploy(FLOWS)
         yield made
 

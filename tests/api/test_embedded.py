@@ -216,7 +216,7 @@ def square(number: int) -> int:
 def squares(number: int) -> Flow[int]:
     return (yield from Compute("square", square, number))
 
-with BlockingNode(Registry(workflows=[squares]), listen="127.0.0.1:0") as node:
+with BlockingNode(Registry(workflows=[squares]), data=":memory:", listen="127.0.0.1:0") as node:
     node.run(squares, 4)
 """,
     )

@@ -161,7 +161,9 @@ def test_a_blocked_node_fails_both_probes(monkeypatch):
     """Its process must be restarted, although the application's loop still responds."""
 
     async def main():
-        async with Node(Registry(), listen="127.0.0.1:0", http="127.0.0.1:0", groups=1) as node:
+        async with Node(
+            Registry(), data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", groups=1
+        ) as node:
             monkeypatch.setattr(member_module, "BLOCKED_AFTER_S", 0.0)
             for response in await probes(node.url):
                 assert response.status_code == 503

@@ -48,7 +48,7 @@ def node():
     """A node with the live run ``d``, which has emitted its items."""
     anywhere = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
     registry = Registry(workflows=[desk, label])
-    with BlockingNode(registry, groups=1, origins=[ORIGIN], **anywhere) as made:
+    with BlockingNode(registry, data=":memory:", groups=1, origins=[ORIGIN], **anywhere) as made:
         made.start_run(desk, id="d")
         next(item for item in made.stream("d") if item.value == 2)
         yield made
@@ -242,6 +242,6 @@ def test_a_quiet_stream_gets_its_headers_and_pings(monkeypatch):
                         writer.close()
 
     anywhere = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
-    with BlockingNode(Registry(workflows=[desk]), groups=1, **anywhere) as node:
+    with BlockingNode(Registry(workflows=[desk]), data=":memory:", groups=1, **anywhere) as node:
         node.start_run(desk, id="d")
         asyncio.run(main(node.node.grpc_address, node.create_token("all")))

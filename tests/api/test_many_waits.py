@@ -29,7 +29,14 @@ async def serving(monkeypatch, connections, in_flight_max=2):
     monkeypatch.setattr(server, "connections_max", lambda: connections)
     registry = Registry(workflows=[echo, asked])
     async with AsyncExitStack() as stack:
-        node = Node(registry, listen="127.0.0.1:0", http="127.0.0.1:0", trust="all", groups=2)
+        node = Node(
+            registry,
+            data=":memory:",
+            listen="127.0.0.1:0",
+            http="127.0.0.1:0",
+            trust="all",
+            groups=2,
+        )
         await stack.enter_async_context(node)
 
         def client():

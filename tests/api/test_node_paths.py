@@ -101,7 +101,7 @@ def test_a_worker_process_imports_from_the_first_directory(folders, monkeypatch)
     sys.path[:] = ["lib", *paths]
 
     async def main():
-        async with Node(registry, listen=LISTEN, groups=1) as node:
+        async with Node(registry, data=":memory:", listen=LISTEN, groups=1) as node:
             os.chdir(there)
             assert await node.run(elsewhere) == 42
 

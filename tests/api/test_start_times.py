@@ -159,7 +159,7 @@ def test_a_limit_in_the_outbox_counts_from_the_call(tmp_path, monkeypatch):
         sql.start(connection, note.task, id="late", cancel_after="1h")
         sql.start(connection, waits, id="open", cancel_after="2d")
     registry = Registry(workflows=[waits], activities=[note], databases=[sql])
-    with BlockingNode(registry, groups=1, listen="127.0.0.1:0") as node:
+    with BlockingNode(registry, data=":memory:", groups=1, listen="127.0.0.1:0") as node:
         until(lambda: len(node.list()) == 2)
         assert (node.wait("late", 60).status, calls) == ("cancelled", [])
         assert node.show("open").cancels_at == called_at + 2 * DAY_MS
@@ -184,7 +184,9 @@ def test_a_worker_runs_a_delayed_task_and_is_stopped_at_the_limit(tmp_path, monk
     create_ring(tmp_path / "keys")
     # A node that registers the activity would take its steps too.
     only_task = Registry(workflows=[declared.task])
-    node = Node(only_task, encryption=tmp_path / "keys", groups=1, dev=True, **ANYWHERE)
+    node = Node(
+        only_task, data=":memory:", encryption=tmp_path / "keys", groups=1, dev=True, **ANYWHERE
+    )
 
     async def attempts_of(run_id):
         return (await node.show(run_id)).attempts

@@ -26,7 +26,9 @@ workflow waiting version 1 (ok: bool) {
 @pytest.fixture(scope="module")
 def url():
     """A node with one running, one failed and one terminated run."""
-    with BlockingNode(listen="127.0.0.1:0", http="127.0.0.1:0", groups=1, trust="user") as node:
+    with BlockingNode(
+        data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", groups=1, trust="user"
+    ) as node:
         node.deploy(WAITING)
         for name, ok in (("a-live", True), ("a-failed", False), ("b-ended", True)):
             node.start_run("waiting", {"ok": ok}, id=name)

@@ -51,7 +51,12 @@ def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
 
     with (
         BlockingNode(
-            registry, listen="127.0.0.1:0", http="127.0.0.1:0", trust="user", groups=3
+            registry,
+            data=":memory:",
+            listen="127.0.0.1:0",
+            http="127.0.0.1:0",
+            trust="user",
+            groups=3,
         ) as node,
         Client(node.node.url) as client,
     ):

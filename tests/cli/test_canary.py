@@ -52,7 +52,9 @@ def console_page(node, path):
 def node(monkeypatch, tmp_path):
     """A node with version 1, which every command finds."""
     monkeypatch.chdir(tmp_path)
-    with BlockingNode(Registry(), listen="127.0.0.1:0", http="127.0.0.1:0", trust="user") as node:
+    with BlockingNode(
+        Registry(), data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", trust="user"
+    ) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.url)
         node.deploy(GOOD)
         yield node

@@ -74,7 +74,7 @@ def test_options_that_cannot_work(
 ) -> None:
     """Half of a set of files, or files that are not there, is one message and exit code 2."""
     listen = [] if "--listen" in options else ["--listen", "127.0.0.1:0"]
-    assert main(["start", "--http", "127.0.0.1:0", *listen, *options]) == 2
+    assert main(["start", "--data", ":memory:", "--http", "127.0.0.1:0", *listen, *options]) == 2
     told = capsys.readouterr().err
     assert says in told
     assert told.count("\n") == 1
@@ -92,7 +92,16 @@ def test_a_node_starts_beyond_loopback_with_certificates(
     own = certs / "n1"
     files = ["--ca", f"{own}/ca.crt", "--cert", f"{own}/node.crt", "--key", f"{own}/node.key"]
     port = free_port()
-    command = [sys.executable, "-m", "raftoral", "start", "--listen", f"0.0.0.0:{port}"]
+    command = [
+        sys.executable,
+        "-m",
+        "raftoral",
+        "start",
+        "--data",
+        ":memory:",
+        "--listen",
+        f"0.0.0.0:{port}",
+    ]
     command += ["--advertise", f"127.0.0.1:{port}", "--http", "127.0.0.1:0"]
     command += ["--tls", str(own)] if sort == "folder" else files
     node = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -117,7 +126,16 @@ def test_a_joiner_of_another_authority_gets_one_message(certs: Path, tmp_path: P
     assert main(["certs", "issue", "n2", "--dir", str(other)]) == 0
     assert main(["certs", "issue", "n1", "--dir", str(certs)]) == 0
     address = f"127.0.0.1:{free_port()}"
-    start = [sys.executable, "-m", "raftoral", "start", "--http", "127.0.0.1:0"]
+    start = [
+        sys.executable,
+        "-m",
+        "raftoral",
+        "start",
+        "--data",
+        ":memory:",
+        "--http",
+        "127.0.0.1:0",
+    ]
     first = subprocess.Popen(
         [*start, "--listen", address, "--tls", str(certs / "n1")],
         stdout=subprocess.PIPE,

@@ -27,7 +27,9 @@ def rental(days: int):
 def test_show_and_fork_name_the_clean_up(monkeypatch, capsys):
     """A fork that keeps the clean-up gets no warning."""
     registry = Registry(workflows=[rental], activities=[pay])
-    with BlockingNode(registry, trust="user", listen="127.0.0.1:0", http="127.0.0.1:0") as node:
+    with BlockingNode(
+        registry, data=":memory:", trust="user", listen="127.0.0.1:0", http="127.0.0.1:0"
+    ) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
         with pytest.raises(RunParked):
             node.run(rental, 0, id="r")

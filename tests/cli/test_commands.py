@@ -183,7 +183,7 @@ def test_wrong_calls_exit_with_2() -> None:
         (["signal", "r", ".."], "other than . and .."),
         (["start", "--listen", "7400"], "HOST:PORT"),
         (["start", "--http", "a:99999"], "HOST:PORT"),
-        (["start", "--http", "0.0.0.0:0"], "--insecure"),
+        (["start", "--data", ":memory:", "--http", "0.0.0.0:0"], "--insecure"),
         (["start", "--http", "127.0.0.1:0", "--app", "nothing.py:registry"], "no file"),
         (["start", "--http", "127.0.0.1:0", "--app", "no_such_module:registry"], "no module"),
         (["start", "--http", "127.0.0.1:0", "--app", "json"], "--app: write FILE.py:NAME"),
@@ -222,7 +222,9 @@ def test_taken_http_port_is_told() -> None:
     """Starting on a taken port exits with 5 and names who has it."""
     with open_listener("127.0.0.1", 0) as sock:
         port = sock.getsockname()[1]
-        done = raftoral("start", "--listen", "127.0.0.1:0", "--http", f"127.0.0.1:{port}")
+        done = raftoral(
+            "start", "--data", ":memory:", "--listen", "127.0.0.1:0", "--http", f"127.0.0.1:{port}"
+        )
     assert done.returncode == 5
     assert f"port {port}" in done.stderr
     assert f"process {os.getpid()}" in done.stderr

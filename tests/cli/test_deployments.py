@@ -111,7 +111,7 @@ def test_an_example_starts_a_cluster_and_stops_a_node(
 
 def test_alerts_select_series_that_exist():
     """A histogram has none under its bare name."""
-    with BlockingNode(listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         families = re.findall(r"^# TYPE (\w+) (\w+)", node.metrics(), re.MULTILINE)
     series = {name + "_bucket" * (kind == "histogram") for name, kind in families}
     page = (DEPLOY.parent / "docs/operate/monitoring.md").read_text()

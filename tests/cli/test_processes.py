@@ -274,7 +274,9 @@ def test_a_taken_peer_port_is_told(tmp_path: Path) -> None:
     """A port for peers that somebody has is one message that names it."""
     with open_listener("127.0.0.1", 0) as sock:
         taken = f"127.0.0.1:{sock.getsockname()[1]}"
-        with started("start", "--listen", taken, "--http", free_address()) as refused:
+        with started(
+            "start", "--data", ":memory:", "--listen", taken, "--http", free_address()
+        ) as refused:
             _, err = refused.process.communicate(timeout=20)
     assert refused.process.returncode in (1, 2)
     assert taken.rpartition(":")[2] in err

@@ -89,7 +89,9 @@ def test_the_help_fits_the_edit(app, save, capsys):
 @pytest.mark.long
 def test_fetch_finds_a_workflow_that_the_application_has_lost(app, capsys):
     """Code that may be for other nodes only gets a warning."""
-    with BlockingNode(load_app(app(WITH_TOUR)), http="127.0.0.1:0", trust="user", groups=1) as node:
+    with BlockingNode(
+        load_app(app(WITH_TOUR)), data=":memory:", http="127.0.0.1:0", trust="user", groups=1
+    ) as node:
         fetch = ["histories", "--fetch", "--node", node.node.url]
         assert main(["replay-check", app(), *fetch]) == 0
         start_runs(node, "a")
@@ -118,7 +120,9 @@ def test_the_check_gives_up_on_code_that_loops(app, save, capsys, monkeypatch):
 def test_both_commands_check_all_live_runs(app, tmp_path, capsys):
     """`--fetch` replaces its copy, which then serves offline unless it is damaged."""
     first, renamed = app(), app(SECOND, RENAMED_STEP)
-    with BlockingNode(load_app(first), http="127.0.0.1:0", trust="user", groups=2) as node:
+    with BlockingNode(
+        load_app(first), data=":memory:", http="127.0.0.1:0", trust="user", groups=2
+    ) as node:
         url = ["--node", node.node.url]
         assert main(["replay-check", renamed, "histories", "--fetch", *url]) == 0
         start_runs(node, "a", "b", "c")

@@ -42,7 +42,9 @@ def node(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     create_ring(tmp_path / "keys")
     options = {"trust": "user", "groups": 1, "encryption": tmp_path / "keys"}
-    with BlockingNode(Registry(), listen="127.0.0.1:0", http="127.0.0.1:0", **options) as node:
+    with BlockingNode(
+        Registry(), data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", **options
+    ) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.url)
         node.deploy(source(1, "broken(n)", '"n{n}"'))
         for run_id, n in (("a", 1), ("b", 2), ("live", 10)):

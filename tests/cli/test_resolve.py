@@ -36,7 +36,7 @@ def node(monkeypatch):
     """A node with the held runs ``bug``, ``lost`` and ``once``, whose faults have ended."""
     reset(bug="bug", lost="lost", once="lost")
     anywhere = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
-    with BlockingNode(REGISTRY, trust="user", **anywhere) as made:
+    with BlockingNode(REGISTRY, data=":memory:", trust="user", **anywhere) as made:
         monkeypatch.setenv("RAFTORAL_NODE", made.node.url)
         for name in FAULTS:
             with pytest.raises(RunHeld):
@@ -135,7 +135,7 @@ def test_a_transactional_step_commits_once(tmp_path):
         return (yield from Compute("s", insert))
 
     registry = Registry(workflows=[book], activities=[insert])
-    with BlockingNode(registry, listen="127.0.0.1:0") as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0") as node:
         with pytest.raises(RunHeld):
             node.run(book, id="r")
         assert [(each.error, each.in_doubt) for each in node.show("r").holds] == [

@@ -39,7 +39,9 @@ def test_the_story_of_two_versions(
     registry.activity("fraud.score")(len)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("USER", "ann")
-    with BlockingNode(registry, listen="127.0.0.1:0", http="127.0.0.1:0", trust="user") as node:
+    with BlockingNode(
+        registry, data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", trust="user"
+    ) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
 
         def handle(block: Block) -> str:

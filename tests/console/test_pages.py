@@ -374,7 +374,12 @@ def test_a_mounted_console_of_an_encrypted_cluster(tmp_path: Path) -> None:
     async def story() -> None:
         app = Starlette()
         async with (
-            Node(Registry(activities=[shop.echo]), listen="127.0.0.1:0", encryption=keys) as node,
+            Node(
+                Registry(activities=[shop.echo]),
+                data=":memory:",
+                listen="127.0.0.1:0",
+                encryption=keys,
+            ) as node,
             httpx.AsyncClient(
                 transport=httpx.ASGITransport(app), base_url="https://shop.test"
             ) as web,
@@ -411,7 +416,9 @@ def test_parts_are_shown_as_text_to_those_who_may_read_values() -> None:
 
     async def story() -> None:
         async with (
-            Node(Registry(activities=[read]), listen="127.0.0.1:0", groups=1) as node,
+            Node(
+                Registry(activities=[read]), data=":memory:", listen="127.0.0.1:0", groups=1
+            ) as node,
             httpx.AsyncClient(
                 transport=httpx.ASGITransport(node.asgi()), base_url="https://shop.test"
             ) as web,

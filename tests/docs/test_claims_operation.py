@@ -32,7 +32,9 @@ def salary(name: str) -> Flow[int]:
 @pytest.fixture(scope="module")
 def node():
     """A node with an HTTP API and a completed run."""
-    with BlockingNode(Registry.of(salary), listen=ANY_PORT, http=ANY_PORT, groups=2) as node:
+    with BlockingNode(
+        Registry.of(salary), data=":memory:", listen=ANY_PORT, http=ANY_PORT, groups=2
+    ) as node:
         node.run(salary, "Ann", id="s-1")
         yield node
 
@@ -87,7 +89,9 @@ def test_a_write_to_another_database_is_repeated(tmp_path):
     def marking() -> Flow[None]:
         yield from Compute("mark", mark)
 
-    with BlockingNode(Registry.of(marking, mark), listen=ANY_PORT, groups=1) as node:
+    with BlockingNode(
+        Registry.of(marking, mark), data=":memory:", listen=ANY_PORT, groups=1
+    ) as node:
         node.run(marking)
     for each, rows in ((engine, 1), (other, 2)):
         with each.connect() as connection:

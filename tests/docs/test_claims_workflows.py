@@ -68,7 +68,7 @@ def counter(first: int) -> Flow[int]:
 @pytest.fixture(scope="module")
 def node():
     """Return a node that has `counter`."""
-    with BlockingNode(Registry.of(counter), listen="127.0.0.1:0") as started:
+    with BlockingNode(Registry.of(counter), data=":memory:", listen="127.0.0.1:0") as started:
         yield started
 
 
@@ -187,7 +187,7 @@ def parent() -> Flow[None]:
 @pytest.mark.parametrize("verb", ["cancel", "terminate"])
 def test_cancel_and_terminate_close_children_alike(verb):
     """The guide's comparison says so."""
-    with BlockingNode(Registry.of(parent), listen="127.0.0.1:0") as node:
+    with BlockingNode(Registry.of(parent), data=":memory:", listen="127.0.0.1:0") as node:
         node.start(parent, id="p")
         assert _soon(lambda: len(node.list(where='parent == "p"')) == 3)
         getattr(node, verb)("p")

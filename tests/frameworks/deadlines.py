@@ -68,7 +68,7 @@ KINDS = ("timeout", "race", "zero", "beside")
 def node_of(databases, **options):
     """Return a node with the workflows above."""
     registry = Registry(workflows=[wait, collect, nap], databases=databases)
-    return BlockingNode(registry, listen="127.0.0.1:0", groups=1, **options)
+    return BlockingNode(registry, listen="127.0.0.1:0", groups=1, **{"data": ":memory:"} | options)
 
 
 @contextmanager

@@ -118,7 +118,7 @@ def backend(request):
 def serving(write):
     """Return a node with this function as its activity."""
     registry = Registry(workflows=[contract.order], activities=[activity("write")(write)])
-    return BlockingNode(registry, listen="127.0.0.1:0", groups=1)
+    return BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1)
 
 
 def test_a_burst_stays_below_the_limit_of_connections():
@@ -249,7 +249,7 @@ def test_a_sync_step_is_retried_only_if_its_connection_has_died(first):
         raise LookupError
 
     registry = Registry(workflows=[held], activities=[write])
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         node.start(held, id="a")
         assert contract.until(lambda: node.show("a").holds)[0].error == "LookupError"
     assert len(calls) == (2 if first == "dies" and has_server else 1)
@@ -473,7 +473,7 @@ def test_a_query_in_workflow_code_parks_at_its_line_with_advice():
 
     registry = Registry(workflows=[counting], lint=False)
     with (
-        BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node,
+        BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node,
         pytest.raises(RunParked, match=r"in an activity.* at \S*django_cases.py:\d+") as parked,
     ):
         node.run(counting)

@@ -40,6 +40,6 @@ if __name__ == "__main__":
     with psycopg.connect(f"postgresql://test@127.0.0.1:{PORT}/postgres", autocommit=True) as admin:
         admin.execute(f"alter database {NAME} allow_connections false")
     registry = Registry(workflows=[transfer], activities=[post])
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         print(node.run(transfer))
     connection.close_pool()

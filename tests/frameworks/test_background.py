@@ -57,7 +57,9 @@ def shop(request, monkeypatch):
 
 def node_of(sql):
     """Return a node that serves a database."""
-    return BlockingNode(Registry(workflows=[note], databases=[sql]), listen="127.0.0.1:0", groups=1)
+    return BlockingNode(
+        Registry(workflows=[note], databases=[sql]), data=":memory:", listen="127.0.0.1:0", groups=1
+    )
 
 
 def warnings(node):
@@ -203,7 +205,8 @@ def test_one_database_does_not_hold_up_the_watcher_of_another(request, monkeypat
     stuck.hang_once()
     other.hang_once()
     first, second = (
-        BlockingNode(each.registry, listen="127.0.0.1:0", groups=1) for each in (stuck, other)
+        BlockingNode(each.registry, data=":memory:", listen="127.0.0.1:0", groups=1)
+        for each in (stuck, other)
     )
     with first, second:
         try:

@@ -307,7 +307,7 @@ def test_a_transaction_that_runs_again_restarts_its_stream(engine, emits_before)
 
     write = activity("write")((lambda: emit("started") or pick()) if emits_before else pick)
     registry = Registry(workflows=[order], activities=[write])
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         node.run(order, 3, id="a")
         items = [(each.value, each.first) for each in node.stream("a")]
     once = [("started", True), ("picked", False)] if emits_before else [("picked", True)]
@@ -349,7 +349,7 @@ def test_a_step_that_has_committed_in_part_is_not_repeated(engine, dies, monkeyp
             raise ValueError("bad row")
 
     with BlockingNode(
-        Registry(workflows=[order], activities=[write]), listen="127.0.0.1:0"
+        Registry(workflows=[order], activities=[write]), data=":memory:", listen="127.0.0.1:0"
     ) as node:
         node.start(order, 2, id="r")
         for _ in range(2):

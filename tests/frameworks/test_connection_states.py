@@ -70,7 +70,9 @@ def run_closing(main, *stores):
 
 def run_step(step):
     """Return the result of `two_attempts` with this activity."""
-    with BlockingNode(Registry(workflows=[two_attempts], activities=[step]), **NODE) as node:
+    with BlockingNode(
+        Registry(workflows=[two_attempts], activities=[step]), data=":memory:", **NODE
+    ) as node:
         return node.run(two_attempts)
 
 
@@ -295,7 +297,9 @@ def test_a_query_that_the_activity_gives_up_is_no_death(request, driver, reactio
 
     async def main():
         await sql.create_table()
-        async with Node(Registry(workflows=[reserve], activities=[step]), **NODE) as node:
+        async with Node(
+            Registry(workflows=[reserve], activities=[step]), data=":memory:", **NODE
+        ) as node:
             return await asyncio.wait_for(node.run(reserve), 60)
 
     assert ending in run_closing(main(), store)

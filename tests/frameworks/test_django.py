@@ -71,7 +71,8 @@ def test_a_node_does_not_import_django():
         import sys
         from raftoral import BlockingNode, Registry, activity
         text = "activity f() -> int idempotent\\nworkflow w version 1 () -> int { compute n = f()\\nreturn n }"
-        with BlockingNode(Registry(activities=[activity("f")(lambda: 1)]), listen="127.0.0.1:0", groups=1) as node:
+        registry = Registry(activities=[activity("f")(lambda: 1)])
+        with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
             node.deploy(text)
             assert node.run("w") == 1
         assert not {"django", "asgiref", "sqlalchemy"} & {*sys.modules}

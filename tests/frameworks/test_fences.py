@@ -43,7 +43,9 @@ def open_bank(request):
     def opened(kind, **options):
         bank = Bank(new_url(request, kind), **options)
         try:
-            with BlockingNode(bank.registry, listen="127.0.0.1:0", groups=1, stop_grace=0) as node:
+            with BlockingNode(
+                bank.registry, data=":memory:", listen="127.0.0.1:0", groups=1, stop_grace=0
+            ) as node:
                 try:
                     yield bank, node
                 finally:
@@ -115,7 +117,9 @@ def test_a_terminated_run_is_replayed_for_its_bars(
         yield from Compute("debit", "post", cents).retry(2, first="1h", longest="1h")
 
     bank.registry.add_workflow(patient)
-    with BlockingNode(bank.registry, listen="127.0.0.1:0", groups=1, encryption=keys) as node:
+    with BlockingNode(
+        bank.registry, data=":memory:", listen="127.0.0.1:0", groups=1, encryption=keys
+    ) as node:
         until(lambda: node.node._engine.executors)
         [executor] = node.node._engine.executors.values()
         executor.cached_runs_max = 0

@@ -65,7 +65,7 @@ class Ledger:
         await self.sql.create_table()
         registry = Registry(workflows=[trial], activities=[activity("step")(step)])
         try:
-            async with Node(registry, listen="127.0.0.1:0", groups=1) as node:
+            async with Node(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
                 yield node
         finally:
             await self.engine.dispose()
@@ -181,7 +181,7 @@ class Application:
         levels = [await greenlet_spawn(each.request, "before") for each in self.stores]
         registry = Registry(workflows=[trial], activities=[activity("step")(step)])
         try:
-            async with Node(registry, listen="127.0.0.1:0", groups=1) as node:
+            async with Node(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
                 for number in count():
                     await node.run(trial, number)
                     for store, level in zip(self.stores, levels, strict=True):

@@ -421,7 +421,7 @@ def test_every_node_shows_a_loss(bank, tmp_path):
         for number in range(5):
             options = {"join": nodes[0].status().nodes[0].address} if nodes else {"groups": 1}
             registry = bank.registry() if number < 4 else Registry()
-            node = BlockingNode(registry, listen="127.0.0.1:0", **options)
+            node = BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", **options)
             nodes.append(stack.enter_context(node))
         bank.node, restore = nodes[0], bank.dump()
         bank.debit("a")

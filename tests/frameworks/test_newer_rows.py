@@ -102,6 +102,8 @@ def test_invalid_rows_can_be_refused_at_once(shop):
         sql.start(connection, confirm, id="a")
         sql.signal(connection, "a", "code", "12x")
         sql.signal(connection, "a", "code", 123)
-    with BlockingNode(Registry(workflows=[confirm], databases=[sql]), listen="127.0.0.1:0") as node:
+    with BlockingNode(
+        Registry(workflows=[confirm], databases=[sql]), data=":memory:", listen="127.0.0.1:0"
+    ) as node:
         assert shop.states() == ["delivered", "refused", "delivered"]
         assert ended(node, "a").result == 123

@@ -161,7 +161,7 @@ def test_no_row_of_a_narrow_table_blocks_another_or_merges_with_it(new_backend, 
             backend.sql.start(connection, "paint", [colour], id=run_id)
     attempt(backend.write, "??")
     registry = Registry(workflows=[paint], databases=[backend.sql])
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         untried = "select 1 from raftoral_outbox where state = 'pending' and error is null"
         until(lambda: not backend.query(untried))
         assert [run.id for run in node.list()] == ["b?"]

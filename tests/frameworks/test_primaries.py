@@ -82,7 +82,7 @@ class Shop:
             self.inside(connection)
 
         registry = Registry(workflows=[entries], activities=[post])
-        return BlockingNode(registry, listen="127.0.0.1:0", groups=1, stop_grace=0)
+        return BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1, stop_grace=0)
 
     def on_whole_pool(self, sql):
         """Execute a statement on each connection of the pool."""

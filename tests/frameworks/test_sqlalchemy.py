@@ -425,7 +425,7 @@ def other(name: str) -> Flow[None]:
 
 if __name__ == "__main__":
     registry = Registry(workflows=[order, other], activities=[pay, decline, vary])
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1, encryption="keys") as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1, encryption="keys") as node:
         assert node.run(order) == Receipt(Decimal("4111.10"), 1)
         assert node.wait(node.start(other, "decline").id).error.message == "4111"
         assert node.wait(node.start(other, "vary").id, or_parked=True).status == "parked"

@@ -53,7 +53,9 @@ def node_of(pair, driver="psycopg", user="test", **options):
 
     step = activity("post")(sql.transactional(post_async if is_async else post))
     registry = Registry(workflows=[entry], activities=[step])
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1, stop_grace=0) as node:
+    with BlockingNode(
+        registry, data=":memory:", listen="127.0.0.1:0", groups=1, stop_grace=0
+    ) as node:
         until(lambda: pair.query("select 1 from raftoral_results"))  # The marker.
         until(lambda: not pair.query(f"select 1 {WAITING}"))
         yield node

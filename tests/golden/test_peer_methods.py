@@ -14,7 +14,7 @@ def test_each_peer_method_is_listed_and_is_as_encrypted_as_in_its_first_release(
     """Both sides decide that from their own code. List a new method under the next release."""
 
     async def served():
-        async with Node(groups=1) as node:
+        async with Node(data=":memory:", groups=1) as node:
             encrypted = node._engine.services.routing._private
             methods = node._engine.transport.rpc._methods
             return {f"{name} {'encrypted' if name in encrypted else 'plain'}" for name in methods}

@@ -37,7 +37,7 @@ with BlockingNode(data="data", role="client") as one, BlockingNode(data="data", 
     assert asyncio.run(asyncio.sleep(0.01, "its own loop")) == "its own loop"
 assert (state(), greenlet.gettrace()) == (before, None)
 with pytest.raises(UsageError, match="real threads"):
-    BlockingNode(listen="127.0.0.1:0").start()
+    BlockingNode(data=":memory:", listen="127.0.0.1:0").start()
 assert state() == before
 """
 

@@ -91,7 +91,7 @@ import app
 from raftoral import BlockingNode, Registry, testing
 
 assert testing.run(app.flow, 2, real=True).result == 4
-with BlockingNode(Registry.of(app), listen="127.0.0.1:0") as node:
+with BlockingNode(Registry.of(app), data=":memory:", listen="127.0.0.1:0") as node:
     assert (node.run(app.flow, 3), node.run(app.fixed)) == (6, 2)
 """
 TEST = """

@@ -120,7 +120,7 @@ def job():
 
 nodes, workers = Registry.of(job), Registry.of(flaky)
 if __name__ == "__main__":
-    with BlockingNode(nodes, listen="127.0.0.1:0") as node:
+    with BlockingNode(nodes, data=":memory:", listen="127.0.0.1:0") as node:
         print(node.run(job, timeout=30))
 """
 

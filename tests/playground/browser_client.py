@@ -55,7 +55,12 @@ def run_python():
             address = f"127.0.0.1:{free_port()}"
             registry = Registry(workflows=[approval, app.ten], activities=[app.step])
             node = BlockingNode(
-                registry, listen="127.0.0.1:0", http=address, groups=1, origins=origins
+                registry,
+                data=":memory:",
+                listen="127.0.0.1:0",
+                http=address,
+                groups=1,
+                origins=origins,
             )
             return stack.enter_context(node), f"http://{address}"
 

@@ -63,7 +63,7 @@ def test_what_needs_sockets_is_refused_under_pyodide(monkeypatch):
         Client,
         lambda: AsyncClient(tls="certs"),
         lambda: AsyncClient(proxy="http://127.0.0.1:1"),
-        lambda: Node(Registry()),
+        lambda: Node(Registry(), data=":memory:"),
     ):
         with pytest.raises(UsageError, match=r"under Pyodide.*AsyncClient"):
             create()

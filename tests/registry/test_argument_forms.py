@@ -121,7 +121,7 @@ def test_an_activity_with_plain_arguments_deploys_and_runs(tmp_path):
     assert not [*breaches(unit, registry)]
     (tmp_path / "w.rwf").write_text(SOURCE)
     assert run(rwf(tmp_path / "w.rwf"), real=True, registry=registry).result is True
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         node.deploy(SOURCE)
         assert node.run("pack") is True
 

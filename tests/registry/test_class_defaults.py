@@ -132,7 +132,7 @@ REGISTRY = Registry(workflows=[caller, sender, patient], lint=False)
 @pytest.fixture(scope="module")
 def node():
     """Yield a node that has the targets."""
-    with BlockingNode(REGISTRY, listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(REGISTRY, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         node.deploy(TARGETS)
         yield node
 

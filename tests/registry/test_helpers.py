@@ -72,7 +72,9 @@ def test_only_a_token_that_may_deploy_gets_the_helpers(tmp_path):
     """A constant may be a secret. The console redacts the definition itself, and the API its response."""
     definition, address = stored(tmp_path / "app.py", SOURCE), f"127.0.0.1:{free_port()}"
     registry = Registry(workflows=[runpy.run_path(str(tmp_path / "app.py"))["m"]])
-    with BlockingNode(registry, listen="127.0.0.1:0", http=address, groups=1) as node:
+    with BlockingNode(
+        registry, data=":memory:", listen="127.0.0.1:0", http=address, groups=1
+    ) as node:
         for scopes in (["read"], ["read", "values", "act"], ["read", "values", "operate"]):
             with Client(f"http://{address}", token=node.create_token(scopes)) as client:
                 served = client.definition("m")

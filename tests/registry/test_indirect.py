@@ -246,7 +246,7 @@ def test_a_cluster_keeps_a_version_of_release_0_3(define):
     """An edit of its helpers is not noticed until it is amended. A removed version may come back."""
     expression = "shop.total(order.lines)"
     here, edited = define(expression), define(expression, "<cost>", "edited")
-    with BlockingNode(listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         node.deploy_all([here.as_of_0_3()])
         stored = node.definition("order", 1)
         assert stored == here.as_of_0_3()

@@ -116,7 +116,7 @@ def test_a_version_that_was_deployed_without_its_sibling_still_matches(place):
 
     async def run():
         registry = Registry()
-        async with Node(registry, listen="127.0.0.1:0", groups=1) as node:
+        async with Node(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
             await node.deploy_all([deployed])
             registry.add_workflow(post)
             assert (await node.deploy(post))[0].meaning_hash == deployed.meaning_hash

@@ -83,7 +83,9 @@ def test_a_world_a_client_and_the_outbox_refuse_it():
 @pytest.mark.long
 def test_a_node_refuses_it_wherever_a_function_names_a_start():
     """A version beside the function is enough."""
-    with BlockingNode(Registry.of(pay_1, pay_2), listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(
+        Registry.of(pay_1, pay_2), data=":memory:", listen="127.0.0.1:0", groups=1
+    ) as node:
         for start in (
             lambda: node.start(pay_1),
             lambda: node.signal("a", "go", start=pay_1),

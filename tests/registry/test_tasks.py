@@ -258,7 +258,9 @@ def test_a_thread_keeps_its_permit_after_its_run_has_ended(stop):
         started.set()
         released.wait(60)
 
-    with BlockingNode(Registry(activities=[hang]), listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(
+        Registry(activities=[hang]), data=":memory:", listen="127.0.0.1:0", groups=1
+    ) as node:
         first = node.start(hang.task, id="first")
         try:
             assert started.wait(30)

@@ -51,7 +51,7 @@ def attach(_folder):
     Path("orchard.py").write_text(ORCHARD)
     options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "user", "groups": 1}
     with (
-        BlockingNode(load_app("orchard.py"), **options) as node,
+        BlockingNode(load_app("orchard.py"), data=":memory:", **options) as node,
         closing(Cluster(node.node.url)) as cluster,
     ):
         sys.modules.pop("orchard")

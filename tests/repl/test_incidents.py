@@ -78,7 +78,12 @@ def incident(file):
         workflows = [*load_app(str(file), "").workflows.values()] if language == "py" else []
         registry = Registry(workflows=workflows, activities=[take])
         node = BlockingNode(
-            registry, listen="127.0.0.1:0", http="127.0.0.1:0", trust="user", groups=1
+            registry,
+            data=":memory:",
+            listen="127.0.0.1:0",
+            http="127.0.0.1:0",
+            trust="user",
+            groups=1,
         )
         stack.enter_context(node)
         if language == "rwf":

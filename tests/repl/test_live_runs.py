@@ -33,7 +33,7 @@ def node(_folder):
     for name in ("club.py", "club.rwf"):
         shutil.copy(Path(__file__).with_name(name), ".")
     options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "user", "groups": 1}
-    with BlockingNode(load_app("club.py"), dev=True, **options) as node:
+    with BlockingNode(load_app("club.py"), data=":memory:", dev=True, **options) as node:
         node.deploy(Path("club.rwf").read_text())
         yield node
     sys.modules.pop("club", None)

@@ -36,7 +36,7 @@ def node(_folder):
     """A node with the fleet's workflows."""
     shutil.copy(FLEET, ".")
     options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "user", "groups": 2}
-    with BlockingNode(load_app("fleet.py"), **options) as node:
+    with BlockingNode(load_app("fleet.py"), data=":memory:", **options) as node:
         yield node
     sys.modules.pop("fleet", None)
 

@@ -48,7 +48,9 @@ def blocking(number: int) -> Flow[int]:
 
 def node() -> BlockingNode:
     """Return a node in memory that is not started."""
-    return BlockingNode(Registry(workflows=[blocking]), listen=f"127.0.0.1:{free_port()}")
+    return BlockingNode(
+        Registry(workflows=[blocking]), data=":memory:", listen=f"127.0.0.1:{free_port()}"
+    )
 
 
 @pytest.mark.long
@@ -95,7 +97,7 @@ def test_a_node_that_is_not_there_says_so() -> None:
         with pytest.raises(UsageError, match="already started"):
             here.start()
         with pytest.raises(UsageError, match="cannot listen on"):
-            BlockingNode(Registry(), listen=here.node.config.listen).start()
+            BlockingNode(Registry(), data=":memory:", listen=here.node.config.listen).start()
     with pytest.raises(NodeStopped):
         here.list()
     here.stop()

@@ -56,7 +56,7 @@ REGISTRY = Registry(workflows=[queued], activities=[ping], queues=[keyed, plain]
 def node():
     """Return a node with an API."""
     with BlockingNode(
-        REGISTRY, listen="127.0.0.1:0", http="127.0.0.1:0", trust="all", groups=1
+        REGISTRY, data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", trust="all", groups=1
     ) as one:
         yield one
 
@@ -171,7 +171,7 @@ limited = activity("limited", queue="vendor")(ping.function)
         (lambda: Compute("s", logged(limited)), "lacks its `queue`"),
         (lambda: Queue("q", concurrency=5, per="1m"), "without `rate`"),
         (lambda: activity(idempotent="false")(ping.function), "True or False, not 'false'"),
-        (lambda: Node(insecure="False"), "True or False, not 'False'"),
+        (lambda: Node(data=":memory:", insecure="False"), "True or False, not 'False'"),
     ],
 )
 def test_an_option_that_would_be_lost_is_refused(make, text):
@@ -274,7 +274,7 @@ def test_a_script_is_told_what_it_ignores_and_leaves(monkeypatch, found, caplog)
     Client("http://127.0.0.1:2").close()
     with (
         caplog.at_level(logging.WARNING, "raftoral"),
-        BlockingNode(Registry(activities=[ping]), groups=1) as one,
+        BlockingNode(Registry(activities=[ping]), data=":memory:", groups=1) as one,
     ):
         one.start_run(ping.task, delay="1h")
     assert has_only(found, "RAFTORAL_", 1)

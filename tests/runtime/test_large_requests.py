@@ -80,7 +80,7 @@ def test_a_large_value_is_validated_once_and_in_a_thread(tmp_path, encrypted):
     keys = {"encryption": tmp_path / "keys"} if encrypted else {}
 
     async def story():
-        async with Node(REGISTRY, listen="127.0.0.1:0", groups=1, **keys) as node:
+        async with Node(REGISTRY, data=":memory:", listen="127.0.0.1:0", groups=1, **keys) as node:
             run = await node.start(book, {"text": TEXT})
             with pytest.raises(InvalidInput, match="text"):
                 await run.signal("page", {"text": [TEXT]})
@@ -112,7 +112,7 @@ async def test_a_run_rests_before_it_converts_a_large_value(text):
 
 def test_few_large_requests_wait_and_small_ones_pass_them():
     async def story():
-        async with Node(REGISTRY, listen="127.0.0.1:0", groups=1) as node:
+        async with Node(REGISTRY, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
             lane, remote, page = node._engine.lanes[LARGE], Local(node), Page(text=TEXT)
             taken = [await lane.admit() for _ in range(LARGE_ADMITTED_MAX)]
             starts = asyncio.gather(*(remote.start(book, page) for _ in range(LARGE_WAITING_MAX)))

@@ -105,7 +105,7 @@ def test_a_node_without_a_folder_runs_workflows_and_tells_failures(address: str)
     """Results come back typed, failures as `WorkflowFailed`, and an id names one run."""
 
     async def main() -> None:
-        async with Node(_registry(), listen=address) as node:
+        async with Node(_registry(), data=":memory:", listen=address) as node:
             assert await node.run(doubled, 21) == 42
             assert await node.run("doubled", number=4, id="four") == 8
             with pytest.raises(RunConflict, match="another input"):
@@ -199,7 +199,7 @@ def test_somebody_who_asks_to_join_and_does_not_come_stops_nobody(address: str) 
     """A node that never answers stays a learner, so that the others keep their majority."""
 
     async def main() -> None:
-        async with Node(_registry(), listen=address) as first:
+        async with Node(_registry(), data=":memory:", listen=address) as first:
             clock = SystemClock()
             stranger = TcpTransport(
                 Local("", NodeId(0), ""), "127.0.0.1:0", wall=clock.wall, random_below=lambda _: 0
@@ -231,6 +231,7 @@ def test_a_node_that_is_no_member_of_the_group_gives_the_same_answers(tmp_path: 
                 await stack.enter_async_context(
                     Node(
                         _registry(),
+                        data=":memory:",
                         listen=each,
                         join=[] if each is addresses[0] else addresses[:1],
                         groups=1,  # So that the fourth node is a member of none.
@@ -266,7 +267,13 @@ def test_a_node_that_is_no_member_resumes_a_run_that_all_members_have_refused() 
         async with AsyncExitStack() as stack:
             for number, each in enumerate(addresses):
                 seeds = addresses[:1] if number else []
-                node = Node(Registry(workflows=[lacking]), listen=each, join=seeds, groups=1)
+                node = Node(
+                    Registry(workflows=[lacking]),
+                    data=":memory:",
+                    listen=each,
+                    join=seeds,
+                    groups=1,
+                )
                 await stack.enter_async_context(node)
 
             async def refused_epoch() -> int:
@@ -295,7 +302,13 @@ def test_a_node_that_is_no_member_hears_of_a_run_though_the_member_that_told_it_
             nodes = [
                 await stack.enter_async_context(
                     # One group, so that the fourth node is a member of none.
-                    Node(registry, listen=each, join=addresses[:1] if number else [], groups=1)
+                    Node(
+                        registry,
+                        data=":memory:",
+                        listen=each,
+                        join=addresses[:1] if number else [],
+                        groups=1,
+                    )
                 )
                 for number, each in enumerate(addresses)
             ]
@@ -372,7 +385,9 @@ def test_all_groups_of_a_node_share_its_generators(
     monkeypatch.setattr(engine, "CACHED_RUNS_MAX", 64)
 
     async def main() -> None:
-        async with Node(Registry(workflows=[waiting]), listen=address, groups=8) as node:
+        async with Node(
+            Registry(workflows=[waiting]), data=":memory:", listen=address, groups=8
+        ) as node:
             ids = [f"w-{number}" for number in range(200)]
             await asyncio.gather(*(node.start_run(waiting, id=each) for each in ids))
             assert node._engine is not None
@@ -421,7 +436,7 @@ def test_a_taken_port_leaves_no_folder_behind(address: str, tmp_path: Path) -> N
     """The port is asked for before anything is written but the lock, which says who may ask for it."""
 
     async def main() -> None:
-        async with Node(_registry(), listen=address):
+        async with Node(_registry(), data=":memory:", listen=address):
             with pytest.raises(UsageError, match="cannot listen on"):
                 await Node(_registry(), data=tmp_path / "n", listen=address).start()
         assert [each.name for each in (tmp_path / "n").iterdir()] == ["lock"]

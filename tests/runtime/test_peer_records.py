@@ -238,7 +238,7 @@ async def _cluster() -> AsyncIterator[tuple[Node, Node]]:
                 queues=[Queue("q", concurrency=2)],
             )
             seeds = addresses[:1] if nodes else []
-            node = Node(registry, listen=address, join=seeds, groups=1)
+            node = Node(registry, data=":memory:", listen=address, join=seeds, groups=1)
             nodes.append(await stack.enter_async_context(node))
         yield nodes[0], nodes[3]
 
@@ -398,7 +398,7 @@ def test_the_third_item_of_a_checked_verdict_is_its_warnings(monkeypatch, more, 
     """An owner omits it if the step takes no verdict, so no other field can take that place."""
 
     async def main() -> None:
-        async with Node(groups=1) as node:
+        async with Node(data=":memory:", groups=1) as node:
             services = node._engine.services
             ask_owner = AsyncMock(return_value=[[], b"", *more])
             monkeypatch.setattr(services.verdicts, "_ask_owner", ask_owner)

@@ -61,7 +61,9 @@ def checkout() -> Flow[Receipt]:
 def node():
     """A node that deploys whatever is started."""
     options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "user"}
-    with BlockingNode(Registry.of(checkout), groups=1, dev=True, **options) as started:
+    with BlockingNode(
+        Registry.of(checkout), data=":memory:", groups=1, dev=True, **options
+    ) as started:
         yield started
 
 
@@ -134,7 +136,7 @@ def test_a_handle_reaches_an_existing_run(node):
 def test_a_start_of_a_namesake_is_refused():
     """Both come from one line of one file."""
     first, second = (returning("twin", str, each) for each in ("first", "second"))
-    with BlockingNode(Registry.of(first), groups=1, listen="127.0.0.1:0") as node:
+    with BlockingNode(Registry.of(first), data=":memory:", groups=1, listen="127.0.0.1:0") as node:
         assert node.run(first) == "first"
         with pytest.raises(UsageError, match="same name"):
             node.run(second)

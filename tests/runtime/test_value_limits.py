@@ -148,7 +148,7 @@ def test_an_unexpected_error_parks_its_run_and_spares_the_batch(monkeypatch, whe
     monkeypatch.setattr(*where, broken)
 
     async def main():
-        async with Node(REGISTRY, listen="127.0.0.1:0", groups=1) as node:
+        async with Node(REGISTRY, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
             starts = (node.start(load, "result", depth) for depth in (1, 1, 2, 1, 1))
             runs = await asyncio.gather(*starts)
             bad = await node.wait(runs.pop(2).id, 20, or_parked=True)

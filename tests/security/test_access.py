@@ -242,7 +242,7 @@ def test_trusting_the_whole_network_has_to_be_meant() -> None:
     """TLS does not make it safe."""
     with (
         pytest.raises(UsageError, match="has full access"),
-        BlockingNode(http="0.0.0.0:0", trust="all"),
+        BlockingNode(data=":memory:", http="0.0.0.0:0", trust="all"),
     ):
         pass
 

@@ -64,7 +64,9 @@ def test_a_bad_replacement_is_refused_until_a_good_one_arrives(
 
 def node_of(**options):
     """Return a node with an API."""
-    return Node(Registry(), listen="127.0.0.1:0", http="127.0.0.1:0", groups=1, **options)
+    return Node(
+        Registry(), data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", groups=1, **options
+    )
 
 
 async def problems(node):

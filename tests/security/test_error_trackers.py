@@ -53,7 +53,8 @@ async def broken(node, operation, incoming):
     raise KeyError(body)
 
 async def main():
-    async with Node(registry, listen="127.0.0.1:0", http="unix:api", groups=1, encryption="keys") as node:
+    options = {"data": ":memory:", "listen": "127.0.0.1:0", "http": "unix:api", "groups": 1}
+    async with Node(registry, encryption="keys", **options) as node:
         token = await node.create_token("all")
         app = Starlette(routes=[Route("/own", own, methods=["POST"]), Mount("/mounted", node.asgi())])
         server = uvicorn.Server(uvicorn.Config(app, ws="none", uds="app", lifespan="off", log_level="error"))
@@ -157,7 +158,9 @@ def test_errors_beside_attempts_are_logged_without_values(tmp_path, caplog):
     address, pipes = "127.0.0.1:0", dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
 
     async def log_of_worker():
-        async with Node(registry, listen=address, http=address, groups=1, encryption=keys) as node:
+        async with Node(
+            registry, data=":memory:", listen=address, http=address, groups=1, encryption=keys
+        ) as node:
             command = sys.executable, "ward.py", node.url, await node.create_token("work")
             worker = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, **pipes)
             try:
@@ -206,7 +209,7 @@ def charge() -> None:
 def pay():
     yield from Compute("charge", charge)
 
-with BlockingNode(Registry.of(pay, charge), listen="127.0.0.1:0", groups=1) as node:
+with BlockingNode(Registry.of(pay, charge), data=":memory:", listen="127.0.0.1:0", groups=1) as node:
     node.start(pay, id="pay")
     while not node.show("pay").holds:
         time.sleep(0.05)

@@ -62,7 +62,9 @@ def asked() -> Flow[None]:
 def node():
     """Start a node with an HTTP API."""
     registry = Registry(workflows=[maybe, asked])
-    with BlockingNode(registry, listen="127.0.0.1:0", http="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(
+        registry, data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", groups=1
+    ) as node:
         node.deploy(SOURCE)
         yield node
 

@@ -134,7 +134,7 @@ def test_short_lived_certificates_are_reported_only_when_their_renewal_is_overdu
 
     def member(name, hours, **options):
         files = install(tmp_path / name, [ROOT], Issued(name, middle, hours), middle)
-        return Node(tls=files, listen="127.0.0.1:0", **options)
+        return Node(data=":memory:", tls=files, listen="127.0.0.1:0", **options)
 
     async def expiring(node):
         return [

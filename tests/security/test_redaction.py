@@ -198,7 +198,9 @@ def test_a_reader_sees_names_and_states_whole() -> None:
     """In a run, a list, a stream and the errors of requests."""
     registry = Registry(workflows=[pay, pay_otherwise], activities=[charge])
     with (
-        BlockingNode(registry, listen="127.0.0.1:0", http="127.0.0.1:0", groups=1) as node,
+        BlockingNode(
+            registry, data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", groups=1
+        ) as node,
         Client(node.node.url, token=node.create_token("read,act,operate")) as reader,
     ):
         node.start(pay.at(1), SECRET, id="p")
@@ -241,7 +243,7 @@ def test_a_refused_update_reaches_a_client_with_its_fields() -> None:
     """The name may have a colon, and details keep their types."""
     anywhere = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0"}
     with (
-        BlockingNode(Registry(workflows=[book]), groups=1, **anywhere) as node,
+        BlockingNode(Registry(workflows=[book]), data=":memory:", groups=1, **anywhere) as node,
         Client(node.node.url, token=node.create_token("all")) as client,
         Client(node.node.url, token=node.create_token("act")) as blind,
     ):

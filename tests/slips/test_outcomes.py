@@ -50,7 +50,9 @@ def order(odd: str):
 def test_an_odd_exception_reaches_the_workflow_after_one_call():
     """On a node."""
     calls.clear()
-    with BlockingNode(Registry.of(order, pay), listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(
+        Registry.of(order, pay), data=":memory:", listen="127.0.0.1:0", groups=1
+    ) as node:
         assert {node.run(order, odd, timeout=60) for odd in ODD_MEMBERS} == {"Odd"}
     assert calls == [*ODD_MEMBERS]
 

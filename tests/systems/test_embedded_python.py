@@ -58,5 +58,5 @@ def test_an_activity_process_starts(monkeypatch):
     """Its step completes."""
     monkeypatch.setattr(sys, "executable", "/missing/uwsgi")
     registry = Registry(workflows=[where], activities=[process_id])
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         assert node.run(where, timeout=60) != os.getpid()

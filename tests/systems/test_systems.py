@@ -55,7 +55,7 @@ def test_a_node_works_on_macos(tmp_path):
 def test_all_but_a_node_works_on_windows(tmp_path):
     """Clients, commands, the debugger and tests work, and a node is refused with the reason."""
     options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "user", "groups": 1}
-    with BlockingNode(Registry(workflows=[keep]), **options) as node:
+    with BlockingNode(Registry(workflows=[keep]), data=":memory:", **options) as node:
         imitated("windows", tmp_path, node.url)
 
 

@@ -309,7 +309,7 @@ def test_a_node_without_urls_imports_no_carrier():
     """The feature costs nothing while it is unused."""
     program = """
 import sys, raftoral
-with raftoral.BlockingNode(raftoral.Registry(), listen="127.0.0.1:0", http="127.0.0.1:0", groups=1):
+with raftoral.BlockingNode(raftoral.Registry(), data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", groups=1):
     assert not {"h2", "websockets"} & {*sys.modules}
 """
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -100,7 +100,7 @@ def test_a_node_passes_the_stated_form_to_threads_and_processes():
         for process in (False, True)
     ]
     registry = Registry(workflows=[twice], activities=activities, arguments="plain")
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         results = [node.run(twice, each.name, DAY) for each in activities]
     assert results == [repr(DAY)] * 2 + [repr(date(2030, 5, 6))] * 2
 

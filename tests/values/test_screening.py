@@ -178,7 +178,9 @@ def test_callers_of_a_node(caplog):
 
     async def main():
         async with (
-            Node(Registry(workflows=[bill]), listen="127.0.0.1:0", groups=1) as node,
+            Node(
+                Registry(workflows=[bill]), data=":memory:", listen="127.0.0.1:0", groups=1
+            ) as node,
             serve(node, port=0) as url,
         ):
             token = await node.create_token("all")

@@ -78,7 +78,9 @@ def test_they_come_back_on_another_node_and_through_a_client() -> None:
         registry = Registry(workflows=[carry])
         address = f"127.0.0.1:{free_port()}"
         async with (
-            Node(registry, listen=address, http="127.0.0.1:0", trust="user") as node,
+            Node(
+                registry, data=":memory:", listen=address, http="127.0.0.1:0", trust="user"
+            ) as node,
             Node(registry, listen=f"127.0.0.1:{free_port()}", join=[address]) as other,
             AsyncClient(node.url) as client,
         ):

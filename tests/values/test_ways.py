@@ -51,7 +51,9 @@ def served(request, tmp_path):
         assert main(["keys", "create", str(tmp_path / "keys")]) == 0
         codec = KeyRing(tmp_path / "keys")
     with ExitStack() as stack:
-        node = stack.enter_context(BlockingNode(registry, encryption=codec, **OPTIONS))
+        node = stack.enter_context(
+            BlockingNode(registry, data=":memory:", encryption=codec, **OPTIONS)
+        )
         remote = request.param == "client"
         yield stack.enter_context(Client([node.node.url])) if remote else node, node.node.url, seen
 
@@ -134,7 +136,7 @@ def test_a_run_keeps_the_rules_of_its_start_until_it_continues_as_new(monkeypatc
     """Under the rules of 0.3 nothing has a tag, whoever sends it. Such a start is joined afterwards."""
     order, account = {"b": 1, "a": 2}, models.Account(number="123456")
     with (
-        BlockingNode(Registry(workflows=[stages]), **OPTIONS) as node,
+        BlockingNode(Registry(workflows=[stages]), data=":memory:", **OPTIONS) as node,
         Client([node.node.url]) as client,
     ):
         with monkeypatch.context() as earlier:
@@ -174,7 +176,9 @@ def test_a_part_that_cannot_be_read_parks_its_run():
     def flow() -> Flow[None]:
         yield from Compute("parts", parts).retry(2, first="1ms")
 
-    with BlockingNode(Registry(workflows=[flow], activities=[parts]), **OPTIONS) as node:
+    with BlockingNode(
+        Registry(workflows=[flow], activities=[parts]), data=":memory:", **OPTIONS
+    ) as node:
         node.start(flow, id="r")
         view = node.wait("r", 30, or_parked=True)
     assert (view.status, "`Price.cents`" in view.reason) == ("parked", True)

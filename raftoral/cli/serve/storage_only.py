@@ -6,7 +6,7 @@ import shlex
 from typing import TYPE_CHECKING, Final
 
 from raftoral.cli.shared.options import refuse
-from raftoral.runtime.settings import FLAG, format_value
+from raftoral.runtime.settings import FLAG, MEMORY, format_value
 
 if TYPE_CHECKING:
     from raftoral.runtime.settings import ResolvedSetting
@@ -26,7 +26,7 @@ def check_settings(found: list[ResolvedSetting], *, bootstrap: bool) -> None:
     stated = {
         each.setting.name: each
         for each in found
-        if each.source != "default" and each.value not in (None, "", [])
+        if each.source != "default" and each.value not in (None, "", [], MEMORY)
     }
     problems = ["joins a running cluster, so remove --bootstrap"] if bootstrap else []
     for reason, names in _REFUSED.items():

@@ -691,7 +691,7 @@ def test_tasks_and_the_node_leave_the_pool_to_requests(monkeypatch):
 def test_the_system_checks_name_what_would_lose_tasks():
     """They are silent without the backend, whatever else ``TASKS`` holds."""
     assert warnings_of_checks() == []
-    assert warnings_of_checks(RAFTORAL={}) == ["raftoral.W002", "raftoral.W003"]
+    assert warnings_of_checks(RAFTORAL={}) == ["raftoral.W003"]
     other = {"default": {"BACKEND": settings.BACKEND, "OPTIONS": {"DATABASE": "other"}}}
     assert warnings_of_checks(TASKS=other) == ["raftoral.W004"]
     for own in ({"nightly": "shop.jobs.nightly"}, ["nightly"]):

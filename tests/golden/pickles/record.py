@@ -35,7 +35,9 @@ def invoice() -> Flow[Invoice]:
 
 def views():
     """Return what a node responds with, by method."""
-    with BlockingNode(Registry(workflows=[invoice]), listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(
+        Registry(workflows=[invoice]), data=":memory:", listen="127.0.0.1:0", groups=1
+    ) as node:
         node.start(invoice, id="r-1").result()
         return {
             "show": node.show("r-1"),

@@ -60,8 +60,8 @@ class Member:
         command = [*self.under, sys.executable, "-m", "raftoral", "start"]
         command += ["--listen", self.listen, "--http", self.http]
         command += ["--storage-only"] if self.storage_only else ["--app", f"{self.app}:registry"]
-        if not self.in_memory:
-            command += ["--data", str(self.folder / f"node-{self.number}")]
+        data = ":memory:" if self.in_memory else str(self.folder / f"node-{self.number}")
+        command += ["--data", data]
         for seed in self.join:
             command += ["--join", seed]
         with self.log.open("ab") as log:

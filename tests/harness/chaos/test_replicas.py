@@ -73,4 +73,4 @@ def test_the_setting_founds_a_cluster_and_a_restart_does_not_change_it(tmp_path)
 
     asyncio.run(story())
     with pytest.raises(UsageError, match="replicas must be 3"):
-        Node(replicas=4)
+        Node(data=":memory:", replicas=4)

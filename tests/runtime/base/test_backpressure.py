@@ -22,7 +22,7 @@ def asked() -> Flow[None]:
 
 def node():
     """Return a node in memory."""
-    return Node(Registry(workflows=[asked]), listen="127.0.0.1:0", groups=1)
+    return Node(Registry(workflows=[asked]), data=":memory:", listen="127.0.0.1:0", groups=1)
 
 
 def test_a_lane_admits_in_order_and_loses_no_place_to_a_cancelled_caller():

@@ -140,7 +140,9 @@ def test_a_member_with_another_state_is_an_error_that_every_node_shows() -> None
 
     async def main() -> None:
         nodes = [
-            await Node(registry, listen=each, join=addresses[: each != addresses[0]]).start()
+            await Node(
+                registry, data=":memory:", listen=each, join=addresses[: each != addresses[0]]
+            ).start()
             for each in addresses
         ]
         await until_async(lambda: len(_group(nodes[0]).raw.conf.voters) == 3)

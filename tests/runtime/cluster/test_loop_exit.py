@@ -119,5 +119,5 @@ def test_a_step_that_ends_the_loop_of_each_owner_parks(tmp_path):
 def test_the_loop_of_a_blocking_node_survives_an_exit():
     """Only the step is held. The process would otherwise live on with a node that no longer responds."""
     held = pytest.raises(RunHeld, match="after SystemExit")
-    with BlockingNode(APP, listen="127.0.0.1:0", groups=1) as node, held:
+    with BlockingNode(APP, data=":memory:", listen="127.0.0.1:0", groups=1) as node, held:
         node.run(leaving, True, timeout=20)

@@ -231,7 +231,7 @@ def test_a_node_that_cannot_read_a_command_stops_and_names_the_release_that_can(
     """It does not refuse it, as it does with damaged bytes, since newer nodes have applied it."""
 
     async def main() -> None:
-        node = await Node(app.registry, listen=f"127.0.0.1:{free_port()}").start()
+        node = await Node(app.registry, data=":memory:", listen=f"127.0.0.1:{free_port()}").start()
         engine = node._engine
         assert engine is not None
         host = engine.host
@@ -270,7 +270,7 @@ def test_an_older_release_cannot_join_a_cluster_that_uses_what_is_new() -> None:
     """A cluster that this release founds uses its newest format at once."""
 
     async def main() -> None:
-        async with Node(app.registry, listen=f"127.0.0.1:{free_port()}") as node:
+        async with Node(app.registry, data=":memory:", listen=f"127.0.0.1:{free_port()}") as node:
             view = await node.status()
             assert (view.format, view.upgrade) == (NEWEST, "")
             engine = node._engine

@@ -51,7 +51,9 @@ def collect() -> Flow[int | None]:
 
 def node_with(*flows, **settings):
     """Return a node without a disk."""
-    return Node(Registry(workflows=flows), listen=f"127.0.0.1:{free_port()}", **settings)
+    return Node(
+        Registry(workflows=flows), data=":memory:", listen=f"127.0.0.1:{free_port()}", **settings
+    )
 
 
 @pytest.mark.parametrize("encrypted", [False, True])

@@ -22,7 +22,9 @@ def counter() -> Flow[None]:
 def test_a_query_says_that_its_run_has_not_started():
     """A query that needs no checkpoint still responds, and a bug is still reported as one."""
     closed = Queue("closed", concurrency=0)
-    with BlockingNode(Registry(workflows=[counter], queues=[closed]), listen="127.0.0.1:0") as node:
+    with BlockingNode(
+        Registry(workflows=[counter], queues=[closed]), data=":memory:", listen="127.0.0.1:0"
+    ) as node:
         for run_id in ("late", "never"):
             node.start_run(counter, id=run_id, queue=closed)
         with pytest.raises(QueryFailed, match=r"not started .*waits in queue closed"):

@@ -44,7 +44,9 @@ def trunk(has_child: bool) -> Flow[None]:
 def test_descendants_expire_when_their_generation_has_ended(monkeypatch, renews):
     """The parent's history keeps the child's version."""
     monkeypatch.setattr(manager, "FORGET_EVERY_TICKS", 2)
-    with BlockingNode(Registry.of(leaf, branch, trunk), listen="127.0.0.1:0", groups=2) as node:
+    with BlockingNode(
+        Registry.of(leaf, branch, trunk), data=":memory:", listen="127.0.0.1:0", groups=2
+    ) as node:
 
         def stored():
             return {each.id for each in node.list()}

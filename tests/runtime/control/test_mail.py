@@ -50,7 +50,7 @@ def test_what_does_not_fit_is_refused_when_it_is_sent() -> None:
 
     async def main() -> None:
         address = f"127.0.0.1:{free_port()}"
-        owner = await Node(Registry(workflows=[approved]), listen=address).start()
+        owner = await Node(Registry(workflows=[approved]), data=":memory:", listen=address).start()
         other = await Node(listen=f"127.0.0.1:{free_port()}", join=[address]).start()
         try:
             run = await owner.start_run(approved, id="a")

@@ -105,7 +105,7 @@ def registry():
 @pytest.fixture(scope="module")
 def node():
     """Return a node without any child."""
-    with BlockingNode(registry(), listen="127.0.0.1:0", groups=2) as started:
+    with BlockingNode(registry(), data=":memory:", listen="127.0.0.1:0", groups=2) as started:
         yield started
 
 
@@ -361,7 +361,7 @@ def quote():
 @pytest.mark.long
 def test_a_result_that_breaks_a_contract_parks_the_caller():
     """Only a `catch` that names the error takes it."""
-    with BlockingNode(Registry.of(quote), listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(Registry.of(quote), data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         node.deploy(CALLER.format(name="named", caught="BadResult"))
         assert node.run("named") == 0
         node.deploy(CALLER.format(name="bare", caught=""))
@@ -410,7 +410,7 @@ def herald(name: str, is_declared: bool) -> Flow[str]:
 @pytest.mark.long
 def test_a_message_waits_for_the_workflow_that_it_starts():
     """Unless its step declares the refusal."""
-    with BlockingNode(Registry.of(herald), listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(Registry.of(herald), data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         assert node.run(herald, "inbox", True) == "UnknownDefinition"
         for run_id in ("patient", "cancelled"):
             node.start(herald, "inbox", False, id=run_id)

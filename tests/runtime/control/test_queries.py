@@ -69,7 +69,7 @@ def test_a_query_sees_the_committed_cells_while_the_run_goes_on_and_after() -> N
     """A query answers from the cells, by path; a consistent one sees what was settled before it."""
 
     async def main() -> None:
-        async with Node(Registry(workflows=[counting]), listen=_address()) as node:
+        async with Node(Registry(workflows=[counting]), data=":memory:", listen=_address()) as node:
             await node.start_run(counting, id="c")
             for number in range(3):
                 await _settled(node, number)
@@ -88,7 +88,7 @@ def test_a_query_of_the_language_reads_the_input() -> None:
     }"""
 
     async def main() -> None:
-        async with Node(listen=_address()) as node:
+        async with Node(data=":memory:", listen=_address()) as node:
             await node.deploy(text)
             await node.start_run("w", {"price": "8.00EUR"}, id="r")
             await node.wait("r", 10)
@@ -113,7 +113,7 @@ def test_what_is_wrong_with_a_query_is_told() -> None:
     """No such query or run, an error, an endless loop and an answer of no stored kind are told."""
 
     async def main() -> None:
-        async with Node(Registry(workflows=[counting]), listen=_address()) as node:
+        async with Node(Registry(workflows=[counting]), data=":memory:", listen=_address()) as node:
             await node.start_run(counting, id="c")
             with pytest.raises(
                 UnknownQuery, match="its queries are: broken, endless, leaving, progress"
@@ -144,7 +144,12 @@ def test_a_query_is_answered_by_a_member_that_has_the_code() -> None:
         async with AsyncExitStack() as stack:
             nodes = [
                 await stack.enter_async_context(
-                    Node(registry, listen=each, join=[] if each is addresses[0] else addresses[:1])
+                    Node(
+                        registry,
+                        data=":memory:",
+                        listen=each,
+                        join=[] if each is addresses[0] else addresses[:1],
+                    )
                 )
                 for each, registry in zip(addresses, registries, strict=True)
             ]

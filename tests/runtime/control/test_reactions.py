@@ -228,7 +228,7 @@ def test_a_client_waits_through_a_node_without_the_group_and_members_without_the
     monkeypatch.setattr(Reactions, "wait_for_signals", noting)
     first = f"127.0.0.1:{free_port()}"
     with without_seats(), ExitStack() as stack:
-        stack.enter_context(BlockingNode(listen=first, groups=1, stop_grace=0))
+        stack.enter_context(BlockingNode(data=":memory:", listen=first, groups=1, stop_grace=0))
         for registry, http in (REGISTRY, None), (Registry(), None), (Registry(), "127.0.0.1:0"):
             node = stack.enter_context(
                 BlockingNode(registry, listen="127.0.0.1:0", http=http, join=[first], stop_grace=0)

@@ -27,7 +27,9 @@ def parent(name: str, to: object) -> Flow[str]:
 @pytest.fixture(scope="module")
 def node():
     """Return a node with both workflows."""
-    with BlockingNode(Registry(workflows=[parent, notify]), listen="127.0.0.1:0") as started:
+    with BlockingNode(
+        Registry(workflows=[parent, notify]), data=":memory:", listen="127.0.0.1:0"
+    ) as started:
         yield started
 
 

@@ -275,7 +275,7 @@ async def cluster(size: int = 1, groups: int = 3) -> AsyncIterator[list[Node]]:
     try:
         for number, address in enumerate(addresses):
             joining = {"join": addresses[:1]} if number else {"groups": groups}
-            nodes.append(await Node(REGISTRY, listen=address, **joining).start())  # type: ignore[arg-type]
+            nodes.append(await Node(REGISTRY, data=":memory:", listen=address, **joining).start())  # type: ignore[arg-type]
         yield nodes
     finally:
         for node in reversed(nodes):
@@ -784,7 +784,7 @@ def test_one_id_started_at_once_from_three_nodes_three_hundred_times_is_one_run_
     async def main() -> None:
         addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
         registries = [Registry(workflows=[noted], activities=[note]) for _ in range(3)]
-        first = await Node(registries[0], listen=addresses[0], groups=2).start()
+        first = await Node(registries[0], data=":memory:", listen=addresses[0], groups=2).start()
         nodes = [first]
         for address, registry in zip(addresses[1:], registries[1:], strict=True):
             nodes.append(await Node(registry, listen=address, join=addresses[:1]).start())

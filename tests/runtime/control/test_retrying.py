@@ -118,7 +118,9 @@ def nodes():
     registry = Registry(workflows=[pay, reject, parent, idle, rounds, order], activities=[send])
     first = f"127.0.0.1:{free_port()}"
     with without_seats(), ExitStack() as stack:
-        founder = BlockingNode(registry, listen=first, http="127.0.0.1:0", groups=1, stop_grace=0)
+        founder = BlockingNode(
+            registry, data=":memory:", listen=first, http="127.0.0.1:0", groups=1, stop_grace=0
+        )
         found = [stack.enter_context(founder)]
         for _ in range(3):
             node = BlockingNode(registry, listen="127.0.0.1:0", join=[first], stop_grace=0)

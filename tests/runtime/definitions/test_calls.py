@@ -130,7 +130,7 @@ def test_a_development_node_reports_only_what_is_wrong_after_all_files(tmp_path)
     (tmp_path / "b.rwf").write_text(TRIP % (1, 1))
 
     async def main():
-        async with Node(Registry(), listen="127.0.0.1:0", groups=1) as node:
+        async with Node(Registry(), data=":memory:", listen="127.0.0.1:0", groups=1) as node:
             await _deploy(node, [Path()], tmp_path)
 
     with slips.capture() as warnings:

@@ -51,7 +51,9 @@ def test_an_edit_takes_effect_at_once_and_live_runs_that_fit_continue(
     caplog.set_level(logging.INFO, "raftoral.dev")
 
     async def main() -> None:
-        async with Node(listen=f"127.0.0.1:{free_port()}", groups=2, dev=True) as node:
+        async with Node(
+            data=":memory:", listen=f"127.0.0.1:{free_port()}", groups=2, dev=True
+        ) as node:
             await node.deploy(TEXT)
             await node.deploy(TEXT.replace("one", "two"))
             assert await node.run("told") == "two"
@@ -86,4 +88,4 @@ def test_an_edit_takes_effect_at_once_and_live_runs_that_fit_continue(
 def test_a_node_for_development_joins_no_cluster() -> None:
     """It would change the code of versions that other nodes run."""
     with pytest.raises(UsageError, match="never joins a cluster"):
-        Node(join="127.0.0.1:7400", dev=True)
+        Node(data=":memory:", join="127.0.0.1:7400", dev=True)

@@ -121,4 +121,4 @@ async def test_short_runs_do_not_displace_a_long_one():
 def test_the_budget_is_a_whole_number_of_megabytes(value):
     """Anything else is refused before the node starts."""
     with pytest.raises(UsageError, match="--cache-mb must"):
-        Node(cache_mb=value)
+        Node(data=":memory:", cache_mb=value)

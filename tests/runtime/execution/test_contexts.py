@@ -59,7 +59,7 @@ def registry(*interceptors):
 def test_no_caller_is_inherited_and_neither_is_the_starter():
     async def main():
         tenant.set("starter")
-        async with Node(registry(), listen="127.0.0.1:0", groups=1) as node:
+        async with Node(registry(), data=":memory:", listen="127.0.0.1:0", groups=1) as node:
 
             async def request(number):
                 tenant.set(f"tenant-{number}")
@@ -87,7 +87,7 @@ def test_interceptors_see_the_caller_and_set_the_context_of_attempts():
             yield
 
     names = [f"t{number}" for number in range(12)]
-    with BlockingNode(registry(Tenants()), listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(registry(Tenants()), data=":memory:", listen="127.0.0.1:0", groups=1) as node:
 
         def request(name):
             tenant.set(name)

@@ -133,7 +133,10 @@ EVENTS: list[str] = []
 def test_a_node_without_a_data_folder_gives_its_activities_the_grace_time():
     async def main():
         async with Node(
-            Registry(workflows=[finish], activities=[finishing]), listen="127.0.0.1:0", groups=1
+            Registry(workflows=[finish], activities=[finishing]),
+            data=":memory:",
+            listen="127.0.0.1:0",
+            groups=1,
         ) as node:
             await node.start(finish)
             while not EVENTS:  # noqa: ASYNC110

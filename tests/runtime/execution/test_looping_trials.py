@@ -59,7 +59,7 @@ def test_a_run_can_leave_code_that_loops_but_not_move_to_it(tmp_path):
     """Each refusal names the line. The runs are encrypted."""
     create_ring(tmp_path / "keys")
     options = {"listen": "127.0.0.1:0", "groups": 1, "encryption": tmp_path / "keys"}
-    with BlockingNode(Registry(workflows=[sound, looping]), **options) as node:
+    with BlockingNode(Registry(workflows=[sound, looping]), data=":memory:", **options) as node:
         node.start(sound.at(1), id="r")
         with pytest.raises(RunConflict, match=LINE):
             node.migrate("r", 2)
@@ -80,7 +80,7 @@ def test_a_run_can_leave_code_that_loops_but_not_move_to_it(tmp_path):
 
 def test_an_edit_whose_explanation_loops_only_parks_its_run():
     """The run has the plain divergence as its reason, and continues on the next edit."""
-    with BlockingNode(listen="127.0.0.1:0", groups=1, dev=True) as node:
+    with BlockingNode(data=":memory:", listen="127.0.0.1:0", groups=1, dev=True) as node:
         node.start(twice, id="r").signal("go")
         until(lambda: node.show("r").events == 3)
         node.deploy(edited)

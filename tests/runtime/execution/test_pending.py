@@ -441,7 +441,7 @@ def test_any_node_shows_how_a_step_stands() -> None:
     async def main() -> None:
         first = f"127.0.0.1:{free_port()}"
         async with (
-            Node(registry(w), listen=first) as one,
+            Node(registry(w), data=":memory:", listen=first) as one,
             Node(registry(w), listen=f"127.0.0.1:{free_port()}", join=[first]) as two,
         ):
             await one.start_run(w, id="r")

@@ -412,7 +412,7 @@ def test_attempts_leave_the_queue_of_a_thread_pool_and_still_run_once(monkeypatc
         return await propose(*arguments)
 
     async def main():
-        async with Node(REGISTRY, groups=1) as node:
+        async with Node(REGISTRY, data=":memory:", groups=1) as node:
             run = await node.start(book, 5, True)
             while not FINISHED or "waiting for a thread" in await whereabouts(node, run.id):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)

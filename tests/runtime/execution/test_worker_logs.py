@@ -30,7 +30,7 @@ def test_json_lines_of_a_worker_name_their_attempt(monkeypatch, capfd):
 
     async def story():
         registry = Registry(workflows=[report], activities=[render])
-        async with Node(registry, listen="127.0.0.1:0", groups=1) as node:
+        async with Node(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
             await node.run(report, id="r")
 
     asyncio.run(story())

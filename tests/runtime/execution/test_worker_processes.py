@@ -246,7 +246,7 @@ def test_the_size_of_the_pool_is_a_setting(tmp_path, monkeypatch):
     monkeypatch.setenv("RAFTORAL_ACTIVITY_PROCESSES", "2")
     size = Node(**settings()).config.activity_processes
     with pytest.raises(UsageError, match="--activity-processes must be a whole number, 1 or more"):
-        Node(activity_processes=0)
+        Node(data=":memory:", activity_processes=0)
     files = [tmp_path / name for name in "ab"]
 
     async def main():
@@ -391,7 +391,7 @@ def test_an_activity_process_is_replaced_after_its_calls_and_loses_no_output(mon
     monkeypatch.setenv("RAFTORAL_ACTIVITY_PROCESS_MAX_CALLS", "2")
     limit = Node(**settings()).config.activity_process_max_calls
     with pytest.raises(UsageError, match="--activity-process-max-calls must be a whole number"):
-        Node(activity_process_max_calls=0)
+        Node(data=":memory:", activity_process_max_calls=0)
 
     async def main():
         async with pool(process_max_calls=limit) as attempts:

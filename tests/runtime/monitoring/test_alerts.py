@@ -36,7 +36,10 @@ def other() -> Flow[None]:
 def node_of(flow, **more) -> Node:
     """Return a node with one workflow."""
     return Node(
-        Registry(workflows=[flow], activities=[charge]), listen="127.0.0.1:0", groups=1, **more
+        Registry(workflows=[flow], activities=[charge]),
+        listen="127.0.0.1:0",
+        groups=1,
+        **{"data": ":memory:"} | more,
     )
 
 

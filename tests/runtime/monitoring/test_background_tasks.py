@@ -73,7 +73,7 @@ def test_an_interceptor_that_hangs_gets_the_next_run(monkeypatch):
             released.wait(600)
 
     registry = Registry(workflows=[empty], interceptors=[Hanging()])
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         for run_id in "ab":
             node.run(empty, id=run_id)
         until(lambda: len(seen) == 2)

@@ -67,7 +67,7 @@ async def test_a_full_budget_names_the_line_at_which_the_largest_runs_wait():
 def test_an_operator_finds_and_ends_a_run_that_loops(monkeypatch, capsys):
     """The command in the advice works as it is printed."""
     options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "user", "groups": 1}
-    with BlockingNode(Registry(workflows=[greedy]), cache_mb=7, **options) as node:
+    with BlockingNode(Registry(workflows=[greedy]), data=":memory:", cache_mb=7, **options) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.url)
         assert node.wait(node.start(greedy, 0, id="r").id, 60, or_parked=True).status == "parked"
         for command, code in [("doctor", 1), ("attention", 0)]:

@@ -123,7 +123,7 @@ def test_the_plugin_of_the_guide_works_and_none_can_swallow_a_failure(
     registry: Registry = names["registry"]
     registry.interceptors.append(Swallowing())
     registry.activity("divide")(lambda: 1 // 0)
-    with BlockingNode(registry, listen="127.0.0.1:0") as node:
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0") as node:
         node.deploy(
             "error ZeroDivisionError activity divide() raises ZeroDivisionError "
             "workflow w version 1 () { compute divide() }"

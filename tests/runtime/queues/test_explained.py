@@ -81,7 +81,9 @@ async def test_a_step_has_one_count_of_attempts():
 def test_check_and_deploy_warn_of_a_misspelt_queue(tmp_path, capsys):
     """Neither fails, since the limits may be set later."""
     (file := tmp_path / "whole.rwf").write_text(TEXT)
-    with BlockingNode(listen="127.0.0.1:0", http="127.0.0.1:0", trust="user", groups=1) as node:
+    with BlockingNode(
+        data=":memory:", listen="127.0.0.1:0", http="127.0.0.1:0", trust="user", groups=1
+    ) as node:
         assert main(["queues", "set", "imports", "--concurrency=1", "--node", node.node.url]) == 0
         for command in (
             ["check", "--with", f"{__name__}:registry"],

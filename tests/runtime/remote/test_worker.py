@@ -75,7 +75,9 @@ ACTIVITIES = Registry(activities=[pages, in_process, in_thread, on_loop])
 
 def real_node(**settings):
     """Return a node without activities."""
-    return Node(app(), listen="127.0.0.1:0", http="127.0.0.1:0", groups=1, **settings)
+    return Node(
+        app(), listen="127.0.0.1:0", http="127.0.0.1:0", groups=1, **{"data": ":memory:"} | settings
+    )
 
 
 @pytest.mark.long

@@ -50,6 +50,7 @@ def test_a_schedule_starts_runs_until_it_is_paused_and_whenever_it_is_told(
                 await stack.enter_async_context(
                     Node(
                         registry,
+                        data=":memory:",
                         listen=each,
                         **({"join": addresses[:1]} if number else {"groups": 3}),  # type: ignore[arg-type]
                     )
@@ -108,7 +109,7 @@ def test_a_schedule_counts_the_runs_that_it_began() -> None:
 
     async def main() -> None:
         registry = Registry(workflows=[reported])
-        async with Node(registry, listen=f"127.0.0.1:{free_port()}") as node:
+        async with Node(registry, data=":memory:", listen=f"127.0.0.1:{free_port()}") as node:
             await node.put_schedule("s", reported, [1], when="every 1d")
             for days in (2, 4, 4):
                 await node.backfill_schedule("s", NINE, NINE + timedelta(days=days))
@@ -126,7 +127,7 @@ def test_what_cannot_be_a_schedule_is_refused_when_it_is_stored() -> None:
 
     async def main() -> None:
         registry = Registry(workflows=[reported])
-        async with Node(registry, listen=f"127.0.0.1:{free_port()}") as node:
+        async with Node(registry, data=":memory:", listen=f"127.0.0.1:{free_port()}") as node:
             with pytest.raises(UnknownDefinition):
                 await node.put_schedule("s", "nothing", when="@daily")
             with pytest.raises(InvalidInput, match=r"input\.day"):
@@ -164,7 +165,9 @@ def test_a_schedule_waits_for_its_run_and_its_end_is_told_to_it() -> None:
 
     async def main() -> None:
         registry = Registry(workflows=[waited])
-        async with Node(registry, listen=f"127.0.0.1:{free_port()}", groups=3) as node:
+        async with Node(
+            registry, data=":memory:", listen=f"127.0.0.1:{free_port()}", groups=3
+        ) as node:
             await node.put_schedule("w", waited, when="every 1s", overlap="buffer_one")
             async with asyncio.timeout(20):
                 while not (await node.schedule("w")).waiting_at:  # noqa: ASYNC110

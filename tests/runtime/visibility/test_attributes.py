@@ -54,7 +54,9 @@ def test_a_run_is_found_by_the_json_of_its_attributes(tmp_path, is_encrypted):
     create_ring(tmp_path / "keys")
     keys = tmp_path / "keys" if is_encrypted else None
     registry = Registry(workflows=[noted])
-    with BlockingNode(registry, listen="127.0.0.1:0", groups=1, encryption=keys) as node:
+    with BlockingNode(
+        registry, data=":memory:", listen="127.0.0.1:0", groups=1, encryption=keys
+    ) as node:
 
         def found(attributes):
             return [run.id for run in node.list(attributes=attributes)]
