@@ -47,7 +47,8 @@ def note_write(connection: BaseDatabaseWrapper) -> None:
 
 def refuse_if_real(connection: BaseDatabaseWrapper) -> None:
     """Raise the error of an unreachable database, which background work retries. The alias must be avoided."""
-    # A connection that has left Django's pool has a copy of the settings, which the runner does not change.
-    name = connection.settings_dict["NAME"] = connections.settings[connection.alias]["NAME"]
+    name = connections.settings[connection.alias]["NAME"]
+    # A copy, since the runner may restore the real name between this check and the connecting.
+    connection.settings_dict = {**connection.settings_dict, "NAME": name}
     if name == _real_names.get(connection.alias):
         raise OperationalError("this node of a test waits for the test database")

@@ -79,15 +79,64 @@ def test_so_does_a_node_of_app_config_that_a_test_module_uses(tmp_path):
     check_discovery(site, "test-db")
 
 
+POOL_STAYS_CLOSED = """
+        from django.db import connection
+        connection.close()
+        connection.close_pool()  # As the runner does before it drops the database.
+        time.sleep(1)  # Time for some polls.
+        self.assertTrue(connection.pool.closed)
+"""
+
+
 def test_so_does_a_node_with_djangos_pool(tmp_path, postgres):
-    """The outbox's connection leaves the pool before the test database exists."""
+    """Its polls never open the pool, whose sessions would keep the runner from dropping the test database."""
     name = postgres.new_database()
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": name, "OPTIONS": {"pool": True}}
     database |= {"USER": "test", "HOST": "127.0.0.1", "PORT": postgres.port}
     settings = f"{SETTINGS}DATABASES = {{'default': {database!r}}}"
-    site = new_site(tmp_path, settings=settings, test_orders=DISCOVERED)
+    site = new_site(tmp_path, settings=settings, test_orders=DISCOVERED + POOL_STAYS_CLOSED)
     enqueue_for_real(site)
     check_discovery(site, f"test_{name}")
+
+
+WRITES_DURING_A_POLL = """
+import threading, time
+from django.db.backends.signals import connection_created
+from django.test import TransactionTestCase
+from raftoral.django import node, start_in_transaction
+
+is_reading = threading.Event()
+
+def linger(execute, sql, *rest):
+    cursor = execute(sql, *rest)
+    if sql.startswith("SELECT") and "outbox" in sql:
+        is_reading.set()
+        time.sleep(0.2)  # The table is locked until the rows are fetched.
+        is_reading.clear()
+    return cursor
+
+def on_connection(connection, **_):
+    if threading.current_thread().name.startswith("raftoral-database"):
+        connection.execute_wrappers.append(linger)
+
+connection_created.connect(on_connection)
+node.start()
+
+class Orders(TransactionTestCase):
+    def test_writes(self):
+        for number in range(3):
+            self.assertTrue(is_reading.wait(60))
+            start_in_transaction("probe", id=f"order-{number}")
+        while len(node.list()) < 3:
+            time.sleep(0.05)
+"""
+
+
+def test_a_poll_fails_no_test_whose_database_is_in_memory(tmp_path):
+    """The test's statement waits for the poll, and its rows are delivered."""
+    settings = SETTINGS.replace(', "TEST": {"NAME": "test-db"}', "")
+    site = new_site(tmp_path, settings=settings, test_orders=WRITES_DURING_A_POLL)
+    assert "Ran 1 test" in site.run("-m", "django", "test", "--noinput").stderr
 
 
 def test_a_test_on_the_configured_database_gets_its_run(tmp_path):

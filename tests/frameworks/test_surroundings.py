@@ -223,7 +223,7 @@ out = {
 
 
 def test_first_guesses_are_not_silently_wrong(site):
-    """A misplaced option, a schedule's zone, a task as a step, a duration as a time, and a URLconf that fails."""
+    """A misplaced option, a schedule's zone, a task as a step, and a duration as a time."""
     with (site.path / "settings.py").open("a") as file:
         file.write('TASKS["default"]["CONCURRENCY"] = 8\n')
     said = site.shell(GUESSES)
@@ -231,9 +231,7 @@ def test_first_guesses_are_not_silently_wrong(site):
     assert "a Django task is not an activity" in said["task"]
     assert "run_after must be a datetime" in said["run_after"]
     assert re.findall(r"schedule (\w+): its times are in UTC", site.read("site.log")) == ["unsaid"]
-    (site.path / "shop/urls.py").write_text("raise ImportError('a view is broken')")
     with site.node():
-        assert site.shell("out = finished(count.enqueue()).status") == "SUCCESSFUL"
         put = (
             "raftoral",
             "schedules",
@@ -247,4 +245,3 @@ def test_first_guesses_are_not_silently_wrong(site):
         )
         assert "TIME_ZONE" in site.manage(*put).stderr
         assert "TIME_ZONE" not in site.manage(*put, "--zone", "UTC").stderr
-    assert site.read("stderr").count("cannot import the modules of ROOT_URLCONF") == 1

@@ -56,11 +56,35 @@ def test_attempts_wait_for_a_urlconf_that_starts_the_node(tmp_path):
     site.run("main.py", "import urls; assert urls.run.result(60)")
 
 
-def test_the_first_attempt_repeats_a_circular_import(tmp_path):
-    """The URLconf needs a name from the module that starts the node."""
+def test_a_failed_import_fails_the_start(tmp_path):
+    """Half of the module has run, so a second import could fail for good. This one is circular."""
     service = "from raftoral.django import node\nnode.start()\nname = 1"
     site = new_site(tmp_path, service=service, urls=f"from service import name{URLS}")
-    assert site.run("main.py", "import service").stdout.strip() == "False False"
+    done = site.run("main.py", "import service", check=False)
+    assert done.returncode == 1
+    assert "cannot import the modules of ROOT_URLCONF (ImportError" in done.stderr
+    assert "Call `node.start()` after everything" in done.stderr
+
+
+WAITS_FOR_THE_IMPORT = """
+import time
+async def start(): node.start()
+asyncio.run(start())
+run = node.start("probe", id="early")
+while "ROOT_URLCONF" not in repr(node.show("early")):
+    time.sleep(0.05)
+print(node.show("early").status)
+node.stop()
+open("mended", "w").close()
+node.start()
+assert run.result(60)
+"""
+
+
+def test_no_activity_is_called_without_the_urlconf(tmp_path):
+    """Its receivers would miss the activity's writes. The run continues once the import works."""
+    site = new_site(tmp_path, urls=f"open('mended'){URLS}")
+    assert site.run("main.py", WAITS_FOR_THE_IMPORT).stdout.split()[0] == "parked"
 
 
 @pytest.mark.parametrize("source", ["setting", "variable"])
