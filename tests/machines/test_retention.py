@@ -15,7 +15,7 @@ from raftoral.machines.commands import ID_RETENTION_MS, JOIN, REJECT, RETENTION_
 from raftoral.machines.outbox import Begin
 from raftoral.machines.records import runs
 from raftoral.machines.runs import retention
-from raftoral.replay.history import ActivityEnded, ContinuedAsNew, RunEnded
+from raftoral.replay.history import ActivityEnded, AttemptFailed, ContinuedAsNew, RunEnded
 from tests.machines.checks import generations
 from tests.machines.group import FAILED, Group, R
 
@@ -82,6 +82,21 @@ def test_a_run_is_kept_for_seven_days_after_its_end_and_its_id_for_thirty() -> N
     pass_time(group, HOUR)
     assert start(group) == ["ok", "started"]
     assert is_there(group, "goes on")
+
+
+def test_a_run_with_a_step_in_doubt_is_kept_until_its_verdict() -> None:
+    """Nobody else knows that the payment may have been made."""
+    group = looked_after()
+    start(group, retention=Millis(MINUTE))
+    lost = ["TimeoutError", "", {"outcome": "unknown"}]
+    group.settle(AttemptFailed("pay", 1, lost, Millis(0), held="pay"))
+    group.settle(FAILING)
+    pass_time(group, HOUR)
+    assert is_there(group)
+    verdict = commands.ResolveStep(R, "pay", "fail", 0, b"", "ann", "", "request", [], b"")
+    assert group.apply(verdict) == ["ok", "closed"]
+    pass_time(group, 2 * MINUTE)
+    assert not is_there(group)
 
 
 def test_a_clock_that_jumps_removes_nothing() -> None:

@@ -40,7 +40,7 @@ Leaders propose one every ten seconds. Setting the clock forward by a week thus 
 
 
 KEPT_MAX: Final = 86_400_000
-"""The longest time after which a child that is kept for its parent expires again."""
+"""The longest time after which a run expires again, if it is kept for its parent or for a verdict."""
 
 
 def age(context: CommandContext) -> Millis:
@@ -133,10 +133,14 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
         if budget <= 0:
             break
         is_valid = is_valid_expiry(context.txn, at, generation, run_id)
+        if is_valid and (unanswered := _with_open_entry(context, run_id, generation)):
+            _postpone(context.txn, unanswered, now)
+            budget -= 1
+            continue
         may_be_spared = is_valid and command.spares_children and run_id not in released
         if may_be_spared and (child := _ended_child(context.txn, run_id, generation)):
             if run_id in kept:
-                runs.keep_until(context.txn, child, Millis(now + min(child.retention, KEPT_MAX)))
+                _postpone(context.txn, child, now)
                 budget -= 1
             continue
         context.txn.delete(keyspace.removable_key(at, generation, run_id))
@@ -146,6 +150,16 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     budget -= staged_forks.drop_expired(context.txn, now, max(budget, 0))
     budget -= pieces.drop_expired(context.txn, now)
     return ["ok", command.limit - budget]
+
+
+def _postpone(txn: Transaction, run: Run, now: Millis) -> None:
+    runs.keep_until(txn, run, Millis(now + min(run.retention, KEPT_MAX)))
+
+
+def _with_open_entry(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
+    """Return the run that an expired history ends, if `attention` still asks for a verdict on one of its steps."""
+    run = runs.find(context.txn, run_id) if context.supports("kept_entries") else None
+    return run if run is not None and run.generation == generation and run.first_hold else None
 
 
 def _ended_child(reader: Reader, run_id: RunId, generation: int) -> Run | None:
