@@ -66,7 +66,7 @@ def test_a_refused_growth_raises_the_listed_error(node):
     assert len(node.status().groups) == 3
 
 
-def test_a_write_to_another_database_is_repeated(tmp_path):
+def test_an_allowed_write_to_another_database_is_repeated(tmp_path):
     """transactions.md, "What happens exactly once"."""
     engine, other = (create_engine(f"sqlite:///{tmp_path}/{name}.db") for name in "ab")
     for each in (engine, other):
@@ -77,7 +77,7 @@ def test_a_write_to_another_database_is_repeated(tmp_path):
 
     @activity("claims.mark")
     @sql.transactional
-    def mark(connection: Connection) -> None:
+    def mark(connection: Connection) -> None:  # raftoral: allow RPY38 because it may be repeated
         connection.execute(text("insert into marks values (1)"))
         with other.begin() as second:
             second.execute(text("insert into marks values (1)"))

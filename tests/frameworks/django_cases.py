@@ -6,7 +6,9 @@ import os
 import signal
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import copy_context
 
 import django
 import pymysql
@@ -284,16 +286,53 @@ def other_database(monkeypatch):
     del connections["other"]
 
 
-def test_a_write_to_another_alias_is_reported(other_database, caplog):
-    """A read is not."""
+def test_a_write_to_another_alias_is_refused(other_database):
+    """A read is not, nor a write after the commit, nor one that a comment allows."""
     cursor = other_database.cursor()
     cursor.execute("create table log (line text)")
-    execute = app.transactional(lambda sql: cursor.execute(sql) and None)
-    run(contract.order, "select * from log", mocks={"write": lambda sql: execute(sql) or ""})
-    assert "NOT exactly once" not in caplog.text
-    run(contract.order, "delete from log", mocks={"write": lambda sql: execute(sql) or ""})
-    assert 'write writes through the database "other"' in caplog.text
-    assert not other_database.execute_wrappers
+    insert = "insert into log values ('a')"
+
+    def read(_item):
+        cursor.execute("select * from log")
+        transaction.on_commit(lambda: cursor.execute(insert))
+        return "read"
+
+    def refused(_item):
+        cursor.execute(insert)
+
+    def allowed(_item):
+        cursor.execute(insert)  # raftoral: allow RPY38 because it may be repeated
+        return "allowed"
+
+    for each in (read, allowed):
+        tested = run(contract.order, "a", mocks={"write": app.transactional(each)})
+        assert tested.result == each.__name__
+    error = contract.simulated_failure(app.transactional(refused), "a")
+    assert 'writes to the database "other"' in error.message
+    cursor.execute("select count(*) from log")
+    assert cursor.fetchone() == (2,)
+
+
+def test_a_sync_write_from_another_thread_is_refused():
+    """That thread has its own connection, also if it calls a transactional function."""
+
+    @app.transactional
+    def delete():
+        with connection.cursor() as cursor:
+            cursor.execute("delete from items")
+
+    def in_thread():
+        try:
+            delete()
+        finally:
+            connection.close()
+
+    def write(_item):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(copy_context().run, in_thread).result()
+
+    error = contract.simulated_failure(app.transactional(write), "a")
+    assert "outside its transaction" in error.message
 
 
 def test_the_outbox_needs_the_alias_of_the_open_transaction(other_database, monkeypatch):
@@ -508,6 +547,7 @@ def test_starts_are_recorded_without_a_node(project_node):
         app.start_on_commit(contract.order, ["a"], id="pending")
         with pytest.raises(ZeroDivisionError), transaction.atomic():
             app.start_on_commit(contract.order, ["b"], id="dropped") and 1 / 0
+        # raftoral: allow RPY38 because only the record matters
         assert project_node.start("other", n=1, id="direct").id == "direct"
     assert starts == [
         ("order", {"item": "a", "attempts": 1, "timeout": "60s"}, "pending"),

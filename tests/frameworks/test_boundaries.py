@@ -21,7 +21,7 @@ from raftoral import (
 )
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
-from raftoral.transactions import database, steps
+from raftoral.transactions import steps
 from tests.frameworks.contract import simulated_failure
 from tests.frameworks.urls import new_url
 from tests.waiting import until
@@ -68,7 +68,6 @@ def new_engine(request, kind="sqlite"):
 @pytest.fixture
 def engine(request):
     """Return a new database on SQLite, or of the kind that the test asks for."""
-    database._warn_once.cache_clear()
     return new_engine(request, getattr(request, "param", "sqlite"))
 
 
@@ -113,18 +112,20 @@ def test_a_routed_session_stays_in_the_transaction(engine, target):
     assert column(engine) == ["once"]
 
 
-def test_a_write_to_another_database_is_reported_and_never_lost(
-    request, engine, caplog, monkeypatch
-):
-    """A read there is not reported."""
+def test_an_allowed_write_to_another_database_is_never_lost(request, engine, monkeypatch):
+    """Without the comment it is refused. A read there needs none."""
     other = new_engine(request)
     sql = Transactions(routed(engine, lambda _: other))
     assert step(sql.transactional(lambda session: session.scalar(sa.select(Item)))) is None
-    assert "NOT exactly once" not in caplog.text
-    assert step(sql.transactional(lambda session: add(session, "there"))) is None
-    assert (caplog.text.count("NOT exactly once"), column(other)) == (1, ["there"])
+    refused = error_of(sql.transactional(lambda session: add(session, "refused")))
+    assert "outside its transaction" in refused.message
 
-    def break_commit(session):
+    def write(session):  # raftoral: allow RPY38 because it may be repeated
+        add(session, "there")
+
+    assert (step(sql.transactional(write)), column(other)) == (None, ["there"])
+
+    def break_commit(session):  # raftoral: allow RPY38 because it may be repeated
         add(session, "lost")
         monkeypatch.setattr(session.connection().connection, "commit", lambda: 1 / 0, False)
 

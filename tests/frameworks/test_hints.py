@@ -90,17 +90,11 @@ async def test_another_relay_gets_the_hints_once_the_first_has_ended(sql):
         assert await pause_ms(second) == 2
 
 
-@pytest.mark.parametrize(
-    ("url", "pool"),
-    [
-        (SERVER, sa.StaticPool),
-        ("sqlite:///file:db?mode=memory&cache=shared&uri=true", sa.QueuePool),
-    ],
-)
 @in_virtual_time
-async def test_a_relay_that_shares_the_connection_or_its_cache_is_not_woken(url, pool):
-    """It would deliver a row that may yet be rolled back, or meet its lock."""
-    sql = Transactions(sa.create_engine(url, poolclass=pool), outbox=True)
+async def test_a_relay_that_shares_the_cache_is_not_woken():
+    """It would meet the lock of a row that may yet be rolled back."""
+    url = "sqlite:///file:db?mode=memory&cache=shared&uri=true"
+    sql = Transactions(sa.create_engine(url, poolclass=sa.QueuePool), outbox=True)
     with closing(hints.Listener(sql._database)) as listener:
         await listener.pause(0)
         hints.send(sql._database())

@@ -10,7 +10,7 @@ import shutil
 import sys
 import time
 from collections import Counter
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta, timezone
 from importlib import import_module
 from pathlib import Path
@@ -31,13 +31,14 @@ from django.db import OperationalError, connection, transaction
 from django.test import TestCase, override_settings
 from django.utils.connection import ConnectionDoesNotExist
 
-from raftoral import BlockingNode, UnknownDefinition, activity, cli, durable
+from raftoral import BlockingNode, UnknownDefinition, UsageError, activity, cli, durable
 from raftoral.advice import slips
 from raftoral.api import roles
 from raftoral.convert import EXACT_VALUES
 from raftoral.django import (
     node,
     project,
+    record_starts,
     registry,
     setup_warnings,
     signal_in_transaction,
@@ -785,32 +786,56 @@ def test_a_function_that_the_registry_lacks_is_named(caplog):
         node.start(unlisted)
 
 
-def test_a_call_that_a_rollback_cannot_take_back_draws_a_warning():
-    """Reads, dry runs, hooks of the commit and a `TestCase` draw none."""
-    with slips.capture() as found:
-        with transaction.atomic():
-            node.start()
-        run = node.start(order)
-        with transaction.atomic("other"), transaction.atomic():
-            start_on_commit(order)
-            node.show(run.id)
-            run.status()
-        node.terminate(run.id)
-        with transaction.atomic():
-            node.delete(run.id, dry_run=True)
-        blocks = TestCase._enter_atomics()
-        with transaction.atomic():
-            node.start(order)
+@contextmanager
+def inside_test_case():
+    """Open the blocks in which a `TestCase` runs, and write as its fixtures do."""
+    blocks = TestCase._enter_atomics()
+    try:
+        Message.objects.filter(id=0).update(error="")
+        yield
+    finally:
         TestCase._rollback_atomics(blocks)
-        assert found == []
 
+
+@pytest.mark.parametrize("surroundings", [nullcontext, inside_test_case])
+def test_a_call_that_a_rollback_cannot_take_back_is_refused(surroundings):
+    """A start or a signal always is, and another call once its own transaction has written."""
+    with transaction.atomic():
+        node.start()
+    with surroundings():
+        run = node.start(order)
         with transaction.atomic():
-            run = node.start(order)
-            node.start_run("order")
+            for call in (lambda: node.start(order), lambda: node.start_run("order")):
+                with pytest.raises(UsageError, match="start_in_transaction"):
+                    call()
+            with record_starts(), pytest.raises(UsageError, match="start_in_transaction"):
+                node.start(order)
+            with pytest.raises(UsageError, match="signal_in_transaction"):
+                run.signal("paid")
+            Message.objects.count()
             run.pause()
-            node.signal(run.id, "paid")
-        with transaction.atomic("other"):
+            Message.objects.filter(id=0).update(error="")
+            with suppress(ZeroDivisionError), transaction.atomic():
+                raise ZeroDivisionError
+            with pytest.raises(UsageError, match="has written"):
+                run.resume()
+            assert run.status().status == "paused"
+            node.start(order)  # raftoral: allow RPY38 because it should outlive a rollback
+        with transaction.atomic():
+            node.terminate(run.id)
+            Message.objects.filter(id=0).update(error="")
+            node.delete(run.id, dry_run=True)
+        with transaction.atomic("other"), pytest.raises(UsageError, match='using="other"'):
             start_on_commit(order)
-    texts = ["`start`", "`start_run`", "`pause`", "`signal_in_transaction`", 'using="other"']
-    assert [text in each.message for text, each in zip(texts, found, strict=True)] == [True] * 5
-    assert {each.at.file for each in found} == {__file__}
+    assert len(node.list()) == 2
+
+
+def test_a_hook_of_the_commit_may_call_the_node_inside_the_block_of_another_database():
+    """That is where it runs with ATOMIC_REQUESTS on both."""
+    node.start()
+    with transaction.atomic("other"):
+        with transaction.atomic():
+            start_on_commit(order)
+            transaction.on_commit(lambda: node.start(order))
+        start_on_commit(order, using="default")
+    assert len(node.list()) == 3

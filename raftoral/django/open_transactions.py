@@ -1,0 +1,78 @@
+"""Refuses the calls that take effect at once, although they stand in a transaction that may roll back."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from contextvars import ContextVar
+from typing import Any, Final
+
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from raftoral.advice import slips
+from raftoral.django import writes
+from raftoral.errors import UsageError
+from raftoral.replay.slips.reporting import refuse_at
+
+_OUTBOX_FORMS: Final = {
+    "start": "start_in_transaction",
+    "start_run": "start_in_transaction",
+    "signal": "signal_in_transaction",
+}
+
+is_checked: ContextVar[bool] = ContextVar("is_checked", default=False)
+"""Set while `start_on_commit` calls the node. A transaction on another database may still be open then."""
+
+writes.watch()
+
+
+def check_call(method: str) -> None:
+    """Raise `UsageError` if a method of the node that changes a run is called inside a transaction.
+
+    A method without a form for the outbox passes until the transaction has written: a view may only want its result.
+    """
+    if is_checked.get():
+        return
+    form = _OUTBOX_FORMS.get(method)
+    opened = [each for each in _open_connections() if form or writes.has_written(each)]
+    if opened and (committed := _committed_connection()) is not None:
+        # With ATOMIC_REQUESTS on two databases, the hooks of one run inside the other's block.
+        opened = [each for each in opened if each is committed]
+    if not opened:
+        return
+    alias = opened[0].alias
+    using = "" if alias == DEFAULT_DB_ALIAS else f' with using="{alias}"'
+    if form:
+        state, remedy = "is open", f"Use `{form}` or `transaction.on_commit`{using}"
+    else:
+        state, remedy = (
+            "has written",
+            f"Call it after the block, or in `transaction.on_commit`{using}",
+        )
+    refuse_at(
+        slips.caller(),
+        f'`{method}` would take effect at once, although a transaction on the database "{alias}" {state}, and may '
+        f"still roll back. {remedy}",
+    )
+
+
+def check_default_database() -> None:
+    """Raise `UsageError` if a call without ``using`` would miss the transaction that is open."""
+    aliases = [each.alias for each in _open_connections()]
+    if aliases and DEFAULT_DB_ALIAS not in aliases:
+        raise UsageError(
+            f'the open transaction is on the database "{aliases[0]}", so its rollback would still send this; pass '
+            f'using="{aliases[0]}", or using="{DEFAULT_DB_ALIAS}" to send it at once'
+        )
+
+
+def _open_connections() -> list[Any]:
+    return [*filter(writes.is_in_transaction, connections.all(initialized_only=True))]
+
+
+def _committed_connection() -> Any:
+    """Return the connection whose `on_commit` hook is running, if any. Django has no state that tells."""
+    for frame, _line in traceback.walk_stack(sys._getframe()):  # noqa: SLF001
+        if frame.f_code.co_name == "run_and_clear_commit_hooks":
+            return frame.f_locals.get("self")
+    return None

@@ -1,0 +1,86 @@
+"""Sees the statements of all of Django's connections: refuses those outside a step, and notes who has written.
+
+An *application's block* is an atomic block other than those in which a `TestCase` runs its tests.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from django.db import connections
+from django.db.backends.signals import connection_created
+
+from raftoral.transactions import outside_writes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_written_in_test: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+"""The savepoint of the last application's block that has written inside a `TestCase`, by connection."""
+
+
+def watch() -> None:
+    """Watch the connections of this thread, and all that open later. Calling this again changes nothing."""
+    connection_created.connect(_watch_connection)
+    if "settings" in vars(
+        connections
+    ):  # Otherwise there are none, and the settings may be incomplete.
+        for each in connections.all(initialized_only=True):
+            _watch_connection(each)
+
+
+def _watch_connection(connection: Any, **_: object) -> None:
+    if _on_statement not in connection.execute_wrappers:
+        # In front, since `execute_wrapper` removes the last one at the end of its block.
+        connection.execute_wrappers.insert(0, _on_statement)
+
+
+def _on_statement(
+    execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
+) -> Any:
+    connection = context["connection"]
+    if outside_writes.is_outside(connection):
+        outside_writes.check(_text_of(sql, connection), f'the database "{connection.alias}"')
+    is_write = is_in_transaction(connection) and outside_writes.is_write(_text_of(sql, connection))
+    if is_write and not has_written(connection) and not outside_writes.is_harmless():
+        _note_write(connection)
+    return execute(sql, params, many, context)
+
+
+def _text_of(sql: Any, connection: Any) -> str:
+    """Return a statement as text. psycopg also takes bytes, and objects that compose one."""
+    if isinstance(sql, bytes):
+        return sql.decode(errors="replace")
+    return str(sql.as_string(connection.connection) if hasattr(sql, "as_string") else sql)
+
+
+def is_in_transaction(connection: Any) -> bool:
+    """Return whether a connection is inside an application's block."""
+    blocks = connection.atomic_blocks
+    return bool(connection.in_atomic_block and blocks and not blocks[-1]._from_testcase)  # noqa: SLF001
+
+
+def has_written(connection: Any) -> bool:
+    """Return whether the open application's block of a connection has changed rows."""
+    if _is_in_test_case(connection):
+        return _written_in_test.get(connection, "") in connection.savepoint_ids
+    return any(hook[1] is _written for hook in connection.run_on_commit)
+
+
+def _note_write(connection: Any) -> None:
+    # Django drops a hook when its transaction ends, or its savepoint is rolled back. But tests may count their hooks.
+    if _is_in_test_case(connection):
+        # The outermost block has no savepoint.
+        of_tests = sum(each._from_testcase for each in connection.atomic_blocks)  # noqa: SLF001
+        _written_in_test[connection] = connection.savepoint_ids[of_tests - 1] or ""
+    elif connection.commit_on_exit:
+        connection.on_commit(_written)
+
+
+def _is_in_test_case(connection: Any) -> bool:
+    return bool(connection.atomic_blocks[0]._from_testcase)  # noqa: SLF001
+
+
+def _written() -> None:
+    """The hook that marks a transaction which has written."""

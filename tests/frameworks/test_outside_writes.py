@@ -1,0 +1,115 @@
+"""No effect escapes its transaction, and no row is written that nothing delivers."""
+
+import asyncio
+import logging
+from contextlib import suppress
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from raftoral import UsageError
+from raftoral.sqlalchemy import Transactions
+from raftoral.transactions.outside_writes import is_write
+from tests.frameworks.test_boundaries import Item, add, column, error_of, new_engine, step
+
+pytestmark = pytest.mark.xdist_group("frameworks")
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "insert into a values (1)",
+        " /* why */ -- how\n UPDATE a SET b = 1",
+        "TRUNCATE a",
+        "WITH old AS (DELETE FROM a RETURNING *) SELECT count(*) FROM old",
+        'WITH b AS (SELECT 1) UPDATE "a" SET c = 1',
+        "WITH RECURSIVE b(n) AS (SELECT 1) INSERT OR IGNORE INTO a SELECT n FROM b",
+        "SET LOCAL lock_timeout = 5; DELETE FROM a",
+    ],
+)
+def test_a_write_is_recognized(sql):
+    """Wherever it stands in the statement."""
+    assert is_write(sql)
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "",
+        "SELECT * FROM a FOR UPDATE",
+        "WITH b AS (SELECT replace(c, 'x', '') FROM a FOR UPDATE) SELECT * FROM b",
+        "WITH b AS (SELECT '(delete from a)', $$; delete from a$$) SELECT 1 -- ; delete from a",
+        "CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT 1; DELETE FROM b; END",
+    ],
+)
+def test_a_read_is_no_write(sql):
+    """Whatever words it has."""
+    assert not is_write(sql)
+
+
+@pytest.mark.parametrize("catches", [False, True])
+@pytest.mark.parametrize("is_related", [False, True])
+def test_a_write_through_a_second_session_is_refused(request, is_related, catches):
+    """The step's own writes are rolled back, also if it catches the error."""
+    engine = new_engine(request)
+    other = engine if is_related else new_engine(request)
+
+    @Transactions(engine).transactional
+    def write(connection):
+        with orm.Session(other) as reading:
+            reading.scalars(sa.select(Item)).all()
+        add(connection, "own")
+        with suppress(*[UsageError] * catches), orm.Session(other) as second, second.begin():
+            add(second, "second")
+
+    assert "outside its transaction" in error_of(write).message
+    assert column(engine) == column(other) == []
+
+
+def test_the_writes_that_belong_elsewhere_pass(request):
+    """Those of a function of their database, of a log handler and of a hook after the commit."""
+    engine, other = new_engine(request), new_engine(request)
+    inner = Transactions(other).transactional(lambda connection: add(connection, "inner"))
+
+    def write_other(name):
+        with other.begin() as connection:
+            add(connection, name)
+
+    logger = logging.Logger("audit")
+    logger.addHandler(handler := logging.Handler())
+    handler.emit = lambda record: write_other(record.msg)
+
+    @Transactions(orm.sessionmaker(engine)).transactional
+    def write(session):
+        inner()
+        logger.error("logged")
+        sa.event.listen(session, "after_commit", lambda _: write_other("hook"))
+
+    step(write)
+    assert column(other) == ["hook", "inner", "logged"]
+
+
+def test_an_async_write_is_refused_unless_its_line_allows_it(request):
+    """A task of the step counts too."""
+    engine, other = new_engine(request), new_engine(request)
+    own, second = (
+        create_async_engine(each.url.set(drivername="sqlite+aiosqlite"), poolclass=sa.NullPool)
+        for each in (engine, other)
+    )
+    sql = Transactions(own)
+
+    async def write_other(name):
+        async with second.begin() as connection:
+            await connection.execute(sa.insert(Item).values(name=name))
+
+    async def refused(_connection):
+        await asyncio.create_task(write_other("refused"))
+
+    async def allowed(_connection):
+        await write_other("allowed")  # raftoral: allow RPY38 because it may be repeated
+
+    assert "outside its transaction" in error_of(sql.transactional(refused)).message
+    step(sql.transactional(allowed))
+    assert column(other) == ["allowed"]
