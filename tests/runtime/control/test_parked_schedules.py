@@ -1,13 +1,15 @@
 """A scheduled run waits if the code cannot take all of its input, and the release check objects to such code."""
 
 import importlib
+import linecache
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from raftoral import BlockingNode, InvalidInput, Registry
+from raftoral import BlockingNode, DefinitionRefused, InvalidInput, Registry
+from raftoral.advice import slips
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -91,8 +93,16 @@ def last_day():
     return now - timedelta(days=1), now
 
 
-def test_a_new_version_that_moves_a_parameter_is_an_objection(release, tmp_path):
-    """A restart would release it without a deploy."""
+def test_a_new_version_that_moves_a_parameter_is_refused(release, tmp_path):
+    """A restart would release it without a deploy. A comment says that no caller passes values by position."""
     with release("")():
         release("", 2, "express: bool = False, ")
         assert "the value for `parcel` now goes to `express`" in objections(tmp_path)
+    moved = release("", 2, "express: bool = False, ")
+    with pytest.raises(DefinitionRefused, match="allow RPY38 because"), moved():
+        pass
+    comment = "  # raftoral: allow RPY38 because all callers use names\n    "
+    linecache.clearcache()  # A new process would read the file anew.
+    slips._allowed_lines.cache_clear()
+    with release("", 2, f"{comment}express: bool = False, ")() as node:
+        assert max(each.version for each in node.definitions()) == 2

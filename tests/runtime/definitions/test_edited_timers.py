@@ -1,0 +1,79 @@
+"""An edit cannot give a started timer to another sleep, or make a loop catch up on periods that never were."""
+
+import pytest
+
+from raftoral import DefinitionRefused
+from tests.runtime.definitions.releases import Project
+
+pytestmark = pytest.mark.long
+
+IMPORTS = "from datetime import timedelta\nfrom raftoral import Now, SleepUntil\n"
+BILLING = """
+due = yield from Now()
+for n in range(3):
+    due += timedelta(seconds={period})
+    yield from SleepUntil(due){comment}
+    yield from Compute(f"charge-{{n}}", "send", n)
+"""
+ALLOW = "  # raftoral: allow RPY38 because it must catch up"
+
+
+@pytest.fixture
+def app(tmp_path):
+    """A project on one node."""
+    return Project(tmp_path)
+
+
+def billing(app, period, comment=""):
+    """Return a release that charges three times."""
+    return app.write(BILLING.format(period=period, comment=comment), more=IMPORTS)
+
+
+@pytest.mark.parametrize("repair", [(60,), (10, ALLOW)], ids=["old dates", "comment"])
+def test_a_shorter_period_parks_the_run_before_it_catches_up(app, repair):
+    """The sleep that had started keeps its end."""
+
+    @app.play
+    async def _():
+        await app.release(billing(app, 60))
+        await app.start()
+        await app.release(billing(app, 10))
+        view = await app.view(after=70)
+        assert (view.status, len(app.calls)) == ("parked", 1)
+        assert "`run_version()`" in view.reason
+        await app.release(billing(app, *repair))
+        assert (await app.view(after=130)).status == "completed"
+        assert len(app.calls) == 3
+
+
+def test_past_periods_refuse_a_shorter_one(app):
+    """An earlier date that no later one depends on is accepted."""
+
+    @app.play
+    async def _():
+        await app.release(billing(app, 60))
+        await app.start()
+        await app.view(after=70)
+        with pytest.raises(DefinitionRefused, match="run r would not continue"):
+            await app.release(billing(app, 10))
+        await app.release(billing(app, 55))
+        assert (await app.view(after=130)).status == "completed"
+
+
+@pytest.mark.parametrize("sleep", ["Sleep('1h')", "SleepUntil(now + timedelta(hours=1))"])
+def test_an_unnamed_sleep_cannot_be_inserted_before_a_started_one(app, sleep):
+    """A named one diverges as any new step does. Another length is accepted, and so is a sleep at the end."""
+
+    def release(*sleeps):
+        lines = "".join(f"yield from {each}\n" for each in sleeps)
+        return app.release(app.write(f"now = yield from Now()\n{lines}", more=IMPORTS))
+
+    @app.play
+    async def _():
+        await release(sleep)
+        await app.start()
+        with pytest.raises(DefinitionRefused, match="give inserted steps names"):
+            await release("Sleep('1m')", sleep)
+        await release(sleep, "Sleep('1m')")
+        await release("Sleep('2h')", "Sleep('1m')")
+        assert (await app.view()).status == "running"
