@@ -39,10 +39,18 @@ def test_a_slip_needs_a_comment(library, code):
 
 
 def test_an_amendment_cannot_add_a_slip(library):
-    """Comparing two documents is only a warning."""
-    library.node.deploy(source("if reply == reply { log n }"))
-    status, printed = library.run("amend", library.write(source(SLIPS["RWF0515"])))
+    """This one compares two documents, whose numbers may be spelt differently."""
+    library.node.deploy(source("log n"))
+    status, printed = library.run("amend", library.write(source("if reply == reply { log n }")))
     assert (status, "RWF0515" in printed) == (1, True)
+
+
+def test_an_amendment_cannot_move_a_parameter(library):
+    """Its deployed callers pass values by position, so `--breaking` is not enough."""
+    library.node.deploy(tariff(1, "kilos: int, zone: int"))
+    moved = library.write(tariff(1, "zone: int, kilos: int"))
+    status, printed = library.run("amend", moved, "--breaking")
+    assert (status, "has moved" in printed) == (1, True), printed
 
 
 def tariff(version, inputs="kilos: int, zone: int = 1", message="a: int, b: int"):

@@ -175,7 +175,7 @@ def check_json_number(checker: Expressions, span: Span, left: Type, right: Type)
             span,
             "here `0` and `0.00` differ",
             help=tuple(advice),
-            is_slip=sides != [JSON, JSON],  # Two documents may hold no numbers.
+            is_slip=True,
         )
 
 
