@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
+from raftoral.sqlalchemy.connections import discard
 from raftoral.transactions.database import POSTGRESQL, log
 
 AUTOCOMMIT: Final = "AUTOCOMMIT"
@@ -27,6 +28,9 @@ _reset_loses_level: Final[WeakKeyDictionary[sa.Engine, bool]] = WeakKeyDictionar
 def switch(connection: sa.Connection, level: str) -> None:
     """Set an isolation level or `AUTOCOMMIT`, until the connection returns to its pool."""
     pooled: Any = connection.connection
+    if level != AUTOCOMMIT and connection.dialect.driver == "pg8000":
+        _begin_at_level(connection, level)
+        return
     if level == AUTOCOMMIT and has_autocommit(connection):
         return  # The reset would turn off an autocommit that came from `connect_args`.
     # Other pools keep no connection, or share theirs with the application, which may have a transaction on it.
@@ -36,6 +40,22 @@ def switch(connection: sa.Connection, level: str) -> None:
         if level == AUTOCOMMIT and connection.dialect.driver == "psycopg":
             pooled.rollback()  # psycopg refuses the switch in a transaction that a listener has started.
     connection.execution_options(isolation_level=level)
+
+
+def _begin_at_level(connection: sa.Connection, level: str) -> None:
+    """Start pg8000's transaction at a level. SQLAlchemy would set it for the session, which a pooler shares."""
+    pooled: Any = connection.connection
+    driver = pooled.dbapi_connection
+    try:
+        if driver.autocommit:
+            pooled.invalidate(soft=True)  # The pool reconnects at the next checkout.
+            driver.autocommit = False
+        else:
+            driver.cursor().execute("COMMIT")  # The level must precede the queries of listeners.
+        driver.cursor().execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
+    except BaseException:
+        discard(connection)
+        raise
 
 
 def has_autocommit(connection: sa.Connection) -> bool:
@@ -48,8 +68,7 @@ def has_autocommit(connection: sa.Connection) -> bool:
 
 def _would_keep_level(connection: sa.Connection, level: str) -> bool:
     """Return whether ``level`` would outlast the reset, which only turns an engine's autocommit on again."""
-    dialect = connection.dialect
-    sets_it_on_server = dialect.driver == "pg8000" or dialect.name != POSTGRESQL
+    sets_it_on_server = connection.dialect.name != POSTGRESQL
     return level != AUTOCOMMIT and sets_it_on_server and has_autocommit(connection)
 
 

@@ -158,13 +158,13 @@ def transactional(store, sql, body, **options):
     if store.source is store.engine:
 
         @sql.transactional(**options)
-        def in_thread(handle) -> None:
+        def in_thread(handle) -> None:  # raftoral: allow RPY38 because the archive may get it twice
             body(handle)
 
         return lambda: asyncio.to_thread(in_thread)
 
     @sql.transactional(**options)
-    async def on_loop(handle) -> None:
+    async def on_loop(handle) -> None:  # raftoral: allow RPY38 because the archive may get it twice
         await handle.run_sync(body)
         await asyncio.sleep(0)
 
