@@ -1,5 +1,7 @@
 """Ends a node's start in an ASGI server's start-up hook when that server gets a stop signal.
 
+A further signal likewise cuts a stop that has no limit. Gunicorn repeats its signal, so there it does not.
+
 Such a server only notes the signal, and acts on it after the hook has returned. A start that waits for a majority
 may never return. Gunicorn is left alone: it kills such a worker by itself, and it takes a failed start-up for a reason
 to end the whole server, even if the signal came from a reload.
@@ -11,6 +13,7 @@ import asyncio
 import ctypes
 import signal
 import threading
+import time
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -24,6 +27,8 @@ if TYPE_CHECKING:
 
 AFTER_SIGNAL_S: Final = 5.0
 """How long a start may continue after the signal, so that an ordinary one is followed by a graceful stop."""
+SAME_SIGNAL_S: Final = 1.0
+"""A signal this soon after the begin of a stop is a copy of the first: a server passes it on to its processes."""
 
 
 @asynccontextmanager
@@ -41,11 +46,7 @@ async def cancelled_after_signal() -> AsyncIterator[None]:
 
     try:
         async with limit:
-            with ExitStack() as handlers:
-                is_main = threading.current_thread() is threading.main_thread()
-                if is_main and gunicorn.current_worker() is None:
-                    for number in (signal.SIGTERM, signal.SIGINT):
-                        handlers.enter_context(_chained(number, on_signal))
+            with _on_stop_signals(on_signal):
                 yield
     except TimeoutError:
         if not limit.expired():
@@ -55,6 +56,29 @@ async def cancelled_after_signal() -> AsyncIterator[None]:
         ) from None
     finally:
         is_over = True
+
+
+@contextmanager
+def cut_by_signal(cut: Callable[[], None]) -> Iterator[None]:
+    """During a stop, call ``cut`` when the host gets a further SIGTERM or SIGINT."""
+    counts_from = time.monotonic() + SAME_SIGNAL_S
+
+    def on_signal() -> None:
+        if time.monotonic() >= counts_from:
+            cut()
+
+    with _on_stop_signals(on_signal):
+        yield
+
+
+@contextmanager
+def _on_stop_signals(on_signal: Callable[[], None]) -> Iterator[None]:
+    with ExitStack() as handlers:
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main and gunicorn.current_worker() is None:
+            for number in (signal.SIGTERM, signal.SIGINT):
+                handlers.enter_context(_chained(number, on_signal))
+        yield
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from raftoral.codec import VALUE_DEPTH_MAX
 from raftoral.owner.decisions import OWNERS_MAX
 from raftoral.replay.history import HISTORY_EVENTS_MAX, LARGE_HISTORY_BYTES_MAX
 from raftoral.runtime.base.backpressure import WAITING_MAX
+from raftoral.runtime.base.stop_wait import StopWait
 from raftoral.runtime.config import GROUPS, NodeConfig
 from raftoral.values.limits import LARGE_BYTES_MAX
 
@@ -55,7 +56,7 @@ def test_the_figures_are_those_of_the_source():
         f"its id is reserved for {config.id_retention.days} days",
         f"does not respond for up to {takeover_s:g} s",
         f"wait {takeover_s:g} s",
-        f"off after {config.stop_grace.total_seconds():g} s",
+        f"off after {StopWait.of(config).grace_s:g} s",
         f"starts with {GROUPS} groups",
     ):
         assert words in page

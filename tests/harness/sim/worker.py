@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from raftoral.runtime.base.stop_wait import StopWait
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.remote.enrolment import Enrolment
 from raftoral.runtime.execution.remote.taker import Taker
@@ -49,7 +50,7 @@ class SimWorker:
         """Drain, as after SIGTERM, and then end the process."""
 
         async def drain():
-            await self.taker.drain(grace_s)
+            await self.taker.drain(StopWait(grace_s))
             await asyncio.sleep(0)
             self.kill()
 

@@ -4,6 +4,7 @@ import asyncio
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+from raftoral.runtime.base.stop_wait import StopWait
 from raftoral.runtime.execution.activities.exit_gate import GRACE_MIN_S, REOPEN_AFTER_S, ExitGate
 from tests.runtime.remote.rig import in_virtual_time
 
@@ -15,7 +16,7 @@ async def test_each_attempt_has_one_grace_period_and_the_gate_reopens_without_a_
     sink = SimpleNamespace(loop=loop, report_exit=returned.append)
     gate = ExitGate(sink, lambda attempt: gate.withdraw(attempt))
     overdue, kept = Mock(over=False, begun_at=loop.time() - 60), Mock(begun_at=None)
-    await gate.finish([overdue], 8, close=True, uses_grace=True)
+    await gate.finish([overdue], StopWait(8), close=True, uses_grace=True)
     gate.run(kept, None)
     recent = Mock(begun_at=loop.time() - 1)
     alone = gate.watch_grace(lambda: [overdue, kept], 8)

@@ -21,6 +21,7 @@ from raftoral.replay.effects import Activity
 from raftoral.replay.errors.failures import outcome_unknown
 from raftoral.replay.history import ActivityEnded, AttemptFailed
 from raftoral.replay.rules import CURRENT
+from raftoral.runtime.base.stop_wait import StopWait
 from raftoral.runtime.execution.driver import live_runs
 from tests.runtime.execution import spawning
 from tests.runtime.executors import cluster, end, events, registry
@@ -225,7 +226,7 @@ def test_a_worker_that_gets_sigterm_with_its_node_fails_no_attempt(tmp_path, mon
             member.executor.stop()
             member.executor.tick()
             if taker := taker_of(member.attempts):
-                await taker.drain(60)
+                await taker.drain(StopWait(60))
             await until_async(member.executor.is_free)
             assert [type(each).__name__ for each in events(made, "0")] == [
                 "RunStarted",
@@ -383,7 +384,7 @@ def test_a_stop_stores_the_last_heartbeat(tmp_path):
             (member,) = made.members
             member.executor.stop()
             if taker := taker_of(member.attempts):
-                await taker.drain(0)
+                await taker.drain(StopWait(0))
             else:
                 member.attempts.interrupt(*member.executor.attempts_in_flight())
             await until_async(member.executor.is_free)
@@ -419,7 +420,7 @@ def test_a_program_that_gets_sigterm_with_its_node_fails_no_attempt(monkeypatch,
             member.executor.stop()
             member.executor.tick()
             if taker := taker_of(member.attempts):
-                await taker.drain(60)
+                await taker.drain(StopWait(60))
             await until_async(member.executor.is_free)
             assert [type(each).__name__ for each in events(made, "r")] == [
                 "RunStarted",

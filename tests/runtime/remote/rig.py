@@ -16,6 +16,7 @@ from raftoral import (
     durable,
 )
 from raftoral.replay.history import decode
+from raftoral.runtime.base.stop_wait import StopWait
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.remote.enrolment import Enrolment
 from raftoral.runtime.execution.remote.protocol import PROTOCOL
@@ -114,8 +115,8 @@ class VirtualWorker:
         self.taker.attempts.close()
 
     async def stop(self, grace_s=8):
-        """Drain it."""
-        await self.taker.drain(grace_s)
+        """Drain it. None is a worker without `stop_grace`."""
+        await self.taker.drain(StopWait(grace_s))
         self.kill()
 
 

@@ -182,7 +182,7 @@ def in_parts(done, seconds):
 @in_virtual_time
 async def test_a_stopping_owner_ends_a_step_after_its_part_and_cuts_others_at_its_grace(tmp_path):
     """Both resume after the restart."""
-    async with cluster(tmp_path) as site:
+    async with cluster(tmp_path, stop_grace=timedelta(seconds=8)) as site:
         done = []
         await site.worker(in_parts(done, 2), site.work("w"))
         await site.start_work("long", 12)

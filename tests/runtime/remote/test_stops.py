@@ -256,3 +256,26 @@ async def test_a_new_node_gives_a_waiting_worker_time(
                 await run.result(timeout)
             assert raises_after_s - 1 < now() - started_at < raises_after_s + 0.5
         connecting.cancel()
+
+
+@pytest.mark.parametrize("is_idempotent", [False, True])
+@pytest.mark.parametrize("stops", ["worker", "owner", "one of three"])
+@in_virtual_time
+async def test_a_stop_waits_for_a_step_that_is_not_safe_to_repeat(tmp_path, stops, is_idempotent):
+    """An idempotent one is interrupted after the default grace period."""
+    calls = []
+
+    async def export() -> None:
+        calls.append("begins")
+        await asyncio.sleep(20)
+        calls.append("ends")
+
+    slow = activity("export", idempotent=is_idempotent)(export)
+    nodes = 3 if stops == "one of three" else 1
+    async with cluster(tmp_path, nodes, lambda *_: app(slow) if nodes == 3 else app()) as site:
+        worker = None if nodes == 3 else await site.worker(slow)
+        await site.client.start("one", "export", [], id="r")
+        await eventually(lambda: calls)
+        engine = site.engines[await site.owner("r")]
+        took = await seconds_of(worker.stop(None) if stops == "worker" else engine.wind_down())
+        assert (took > 19, "ends" in calls) == (not is_idempotent, not is_idempotent)

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.runtime.base.tasks import poll_until
 from raftoral.runtime.execution.activities.runners import Runner
 from raftoral.runtime.execution.activities.stop_log import logging_awaited
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftoral.runtime.base.stop_wait import StopWait
     from raftoral.runtime.execution.activities.attempt import Attempt
     from raftoral.runtime.execution.activities.runners import Sink
 
@@ -35,11 +35,12 @@ class ExitGate(Runner):
         self._waiting: set[Attempt] = set()
 
     async def finish(
-        self, in_flight: list[Attempt], grace_s: float, *, close: bool, uses_grace: bool
+        self, in_flight: list[Attempt], wait: StopWait, *, close: bool, uses_grace: bool
     ) -> None:
         """Wait for the uninterruptible attempts. With ``close``, start no further ones meanwhile.
 
-        With ``uses_grace``, the wait counts towards the stop's grace period.
+        With ``uses_grace``, the wait counts towards the stop's grace period. Without it, or without ``close``, other
+        code may yet ask an attempt to finish, so the wait has a limit.
         """
         self._uses_grace = uses_grace
         attempts = [each for each in in_flight if each.effect.call.uninterruptible]
@@ -47,8 +48,14 @@ class ExitGate(Runner):
             self.closed_at = self._sink.loop.time()
             for attempt in attempts:
                 self._return_to_run(attempt)
-        with logging_awaited(lambda: [each for each in attempts if not each.over]):
-            await poll_until(lambda: all(each.over for each in attempts), grace_s)
+
+        def running() -> list[Attempt]:
+            return [each for each in attempts if not each.over]
+
+        with logging_awaited(running):
+            await wait.for_grace(lambda: not running(), running)
+            if close and uses_grace:
+                await wait.for_unrepeatable(running)
         self._sink.loop.call_later(REOPEN_AFTER_S, self._open)
 
     def watch_grace(

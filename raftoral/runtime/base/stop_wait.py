@@ -1,0 +1,69 @@
+"""How long the stop of a node or worker waits for the attempts in flight.
+
+Every attempt has a grace period. Unless the user has stated that period, the stop then waits without a limit for the
+attempts that are not safe to repeat: a supervisor's kill does them no more harm than an interruption would.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import nullcontext
+from typing import TYPE_CHECKING
+
+from raftoral.runtime.base import hard_exit, storing
+from raftoral.runtime.base.tasks import poll_until
+from raftoral.runtime.settings import STOP_GRACE_S
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.runtime.config import NodeConfig
+
+
+class StopWait:
+    """The waits of one stop."""
+
+    def __init__(self, stated_s: float | None, *, dev: bool = False) -> None:
+        """``stated_s`` is the option ``stop_grace``. In development, a stop never outlasts its grace period."""
+        self.grace_s = STOP_GRACE_S if stated_s is None else stated_s
+        self.is_unlimited = stated_s is None and not dev
+        """Whether attempts that are not safe to repeat may outlast the grace period."""
+        self._has_waited = False
+        """Whether the stop has had such an attempt. Other deadlines then count from the end of its waits."""
+
+    @classmethod
+    def of(cls, config: NodeConfig) -> StopWait:
+        """Return the waits of a node's stop."""
+        stated = config.stop_grace
+        return cls(None if stated is None else stated.total_seconds(), dev=config.dev)
+
+    def cut(self) -> None:
+        """End the wait with the grace period. Any thread may call this."""
+        self.is_unlimited = False
+
+    async def for_grace(
+        self, is_done: Callable[[], bool], has_unrepeatable: Callable[[], object]
+    ) -> None:
+        """Wait for at most the grace period. The process does not exit while the wait may continue after that."""
+        await self._wait(is_done, has_unrepeatable, self.grace_s)
+
+    async def for_unrepeatable(self, has_unrepeatable: Callable[[], object]) -> None:
+        """Wait until no attempt is left that must finish, or until `cut`."""
+
+        def is_done() -> bool:
+            return not (self.is_unlimited and has_unrepeatable())
+
+        await self._wait(is_done, has_unrepeatable, math.inf)
+
+    async def _wait(
+        self, is_done: Callable[[], bool], has_unrepeatable: Callable[[], object], seconds: float
+    ) -> None:
+        def poll() -> bool:
+            if self._has_waited:
+                for listener in [*storing.listeners]:
+                    listener()
+            return is_done()
+
+        self._has_waited |= self.is_unlimited and bool(has_unrepeatable())
+        with hard_exit.prevented() if self._has_waited else nullcontext():
+            await poll_until(poll, seconds)

@@ -1,0 +1,121 @@
+"""A stop waits for the attempts that are not safe to repeat, and the other runs continue meanwhile."""
+
+import asyncio
+import signal
+from datetime import timedelta
+
+import pytest
+
+from raftoral import Compute, Registry, Sleep, activity, durable
+from raftoral.api import host_signals
+from tests.runtime.executors import run
+from tests.runtime.virtual_node import virtual_node
+
+DONE = []
+
+
+async def _work(name, seconds):
+    DONE.append(f"{name} begins")
+    await asyncio.sleep(seconds)
+    DONE.append(f"{name} ends")
+
+
+@activity("ship")
+async def ship(name: str, seconds: int) -> None:
+    """Not safe to repeat."""
+    await _work(name, seconds)
+
+
+@activity("bill")
+async def bill(name: str, seconds: int) -> None:
+    """Neither is this."""
+    await _work(name, seconds)
+
+
+@activity("render", idempotent=True)
+async def render(name: str, seconds: int) -> None:
+    """Safe to repeat."""
+    await _work(name, seconds)
+
+
+@durable
+def job(kind: str, name: str, seconds: int, after: int = 0):
+    """Call an activity by name. ``once`` is the idempotent one, at most once."""
+    if after:
+        yield from Sleep(timedelta(seconds=after))
+    step = Compute("work", "render" if kind == "once" else kind, name, seconds)
+    yield from step.at_most_once() if kind == "once" else step
+
+
+REGISTRY = Registry(workflows=[job], activities=[ship, bill, render])
+
+
+async def stop_with(*jobs, cut_after=None, **settings):
+    """Start these jobs, stop the node, and return how long that took."""
+    DONE.clear()
+    loop = asyncio.get_running_loop()
+    async with virtual_node(REGISTRY, **settings) as node:
+        for each in jobs:
+            await node.start(job, *each, id=each[1])
+        await asyncio.sleep(1)
+        if cut_after is not None:
+            loop.call_later(cut_after, node.engine.stop_wait.cut)
+        began = loop.time()
+        await node.engine.wind_down()
+        for each in jobs:
+            has_ended = f"{each[1]} ends" in DONE
+            assert (await node.show(each[1])).status == ("completed" if has_ended else "running")
+        return loop.time() - began
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings", "seconds"),
+    [
+        ("ship", {}, 99),
+        ("once", {}, 99),
+        ("render", {}, 8),
+        ("ship", {"dev": True}, 8),
+        ("ship", {"stop_grace": timedelta(seconds=8)}, 8),
+        ("ship", {"cut_after": 20}, 20),
+    ],
+)
+@run
+async def test_how_long_a_stop_waits(kind, settings, seconds):
+    """The attempt takes 100 s."""
+    assert await stop_with((kind, "a", 100), **settings) == pytest.approx(seconds, abs=1.5)
+    assert ("a ends" in DONE) == (seconds == 99)
+
+
+@run
+async def test_the_only_node_executes_other_runs_while_it_waits():
+    """It waits for what it has started, too. It does not start an activity again that has been slow."""
+    took = await stop_with(
+        ("ship", "slow", 100),
+        ("bill", "short", 1, 3),
+        ("ship", "same", 1, 20),
+        ("bill", "long", 50, 90),
+        ("bill", "late", 1, 120),
+    )
+    assert DONE == [
+        "slow begins",
+        "short begins",
+        "short ends",
+        "long begins",
+        "slow ends",
+        "long ends",
+    ]
+    assert took == pytest.approx(139, abs=1.5)
+
+
+@pytest.mark.parametrize(("same_signal_s", "cuts"), [(0, [True]), (3600, [])])
+def test_a_further_signal_cuts_the_wait(monkeypatch, same_signal_s, cuts):
+    """The host's handler gets it too. A copy of the first signal does not count."""
+    monkeypatch.setattr(host_signals, "SAME_SIGNAL_S", same_signal_s)
+    seen, cut = [], []
+    before = signal.signal(signal.SIGTERM, lambda *_: seen.append(True))
+    try:
+        with host_signals.cut_by_signal(lambda: cut.append(True)):
+            signal.raise_signal(signal.SIGTERM)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert (seen, cut) == ([True], cuts)
