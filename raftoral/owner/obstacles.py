@@ -65,6 +65,7 @@ TABLE: Final = {
     Kind.RESTORED: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
     Kind.RESTORED_TIMER: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
     Kind.RESTORED_SIGNAL: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
+    Kind.CLOSED: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
     Kind.SLOW_CODE: Rule((Handling.PARK_UNREPLAYED,), is_secret=True),
     Kind.CRASHING_CODE: Rule((Handling.PARK_UNREPLAYED, Handling.PARK_CACHED)),
     Kind.BUG: Rule((Handling.PARK_CODE,), is_secret=True),

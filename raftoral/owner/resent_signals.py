@@ -1,7 +1,7 @@
 """Orders the signals that an outbox delivers again after a restore, for `raftoral.owner.restored_timers`.
 
-Such a signal has the time at which it was first sent. That does not prove its order, so only a run that leaves its
-timers to a user keeps the signal in its mailbox until the earlier ones have fired.
+Such a signal has the time at which it was first sent. Its run keeps it in the mailbox until the timers that were
+due by then have fired.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.transactions import text
 from raftoral.transactions.calls import Digests
-from raftoral.transactions.database import MYSQL, log, schema_of
+from raftoral.transactions.database import MYSQL, schema_of
 from raftoral.transactions.rows import as_mariadb_uuid, hex_of, key_from
 
 if TYPE_CHECKING:
@@ -78,16 +78,7 @@ class LostRuns:
         if self._is_confirmed(rows) and not self._has_taken_rows:
             self.must_take_rows = True
             return ""
-        if self._lost.is_repeated_start or self._lost.repeats_requests:
-            return self._reason(rows)
-        # Equal arguments do not prove that a message is a repeat.
-        log.warning(
-            "run %s: step `%s` is taken as new work, although the cluster that was lost has committed an equal "
-            "one. Set `pause_timers` before you send lost messages again",
-            run_id,
-            self._context.path,
-        )
-        return ""
+        return self._reason(rows)
 
     def mark_found(self) -> None:
         """Move the row that the step has found out of the lost period, since this cluster now knows of its work."""

@@ -18,6 +18,7 @@ from raftoral import (
 )
 from raftoral.api import proto
 from raftoral.cli import main
+from tests.restoring import restore_open
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 
@@ -149,7 +150,7 @@ def test_an_open_update_survives_a_restore(node, tmp_path):
     """Its id gives the response in the new cluster."""
     node.update("kept", "ask", 1, id="u", start=desk, input=["slow"], wait="accepted")
     (tmp_path / "backup").write_bytes(b"".join(node.backup()))
-    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new")]) == 0
+    restore_open(tmp_path / "backup", tmp_path / "new")
     with member(tmp_path / "new") as restored:
         assert restored.show("kept").open_updates == ["ask (u)"]
         restored.resume("kept")

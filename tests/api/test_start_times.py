@@ -20,6 +20,7 @@ from raftoral.runtime.cluster.dev_clock import DevClock
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import outbox
+from tests.restoring import restore_as_1_2
 from tests.waiting import until, until_async
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
@@ -109,7 +110,9 @@ def test_every_path_delays_and_limits_a_task(tmp_path, monkeypatch, capsys):
         assert [node.wait(each.id, 60).result for each in node.list()] == [9] * 5
 
 
-def test_a_restore_starts_nothing_overdue_and_restarts_the_limits(tmp_path, monkeypatch):
+def test_a_restore_by_release_1_2_starts_nothing_overdue_and_restarts_the_limits(
+    tmp_path, monkeypatch
+):
     """The lost cluster may have cancelled the one, and completed the other."""
 
     def node_of(folder):
@@ -124,7 +127,7 @@ def test_a_restore_starts_nothing_overdue_and_restarts_the_limits(tmp_path, monk
     later = time.time_ns() + 2 * 3600 * 10**9
     monkeypatch.setattr(rebootstrap, "time", SimpleNamespace(time_ns=lambda: later))
     monkeypatch.setattr(bulk, "NEXT_TIMER_S", 0)
-    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new")]) == 0
+    restore_as_1_2(tmp_path / "backup", tmp_path / "new")
     with node_of(tmp_path / "new") as node:
         node.advance_clock("3h")
         until(

@@ -91,6 +91,7 @@ COMMANDS = [
     "advance-clock",
     "backup",
     "restore",
+    "reopen",
     "recover",
     "repl",
     "debug",

@@ -12,11 +12,11 @@ from raftoral import (
     ReceiveSignal,
     Registry,
     activity,
-    cli,
     durable,
 )
 from raftoral.runtime.cluster import manager
 from raftoral.transactions import relay
+from tests.restoring import restore_open
 from tests.waiting import until
 
 
@@ -62,8 +62,7 @@ class Bank:
         """Run the last cluster again, or a new one from a backup. It purges runs only in `settle`."""
         if backup is not None:
             self._data = self._data.with_name(f"{self._data.name}+")
-            words = ["restore", str(backup), "--data", str(self._data)]
-            assert cli.main(words, ends_process=False) == 0
+            restore_open(backup, self._data)
         options |= {"data": self._data, "listen": "127.0.0.1:0", "groups": 2}
         with (
             patch.multiple(relay, POLL_S=0.02, RETRY_S=0.05),

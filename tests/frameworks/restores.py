@@ -1,6 +1,6 @@
 """The helpers of `test_restores.py` that other tests use too."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import count
 
 import pytest
@@ -17,12 +17,12 @@ from raftoral import (
     UnknownRun,
     WorkflowFailed,
     activity,
-    cli,
     durable,
 )
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import relay
 from tests.frameworks.urls import new_url
+from tests.restoring import as_operator, restore, restore_open
 from tests.waiting import until
 
 
@@ -105,14 +105,18 @@ class Shop:
         return self.query("select state from raftoral_outbox order by id")
 
     @contextmanager
-    def node(self, backup=None, data=None, **options):
-        """Run a new cluster, from a backup if there is one, or the one in ``data`` again."""
+    def node(self, backup=None, data=None, closed=False, **options):
+        """Run a new cluster, from a backup if there is one, or the one in ``data`` again.
+
+        If it is left ``closed``, all calls count as an operator's.
+        """
         data = data or self._folder / f"data{next(self._numbers)}"
         if backup is not None:
-            assert cli.main(["restore", str(backup), "--data", str(data)], ends_process=False) == 0
+            (restore if closed else restore_open)(backup, data)
         post = activity("post")(self.sql.transactional(self._post))
         registry = Registry(workflows=self.workflows, activities=[post, *self.activities])
-        with BlockingNode(registry, data=data, listen="127.0.0.1:0", groups=2, **options) as node:
+        node = BlockingNode(registry, data=data, listen="127.0.0.1:0", groups=2, **options)
+        with node, as_operator(node) if closed else nullcontext():
             yield node
 
     def backup(self, node):

@@ -90,7 +90,7 @@ def test_a_recovery_without_an_added_group_gets_only_its_rows_again(bank, tmp_pa
     with closing(FolderStore(tmp_path / "data")) as store:
         store.drop(3)
     with Recovery([tmp_path / "data"]) as recovery:
-        recovery.rebuild()
+        recovery.rebuild(reopen=True)
     with bank.node() as node:
         run_ids += bank.release(bank.start("last", 1))
         bank.settle(node)

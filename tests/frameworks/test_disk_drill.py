@@ -75,7 +75,7 @@ class School:
 @pytest.mark.release
 @pytest.mark.parametrize("students", [100, pytest.param(400, marks=pytest.mark.release)])
 def test_a_lost_disk_loses_no_start_and_no_signal(request, tmp_path, students):
-    """The ledgers are exact after five commands, for 150 runs and for 600."""
+    """The ledgers are exact after four commands, for 150 runs and for 600."""
     site, runs = School(tmp_path, new_url(request, "postgres")), students * 3 // 2
     a, b, c, d, e = (range(first, students, 5) for first in range(5))
 
@@ -99,10 +99,8 @@ def test_a_lost_disk_loses_no_start_and_no_signal(request, tmp_path, students):
     site.commands.clear()
     site.command("restore last.backup --data data")
     with site.node() as client:
+        site.command("reopen --node data")
         until(is_delivered)
-        until(lambda: not any(run.delayed for run in client.list(limit=1000)))
-        while "succeeded" in site.command("bulk resume --yes --node data"):
-            pass
         assert "database" not in site.command("doctor --node data")
         site.request((), e)
         until(lambda: [(n.status, n.runs) for n in client.count("status")] == [("completed", runs)])
@@ -112,4 +110,4 @@ def test_a_lost_disk_loses_no_start_and_no_signal(request, tmp_path, students):
     calls = [line.split("\t") for line in (tmp_path / "provider").read_text().splitlines()]
     assert sorted(dict(calls).values()) == site.read("select entry from books") == sorted(entries)
     assert len(calls) > len(entries)
-    assert site.commands == ["restore", "start", "bulk", "bulk", "doctor"]
+    assert site.commands == ["restore", "start", "reopen", "doctor"]

@@ -20,6 +20,7 @@ from raftoral.transport import unix
 from tests.docs.check import ROOT
 from tests.frameworks.ledger import ACCOUNTS
 from tests.harness.bench.processes import free_port
+from tests.restoring import restore_open
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
@@ -156,8 +157,7 @@ class Drill:
         """Replace the cluster with one from a backup, and open the closed accounts meanwhile."""
         self.stop()
         self.query("update accounts set closed = false")
-        restore = [sys.executable, "-m", "raftoral", "restore", backup]
-        subprocess.run([*restore, "--data", self.folder / "new0"], check=True, capture_output=True)
+        restore_open(backup, self.folder / "new0")
         self.start("new")
 
     def verdict(self):

@@ -94,9 +94,9 @@ def has_timer(node, run_id):
     return any(each.due for each in node.show(run_id).standing)
 
 
-@pytest.mark.parametrize(("restored_at", "pause_timers"), [(1, False), (1, True), (3, False)])
+@pytest.mark.parametrize(("restored_at", "closed"), [(1, False), (1, True), (3, False), (3, True)])
 def test_a_timer_does_not_fire_after_sql_that_preceded_it(
-    shop, clock, tmp_path, restored_at, pause_timers
+    shop, clock, tmp_path, restored_at, closed
 ):
     """`bulk resume` leaves such runs out. The lost signal frees one, and a resume another."""
     left, data = ["resent", "resumed"], tmp_path / "new"
@@ -109,11 +109,11 @@ def test_a_timer_does_not_fire_after_sql_that_preceded_it(
             node.signal(id, "leave", "left")
         until(lambda: len(shop.entries()) == 7)
     clock.hour = restored_at
-    with shop.node(backup, data, pause_timers=pause_timers) as node:
+    with shop.node(backup, data, closed=closed) as node:
         clock.hour = 3
         for id in left:
             assert f"it committed `{id}-ended` before then" in parked(node, id)
-        for id in ("stays", "parallel") if pause_timers or restored_at == 3 else ():
+        for id in ("stays", "parallel") if closed else ():
             assert "a timer is due" in parked(node, id)
         command("bulk", "resume", "--yes", "--node", data)
         assert node.wait("stays").status == "completed"
@@ -121,6 +121,7 @@ def test_a_timer_does_not_fire_after_sql_that_preceded_it(
         assert [node.show(id).park_code for id in left] == ["restored"] * 2
         node.signal("resent", "leave", "left")
         node.resume("resumed")
+        node.reopen()
         assert [node.wait(id).result for id in left] == ["left", None]
 
 
@@ -140,26 +141,28 @@ def test_rows_that_an_operator_gives_to_a_run_must_be_reached(shop):
         node.start(tickets, id="a")
         node.signal("a", "more", True)
         until(lambda: len(shop.entries()) == 2)
-    with shop.node(backup, pause_timers=True) as node:
+    with shop.node(backup, closed=True) as node:
         node.start(tickets, id="a")
+        node.reopen()
+        until(lambda: "UPDATE" in node.show("a").reason)
         follow_advice(shop.query, parked(node, "a"))
         node.resume("a")
         node.signal("a", "more", False)
         assert "would now end without having reached `ticket2`" in parked(node, "a")
 
 
-def test_only_a_repeated_start_is_paused_for_its_past_time(shop, clock):
-    """A caller repeats one under `pause_timers`. A first delivery keeps its times."""
+def test_only_a_repeated_start_gets_its_time_limit_again(shop, clock):
+    """A caller repeats one while the cluster is closed. A first delivery keeps its times."""
     times = {"start_at": datetime.now(UTC) + timedelta(hours=1), "cancel_after": "1h"}
     with shop.node() as node:
         backup = shop.backup(node)
     commit(shop, "start", member, ["first"], id="first", **times)
     clock.hour = 3
-    with shop.node(backup, pause_timers=True) as node:
+    with shop.node(backup, closed=True) as node:
         node.start_run(member, ["called"], id="called", **times)
-        until(lambda: node.show("called").park_code == "restored_start")
+        assert node.show("called").delayed
+        node.reopen()
         assert ended(node, "first").overdue
-        node.resume("called")
         assert until(shop.entries) == ["called-joined"]
 
 

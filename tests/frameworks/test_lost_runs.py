@@ -18,13 +18,13 @@ from raftoral import (
     Update,
     Worker,
     activity,
-    cli,
     durable,
     remember,
 )
 from raftoral.transactions.lost_runs import LostRuns
 from tests.frameworks.contract import follow_advice
 from tests.frameworks.restores import approval, ended, entry, once, parked, saga, shop  # noqa: F401
+from tests.restoring import restore_open
 from tests.waiting import until, until_async
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]
@@ -94,6 +94,12 @@ def after_losing(app, work, before=lambda _node: None, **options):
         yield node
 
 
+def reopen(node):
+    """Reopen the cluster, and wait until no run is parked because it was closed."""
+    node.reopen()
+    until(lambda: all(run.park_code != "closed" for run in node.list()))
+
+
 def finish_as_same_work(app, node):
     """Follow the advice of each parked run until the run ``a`` ends. Return how many times that took."""
     reasons = []
@@ -135,23 +141,25 @@ MESSAGES = ("signal", "update", "ask")
 def test_a_repeated_start_parks_until_it_is_given_its_rows(app, kind):
     """No SQL is repeated."""
     start, parks = STARTS[kind]
-    options = {"pause_timers": kind in MESSAGES}
+    options = {"closed": kind in MESSAGES}
     with after_losing(app, lambda node: (start(node), ended(node, "a")), **options) as node:
         before = app.entries()
+        if kind == "update":
+            node.reopen()  # Its response needs a step.
         start(node)
+        reopen(node)
         assert (finish_as_same_work(app, node), app.entries()) == (parks, before)
         assert node.show("a").status == "completed"
 
 
 @pytest.mark.parametrize("kind", MESSAGES)
-def test_a_message_that_equals_a_lost_one_is_new_work_with_a_warning(app, kind, caplog):
-    """The operator has not said that requests are being repeated."""
+def test_a_message_that_equals_a_lost_one_parks_also_after_the_reopening(app, kind):
+    """Its sender may have repeated it late."""
     start, _ = STARTS[kind]
     with after_losing(app, lambda node: (start(node), ended(node, "a"))) as node:
         start(node)
-        assert node.wait("a", 60).status == "completed"
-    assert app.entries() == ["5", "5"]
-    assert caplog.text.count("run a: step `post` is taken as new work") == 1
+        assert "may repeat SQL" in parked(node, "a")
+    assert app.entries() == ["5"]
 
 
 @pytest.mark.parametrize("called", ["post", "parts"])
@@ -229,27 +237,28 @@ def test_one_statement_gives_a_run_all_its_rows(app):
     assert app.entries() == [*names]
 
 
-def test_new_signals_restart_a_run_without_parking(app, caplog):
-    """Only the one that equals the lost signal is reported."""
+def test_new_signals_restart_a_run_without_parking(app):
+    """Only the one that equals the lost signal parks it."""
     with after_losing(app, pay, before=lambda node: pay(node, "1")) as node:
-        assert [pay(node, each) for each in "175"] == ["completed"] * 3
-    assert app.entries() == [*"11557"]
-    assert caplog.text.count("is taken as new work") == 1
+        assert [pay(node, each) for each in "175"] == ["completed", "completed", "parked"]
+    assert app.entries() == [*"1157"]
 
 
 def test_a_repeated_signal_restarts_a_run_with_the_lost_result(app):
     """Once it is settled, an equal one is new work."""
-    with after_losing(app, pay, before=lambda node: pay(node, "1"), pause_timers=True) as node:
+    with after_losing(app, pay, before=lambda node: pay(node, "1")) as node:
         assert pay(node) == "parked"
         finish_as_same_work(app, node)
         assert pay(node) == "completed"
     assert app.entries() == [*"155"]
 
 
-def test_a_signal_under_paused_timers_parks_whatever_its_step_is_called_with(app):
-    """That setting says that requests are being repeated."""
-    with after_losing(app, lambda node: pay(node, input=[True]), pause_timers=True) as node:
-        assert pay(node, input=[True]) == "parked"
+def test_a_signal_to_a_closed_cluster_parks_whatever_its_step_is_called_with(app):
+    """It is taken as a repeated request."""
+    with after_losing(app, lambda node: pay(node, input=[True]), closed=True) as node:
+        pay(node, input=[True])
+        reopen(node)
+        assert "may repeat SQL" in parked(node, "a")
     assert len(app.entries()) == 1
 
 
@@ -292,7 +301,7 @@ def test_a_worker_finds_the_lost_run(app, tmp_path):
     with app.node() as lost:
         backup, data = app.backup(lost), tmp_path / "restored"
         lost.run(entry, "x", id="a")
-    assert cli.main(["restore", str(backup), "--data", str(data)], ends_process=False) == 0
+    restore_open(backup, data)
     activities = Registry(activities=[activity("post")(app.sql.transactional(app._post))])
     node = Node(Registry(workflows=[entry]), data=data, listen="127.0.0.1:0", http="127.0.0.1:0")
 

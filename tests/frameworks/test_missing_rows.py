@@ -36,6 +36,7 @@ from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import loss_report, missing_rows, relay, sending
 from tests.frameworks.bank import Bank, transfer
 from tests.frameworks.urls import new_url
+from tests.restoring import restore_open
 from tests.waiting import until
 
 pytestmark = [pytest.mark.xdist_group("frameworks"), pytest.mark.long]
@@ -192,8 +193,7 @@ def test_a_restore_of_the_cluster_repeats_the_lost_steps(bank, compare, tmp_path
         (tmp_path / "newer").write_bytes(b"".join(node.backup()))
     restore()
     for name in ("newer", "older"):
-        words = ["restore", str(tmp_path / name), "--data", str(tmp_path / f"of-{name}")]
-        assert cli.main(words, ends_process=False) == 0
+        restore_open(tmp_path / name, tmp_path / f"of-{name}")
     with bank.running("of-newer"):
         until(lambda: bank.named() == {"a"})
     with bank.running("of-older"):

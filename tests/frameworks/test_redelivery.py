@@ -25,6 +25,7 @@ from raftoral.security.keys import create_ring
 from raftoral.transactions import outbox
 from raftoral.values import millis_since_epoch
 from tests.frameworks.restores import ended, parked, post, shop
+from tests.restoring import as_operator
 from tests.waiting import until
 
 __all__ = ["shop"]
@@ -71,7 +72,7 @@ def resume_all(node):
     return stops, node.wait("a").result
 
 
-@pytest.mark.parametrize("options", [(), ("pause_timers", "encryption")])
+@pytest.mark.parametrize("options", [(), ("closed", "encryption")])
 def test_a_signal_keeps_its_place_between_overdue_timers(shop, tmp_path, monkeypatch, options):
     """The two timers before it fire, and the one after it does not."""
     create_ring(tmp_path / "keys")
@@ -94,10 +95,10 @@ def test_a_signal_keeps_its_place_between_overdue_timers(shop, tmp_path, monkeyp
         until(lambda: len(shop.entries()) == 2)
         send(shop, "back")
         assert (node.wait("a").result, shop.states()) == (2, ["delivered"] * 2)
-    with shop.node(backup, pause_timers="pause_timers" in options, **keys) as node:
+    with shop.node(backup, closed="closed" in options, **keys) as node:
         until(lambda: node.list())
         assert shop.states() == ["delivered"] * 2
-        stops = ["timer", "timer", "signal"] if options else ["timer", "timer"]
+        stops = ["timer", "timer", "signal"] if options else []
         assert resume_all(node) == (stops, 2)
     assert shop.entries() == ["fee0", "fee1"]
 
@@ -136,7 +137,7 @@ def test_a_signal_that_missed_its_timeout_misses_it_again(shop, language, tmp_pa
         assert (node.wait("a").result, shop.states()) == ("reminded", ["delivered"])
     for _ in range(2):
         with shop.node(backup) as node:
-            assert resume_all(node) == (["timer"], "reminded")
+            assert resume_all(node) == ([], "reminded")
             assert shop.states() == ["delivered"]
 
 
@@ -155,8 +156,8 @@ def with_discounts() -> Flow[list[int]]:
         discounts.append(won.value)
 
 
-@pytest.mark.parametrize("then", ["resume", "bulk resume", "restart"])
-def test_with_paused_timers_a_lost_request_can_precede_a_signal(shop, tmp_path, monkeypatch, then):
+@pytest.mark.parametrize("then", ["resume", "bulk resume", "reopen"])
+def test_in_a_closed_cluster_a_lost_request_can_precede_a_signal(shop, tmp_path, monkeypatch, then):
     """The run parks before each signal, with its time. Each way to continue keeps their order."""
     rental = durable("rental")(with_discounts)
     shop.workflows, data = [rental], tmp_path / "new"
@@ -168,7 +169,7 @@ def test_with_paused_timers_a_lost_request_can_precede_a_signal(shop, tmp_path, 
         send(shop, "coupon", 2)
         send(shop, "back")
         assert (node.wait("a").result, shop.states()) == ([1, 2], ["delivered"] * 2)
-    with shop.node(backup, data=data, pause_timers=True) as node:
+    with shop.node(backup, data=data, closed=True) as node:
         assert "sent at 2001-09-09T01:46:40.000+00:00" in parked(node, "a")
         assert shop.states() == ["delivered"] * 2
         node.update("a", "discount", 1)
@@ -178,7 +179,7 @@ def test_with_paused_timers_a_lost_request_can_precede_a_signal(shop, tmp_path, 
         if then == "bulk resume":
             command = ["bulk", "resume", "--yes", "--node", str(data)]
             until(lambda: cli.main(command, ends_process=False) == 0 and node.show("a").ended)
-    with shop.node(data=data) as node:
+        node.reopen()
         until(lambda: node.show("a").ended)
         assert node.wait("a").result == [1, 2]
 
@@ -200,7 +201,7 @@ def test_a_run_that_is_parked_before_a_signal_can_migrate(shop):
     """The move does not count as a resume."""
     backup = lose_a_coupon(shop)
     shop.workflows = [second := durable("rental", version=2)(with_discounts)]
-    with shop.node(backup, pause_timers=True) as node:
+    with shop.node(backup, closed=True) as node:
         until(lambda: takes_new_runs(node, second))
         assert "sent at" in parked(node, "a")
         node.migrate("a", 2)
@@ -213,13 +214,16 @@ def test_a_worker_delivers_a_signal_again_with_its_time(shop, tmp_path):
     backup, data = lose_a_coupon(shop), tmp_path / "new"
     assert cli.main(["restore", str(backup), "--data", str(data)], ends_process=False) == 0
     activities = Registry(activities=[activity("post")(shop.sql.transactional(shop._post))])
-    options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "all", "pause_timers": True}
+    options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "all"}
 
     async def resume_beside_a_worker(node):
         async with Worker(activities, node.url):
             return await asyncio.to_thread(resume_all, node)
 
-    with BlockingNode(Registry(workflows=shop.workflows), data=data, **options) as node:
+    with (
+        BlockingNode(Registry(workflows=shop.workflows), data=data, **options) as node,
+        as_operator(node),
+    ):
         assert asyncio.run(resume_beside_a_worker(node)) == (["signal"] * 2, [2])
 
 

@@ -45,6 +45,7 @@ PARKS = [
     ("restored_step", 1, ONCE),
     ("restored_timer", 1, TIMER),
     ("restored_signal", 1, restored_runs.signal_reason(1)),
+    ("closed", 1, restored_runs.CLOSED_REASON),
     ("restored", 1, "the cluster was restored, and the lost one took another path"),
     ("stalled", 1, "it has stalled: it waits for nothing"),
 ]

@@ -33,6 +33,7 @@ REMOVED = {
     r"raftoral.runtime.services.histories.Steps is gone": "`.services.histories`",
     r".*NodeConfig.(join_timeout_s|retained_runs) is gone": "`join_timeout_s`, `retained_runs`",
     r".*NodeConfig.*backups_from_variable.*": "`RAFTORAL_BACKUPS`",
+    r".*pause.timers.*": "`pause_timers`",
     r".*Definition.in_format is gone": "`Definition.in_format`",
     r"raftoral.testing.Tested.cells is gone": "`Tested.cells`",
     r"raftoral.testing.World.chance is gone": "`World.chance`",

@@ -165,6 +165,8 @@ def test_a_new_project_survives_a_lost_disk_with_a_bucket(shell, tmp_path):
         with shell.start(f"raftoral restore {store.url} --data {data}", store.variables) as restore:
             assert restore.wait() == 0
         with shell.service(**env) as http:
+            http.get("/trials/c-1").raise_for_status()
+            shell.run(f"raftoral reopen --node {data}")
             http.post("/trials/c-1/subscribe?plan=team")
             until(lambda: http.get("/trials/c-1").json()["result"] == "subscribed to team")
 

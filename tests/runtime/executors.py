@@ -27,6 +27,7 @@ from raftoral.formats import NEWEST
 from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import entry_format
+from raftoral.machines.cluster.reopening import Reopening
 from raftoral.machines.commands import (
     ID_RETENTION_MS,
     RETENTION_MS,
@@ -133,6 +134,10 @@ class Port:
     def connected(self) -> bool:
         """Tell whether the leader is heard."""
         return self.is_connected
+
+    def reopening(self):
+        """Return the state of a cluster that was never closed."""
+        return Reopening()
 
     def has_room(self) -> bool:
         """Return True: these disks never fill up."""

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from raftoral import Client, InvalidInput, Node, Run, WorkflowFailed, codec
-from raftoral.cli import main
 from raftoral.machines import commands
 from raftoral.replay import history
 from raftoral.runtime.history.rhx import write_rhx
@@ -19,6 +18,7 @@ from raftoral.security.keys import create_ring
 from raftoral.testing.histories import replay
 from tests.harness.bench.processes import Cluster, free_port
 from tests.machines.group import Group
+from tests.restoring import restore_open
 from tests.runtime.cluster.releases import LAST, release_environment, restart_with
 from tests.values import large_app
 from tests.values.large_app import SHIPMENT, Shipment, ship
@@ -111,7 +111,7 @@ def test_large_values_survive_retry_fork_export_and_restore(tmp_path, encrypted)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAFTORAL_ENCRYPTION", str(tmp_path / "keys"))
         replay(tmp_path / "run.rhx", ship)
-    assert main(["restore", str(backup), "--data", str(tmp_path / "restored")]) == 0
+    restore_open(backup, tmp_path / "restored")
     asyncio.run(after())
 
 

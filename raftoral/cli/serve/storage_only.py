@@ -16,7 +16,7 @@ _REFUSED: Final = {
     "runs no application": "app dev activity_processes activity_process_max_calls allow_incompatible_runs deploy_key",
     "needs no key": "encryption plain_cells",
     "joins a running cluster": "expect groups replicas",
-    "leaves decisions to the application nodes": "retention id_retention pause_timers remove_lost_after",
+    "leaves decisions to the application nodes": "retention id_retention remove_lost_after",
 }
 """The settings that such a node does not take, by the reason."""
 

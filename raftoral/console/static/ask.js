@@ -10,7 +10,7 @@ function toast(text) {
 
 // Returns the response body as text. If the request fails, throws an Error with the server's message, code and status.
 async function call(url, body) {
-  const headers = { "content-type": "application/json", "raftoral-unknown-fields": "reject" };
+  const headers = { "content-type": "application/json", "raftoral-unknown-fields": "reject", "raftoral-sender": "command" };
   const lost = () => { throw new Error("The node is not responding. It is safe to try again with the same values."); };
   const response = await fetch(url, body && { method: "POST", headers, body }).catch(lost);
   if (response.ok) return response.text().catch(lost);

@@ -17,6 +17,7 @@ from typing import (
     Annotated,
     Any,
     ClassVar,
+    Final,
     Generic,
     NamedTuple,
     Protocol,
@@ -48,6 +49,9 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 REQUIRED: Any = object()
+
+SENDER: Final = "raftoral-sender"
+"""The request header that sets `Call.is_command`, with the value ``command``."""
 
 
 class Field(NamedTuple):
@@ -167,6 +171,8 @@ class Call:
     """Whether the response may take a minute longer than others."""
     screening = Screening()
     """The checks of the caller's values. This is no field: a server sets it, with `replace`."""
+    is_command = False
+    """Whether an operator sends this, by a command or the console. This is no field either."""
     is_large = False
     """Whether an argument is a large value. This is no field."""
     audited: ClassVar[bool] = True

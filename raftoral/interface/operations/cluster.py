@@ -165,6 +165,10 @@ class FinishUpgrade(Operation[None], route="POST /v1/upgrade/finish", scope="adm
     """Enable the features of the newest release, once all nodes run it. No node can be downgraded afterwards."""
 
 
+class Reopen(Operation[bool], route="POST /v1/reopen", scope="admin", response=responses.Reopened):
+    """Open a cluster that is closed after a restore or a recovery. Its steps, timers and schedules continue."""
+
+
 class Backup(Stream[bytes], route="POST /v1/backup", scope="admin values"):
     """Back up the current state of the whole cluster. The file contains all data of the runs, including secrets."""
 

@@ -20,6 +20,7 @@ from raftoral.machines.cluster import (
     management,
     membership,
     offers,
+    reopening,
     tokens,
     worker_outboxes,
 )
@@ -139,6 +140,9 @@ class Management:
                     return ["ok"], (TopologyChanged(),)
                 case commands.MarkOutboxes() as marked:
                     worker_outboxes.mark(txn, marked)
+                    return ["ok"], ()
+                case commands.Reopen():
+                    reopening.reopen(txn, now)
                     return ["ok"], ()
                 case commands.AddToken() as token:
                     tokens.add(txn, now - dev_clock.offset(txn), token)

@@ -16,6 +16,7 @@ Keys::
     h/<id>     the first members of an added group
     R          the number of replicas, unless it is three
     K          the codec's fingerprint, if values are encrypted
+    O          whether it is closed after a restore (`raftoral.machines.cluster.reopening`)
     S          absent nodes, which have not responded for a long time
     n/<id>     nodes
     q/<id>     nodes that are leaving

@@ -29,6 +29,7 @@ class Kind(StrEnum):
     RESTORED_STEP = auto()
     RESTORED_TIMER = auto()
     RESTORED_SIGNAL = auto()
+    CLOSED = auto()
     # A run has the following kinds only while it has no owner.
     UNASSIGNED = auto()
     UNREGISTERED_WORKFLOW = auto()
@@ -44,8 +45,8 @@ class Kind(StrEnum):
 
 
 HARMFUL_TO_REPLAY: Final = frozenset({Kind.SLOW_CODE, Kind.CRASHING_CODE})
-AWAITING_RESUME: Final = frozenset({Kind.RESTORED_TIMER, Kind.RESTORED_SIGNAL})
-"""The run is parked only before a timer or a signal, and is otherwise healthy."""
+AWAITING_RESUME: Final = frozenset({Kind.RESTORED_TIMER, Kind.RESTORED_SIGNAL, Kind.CLOSED})
+"""The run is parked only before a timer, a signal or a step, and is otherwise healthy."""
 AFTER_RESTORE: Final = AWAITING_RESUME | {Kind.RESTORED, Kind.RESTORED_STEP}
 
 _RESTORED: Final = "the cluster was restored, and "
@@ -54,6 +55,7 @@ _BY_PREFIX: Final = {
     f"{_RESTORED}this at_most_once step may have been done already: ": Kind.RESTORED_STEP,
     f"{_RESTORED}a timer is due that a lost message or change of version": Kind.RESTORED_TIMER,
     f"{_RESTORED}an outbox has delivered a signal again that was sent at ": Kind.RESTORED_SIGNAL,
+    f"{_RESTORED}it is still closed, ": Kind.CLOSED,
     _RESTORED: Kind.RESTORED,
     "the target of a message is on a version that refuses it: ": Kind.TARGET_VERSION,
     "its next generation would lose the stored field ": Kind.LOST_FIELD,

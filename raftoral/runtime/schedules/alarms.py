@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import Unavailable
 from raftoral.machines.base import is_refused, value_of
+from raftoral.machines.cluster import reopening
 from raftoral.machines.commands import Many, RingAlarm
 from raftoral.machines.runs import alarms
 from raftoral.runtime.schedules.firing import BATCH_MAX, PAUSE_S, POLL_S
@@ -30,12 +31,9 @@ SCAN_EVERY_S: Final = 0.02
 class AlarmRunner:
     """Runs one task for each group that this node leads, while that group has alarms. Call it on the node's loop."""
 
-    def __init__(
-        self, routing: Routing, log_time: Callable[[GroupId], Millis], *, pauses_timers: bool
-    ) -> None:
+    def __init__(self, routing: Routing, log_time: Callable[[GroupId], Millis]) -> None:
         self._routing = routing
         self._log_time = log_time
-        self._pauses_timers = pauses_timers
         self._led: set[GroupId] = set()
         self._tasks: dict[GroupId, asyncio.Task[None]] = {}
         self._changes: dict[GroupId, asyncio.Event] = {}
@@ -90,7 +88,8 @@ class AlarmRunner:
         now, state = self._log_time(group), self._routing.state(group)
         due = takewhile(lambda each: each[0] <= now, alarms.by_due(state))
         run_ids = [run_id for _, run_id in islice(due, BATCH_MAX)]
-        batch = [RingAlarm(each, self._pauses_timers).encode() for each in run_ids]
+        reopened_at = reopening.read(self._routing.topology).at
+        batch = [RingAlarm(each, False, reopened_at).encode() for each in run_ids]
         results = value_of(await self._routing.propose(group, Many(batch).encode()))
         for run_id, result in zip(run_ids, results, strict=True):
             match result:

@@ -57,6 +57,7 @@ from raftoral.testing.histories import find_divergence, load
 from raftoral.transactions import hints, other_clusters, purging, task_relay, task_rows
 from tests.frameworks.tasks.shop import jobs
 from tests.frameworks.tasks.shop.workflows import order
+from tests.restoring import restore_open
 from tests.waiting import until
 
 call_command("migrate", verbosity=0)
@@ -371,7 +372,7 @@ def test_everywhere_a_restore_fails_the_tasks_that_had_started(is_encrypted, tmp
     node.stop()
     until(lambda: datetime.now(UTC) > soon)
     shutil.rmtree(DATA)
-    assert not cli.main(["restore", str(tmp_path / "backup"), "--data", str(DATA)])
+    restore_open(tmp_path / "backup", DATA)
     node.start()
     until(lambda: len(node.list()) == 8)
     interrupted, succeeded = ("FAILED", "InterruptedError"), ("SUCCESSFUL",)
@@ -401,7 +402,7 @@ def test_everywhere_a_restore_reports_lost_retries_once(tmp_path):
     until(is_delivered)
     node.stop()
     shutil.rmtree(DATA)
-    assert not cli.main(["restore", str(tmp_path / "backup"), "--data", str(DATA)])
+    restore_open(tmp_path / "backup", DATA)
     node.start()
     until(lambda: len(node.list()) == 2)
     assert states(newer) == [("FAILED", "InterruptedError")]

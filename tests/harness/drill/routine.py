@@ -123,6 +123,7 @@ class Drill:
         await self._retire(new)
         async with self._phase("start the restored cluster"):
             await new[0].start()
+            await command("reopen", "--node", new[0].data)
             self._nodes = new[:1]
         async with self._under_load(new):
             await self._join(new[1:])

@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 from tests.harness.restores import laws
 from tests.harness.restores.site import Site, command, skipping_clock
 from tests.harness.restores.stories import as_input, generate, play
+from tests.restoring import as_operator
 
 
 def check(seed, folder):
@@ -156,15 +157,19 @@ async def _follow_guide(story, site, copy):
     else:
         shutil.copytree(copy, site.data)
         await command("recover", "--data", site.data, "--force-new-cluster")
-    await site.start(pause_timers=story.pauses_timers)
+    await site.start()
     runs = await site.runs()
     for order in story.orders:
         if order.cancelled_at is not None and not runs[order.id].ended:
-            await (site.node.terminate if order.stages[0].child else site.node.cancel)(order.id)
+            verb = "terminate" if order.stages[0].child else "cancel"
+            with as_operator(site.node):
+                await getattr(site.node, verb)(order.id)
     await site.settle()
-    if story.pauses_timers:
+    await command("reopen", "--node", site.data)
+    if story.restarts:
         await site.stop()
         await site.start()
+    await site.settle()
     await site.resume_all()
 
 

@@ -133,7 +133,15 @@ class Site:
         await until_async(is_at_rest)
 
     async def _has_deliverable_row(self):
-        rows = self.query("select run_id from raftoral_outbox where state = 'pending'")
+        pending = "select run_id from raftoral_outbox where state = 'pending'"
+        if not self.node._engine.services.gate.is_open:
+            # New runs wait for the reopening, and so do their signals.
+            repeated = self.query(f"{pending} and kind = 'start' and delivered_at is not null")
+            runs = await self.runs()
+            return repeated or any(
+                id in runs for (id,) in self.query(f"{pending} and kind != 'start'")
+            )
+        rows = self.query(pending)
         return rows and any(["/" not in id or id in await self.runs() for (id,) in rows])
 
     async def resume_all(self):

@@ -56,7 +56,7 @@ class Story:
     loss: int
     restore: int
     end: int
-    pauses_timers: bool
+    restarts: bool
     restores: int
     orders: list[Order] = field(default_factory=list)
     outage: int = 0
@@ -84,7 +84,7 @@ def generate(seed):
         loss=loss,
         restore=restore,
         end=restore + 3,
-        pauses_timers=random.random() < 0.3,
+        restarts=random.random() < 0.3,
         restores=random.choice((1, 1, 1, 2)),
     )
     story.orders = [_order(random, story, f"o{n}") for n in range(random.choice((5, 15, 30)))]

@@ -17,23 +17,23 @@ from tests.waiting import until_async
 
 pytestmark = pytest.mark.long
 
-QUIET = Story(6, "restore", True, 0, 0, 0, 0, pauses_timers=False, restores=1)
+QUIET = Story(6, "restore", True, 0, 0, 0, 0, restarts=False, restores=1)
 QUIET.orders = [Order(f"o{n}", 0, [Stage("signal")], delay=1.5) for n in range(8)]
 
-CANCELLED = Story(1, "restore", True, 0, 1, 2, 2, pauses_timers=False, restores=1)
+CANCELLED = Story(1, "restore", True, 0, 1, 2, 2, restarts=False, restores=1)
 CANCELLED.orders = [Order("o", 1, [Stage("work")], delay=0.5, cancelled_at=1)]
 
-WITHDRAWN = Story(1, "restore", True, 0, 1, 1, 2, pauses_timers=False, restores=1)
+WITHDRAWN = Story(1, "restore", True, 0, 1, 1, 2, restarts=False, restores=1)
 WITHDRAWN.orders = [Order("o", 0, [Stage("work"), Stage("deadline", 1.5)], withdrawn_at=1)]
 
-OUTAGE = Story(2, "restore", True, 0, 0, 0, 0, pauses_timers=False, restores=1, outage=2)
+OUTAGE = Story(2, "restore", True, 0, 0, 0, 0, restarts=False, restores=1, outage=2)
 OUTAGE.orders = [
     Order(f"{kind}{n}", 0, [Stage(kind, 1.5), Stage("deadline", 1.5)], signals=[1])
     for kind in ("timeout", "deadline")
     for n in range(4)
 ]
 
-OLDER = Story(2, "restore", True, 1, 1, 1, 2, pauses_timers=False, restores=1, dump=0)
+OLDER = Story(2, "restore", True, 1, 1, 1, 2, restarts=False, restores=1, dump=0)
 OLDER.orders = [
     Order(f"o{hour}", hour, [Stage("work"), Stage("signal")], signals=[2]) for hour in (0, 1)
 ]
@@ -72,8 +72,8 @@ def test_a_restore_keeps_its_laws(seed, tmp_path):
 
 
 @pytest.mark.in_ci(1)
-@pytest.mark.parametrize("pauses_timers", [True, False])
-def test_signals_keep_their_place_among_timers(pauses_timers, tmp_path):
+@pytest.mark.parametrize("restarts", [True, False])
+def test_signals_keep_their_place_among_timers(restarts, tmp_path):
     """One stops a child in time, one comes late during the outage, and one stays unread."""
     orders = [
         Order("stopped", 0, [Stage("stoppable", child=(Stage("date", 1.5),))], signals=[1]),
@@ -81,9 +81,7 @@ def test_signals_keep_their_place_among_timers(pauses_timers, tmp_path):
         Order("unread", 1, [Stage("date", 1.5)], signals=[1]),
     ]
     hours = {"backup": 0, "loss": 2, "restore": 3, "end": 3}
-    story = Story(
-        2, "restore", True, **hours, pauses_timers=pauses_timers, restores=1, orders=orders
-    )
+    story = Story(2, "restore", True, **hours, restarts=restarts, restores=1, orders=orders)
     assert check_story(story, tmp_path)["runs: as after a restart"] == 3
 
 

@@ -75,6 +75,7 @@ EXEMPT = {
     "ClusterCalls.forget_activity": "parks runs on purpose; see tests/runtime/remote/test_visibility.py",
     "ClusterCalls.show_clock": "reads no run",
     "ClusterCalls.advance_clock": "only in development mode; see tests/runtime/cluster/test_dev_clock.py",
+    "ClusterCalls.reopen": "needs a restored cluster; see tests/harness/restores",
     "ClusterCalls.finish_upgrade": "needs nodes of an earlier release; see tests/golden",
     "ClusterCalls.live_histories": "only reads; see tests/runtime/definitions/test_release_check.py",
     "ClusterCalls.backup": "a restore loses acknowledged requests by design; see `make drill`",

@@ -1,7 +1,8 @@
 """The helpers of `test_regular.py` that other tests use too."""
 
-from raftoral import BlockingNode, cli
+from raftoral import BlockingNode
 from raftoral.storage.backup import BackupWriter, Head
+from tests.restoring import restore_open
 from tests.runtime.backup.backed_up import registry
 
 
@@ -25,7 +26,7 @@ def node_of(data, **options):
 
 def check_restores(file, data, **options):
     """The run `a` continues from a backup."""
-    assert cli.main(["restore", str(file), "--data", str(data)], ends_process=False) == 0
+    restore_open(file, data)
     with node_of(data, **options) as node:
         node.signal("a", "paid", "p-1")
         assert node.wait("a").result == "p-1"

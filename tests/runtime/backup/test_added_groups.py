@@ -19,6 +19,7 @@ from raftoral.runtime.cluster import manager
 from raftoral.storage.backup import BackupReader
 from raftoral.storage.opening import FolderStore
 from tests import virtual
+from tests.restoring import reopen_folder
 from tests.runtime.virtual_node import virtual_node
 from tests.waiting import until
 
@@ -50,12 +51,13 @@ def restore(node, folder):
     """Restore a new backup of a node into ``folder``."""
     reader = BackupReader(io.BytesIO(b"".join(node.backup())), "test")
     rebootstrap.make_folder(folder, reader.groups(), "")
+    reopen_folder(folder)
 
 
 def recover(folder, *others):
     """Make ``folder`` that of a new cluster."""
     also = [f"--also={each}" for each in others]
-    assert main(["recover", f"--data={folder}", *also, "--force-new-cluster"]) == 0
+    assert main(["recover", f"--data={folder}", *also, "--force-new-cluster", "--reopen"]) == 0
 
 
 def lose(folder, *groups):
@@ -183,7 +185,7 @@ def test_a_recovery_keeps_a_growth_that_the_longer_history_of_group_0_lacks(fold
         log.stage()
     with Recovery([before, after]) as recovery:
         assert [each.folder for each in recovery.found] == [before, *[after] * 4]
-        recovery.rebuild()
+        recovery.rebuild(reopen=True)
     with node_in(before) as node:
         assert start(node, "run", text="second") == placed
 

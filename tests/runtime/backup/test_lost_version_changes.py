@@ -23,6 +23,7 @@ from raftoral import (
 from raftoral.cli import main
 from raftoral.machines.runs.restored_runs import TIMER_REASON
 from raftoral.runtime.backup import rebootstrap
+from tests.restoring import as_operator
 from tests.runtime.backup.overdue_timers import has_started_timer
 from tests.waiting import until
 
@@ -104,7 +105,7 @@ def test_timers_from_before_a_lost_release_fire_on_the_earlier_version(old, tmp_
         node.advance_clock("5h")
         await_charges(node, 2)
     new, lost = restore(tmp_path, monkeypatch, 5)
-    with node_of(new, 2) as node:
+    with node_of(new, 2) as node, as_operator(node):
         await_release(node)
         node.advance_clock("5h")
         parks(node, 0)
@@ -117,23 +118,22 @@ def test_timers_from_before_a_lost_release_fire_on_the_earlier_version(old, tmp_
 
 
 @pytest.mark.parametrize("as_new", [False, True])
-@pytest.mark.parametrize("pause_timers", [False, True])
-def test_a_lost_move_is_repeated_before_the_timer(old, tmp_path, monkeypatch, as_new, pause_timers):
-    """With paused timers, the move itself fires none."""
+@pytest.mark.parametrize("reopens", [False, True])
+def test_a_lost_move_is_repeated_before_the_timer(old, tmp_path, monkeypatch, as_new, reopens):
+    """The move itself fires none."""
     with node_of(old, 2) as node:
         await_release(node)
         node.migrate("r", 2, as_new=as_new)
         node.advance_clock("3h")
         await_charges(node, 1)
     new, lost = restore(tmp_path, monkeypatch, 3)
-    with node_of(new, 2, pause_timers=pause_timers) as node:
+    with node_of(new, 2) as node, as_operator(node):
         await_release(node)
         node.advance_clock("3h")
         parks(node, 0)
         node.migrate("r", 2, as_new=as_new)
-        if pause_timers:
-            parks(node, int(as_new))
-            assert KEYS == []
-            node.resume("r")
+        parks(node, int(as_new))
+        assert KEYS == []
+        node.reopen() if reopens else node.resume("r")
         await_charges(node, 1)
     assert lost == KEYS

@@ -16,7 +16,7 @@ from raftoral import (
     current_attempt,
     durable,
 )
-from raftoral.cli import main
+from tests.restoring import restore_open
 from tests.waiting import until_async
 
 pytestmark = pytest.mark.processes
@@ -83,7 +83,7 @@ def across_a_restore(folder, before, lost, after):
             await after(node)
 
     asyncio.run(old())
-    assert main(["restore", str(folder / "backup"), "--data", str(folder / "new")]) == 0
+    restore_open(folder / "backup", folder / "new")
     asyncio.run(new())
 
 

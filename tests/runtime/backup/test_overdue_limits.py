@@ -19,8 +19,8 @@ from raftoral import (
     activity,
     durable,
 )
-from raftoral.cli import main
 from raftoral.runtime.backup import rebootstrap
+from tests.restoring import as_operator, restore
 from tests.runtime.backup.overdue_timers import has_started_timer
 from tests.waiting import until
 
@@ -97,13 +97,16 @@ def test_an_overdue_limit_starts_no_fallback(tmp_path, monkeypatch):
         (tmp_path / "backup").write_bytes(b"".join(node.backup()))
     later = time.time_ns() + 2 * 3600 * 10**9
     monkeypatch.setattr(rebootstrap, "time", SimpleNamespace(time_ns=lambda: later))
-    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new")]) == 0
+    restore(tmp_path / "backup", tmp_path / "new")
 
     with node_of(tmp_path / "new") as node:
         node.advance_clock("3h")
+        with as_operator(node):
+            node.complete_callback(TOKENS[0], "done")
+        node.reopen()
         until(lambda: node.show("plain").holds)
         assert [each.in_doubt for each in node.show("plain").holds] == [True]
-        until(lambda: all(node.show(run).park_code == "restored_timer" for run in runs[3:]))
+        until(lambda: all(node.show(run).park_code == "restored_timer" for run in runs[3:5]))
 
         # A step that is new since the restore cannot have been done.
         node.start(pay, "new", id="new")
@@ -114,7 +117,6 @@ def test_an_overdue_limit_starts_no_fallback(tmp_path, monkeypatch):
         node.set_queue("cards", concurrency=5)
         for each in node.list(name="signed"):
             node.signal(each.id, "signed")
-        node.complete_callback(TOKENS[0], "done")
         until(lambda: all(node.show(run).ended for run in runs[1:]))
         results = [node.show(run).result for run in runs[1:]]
         assert results == ["card", "work", "work", "work", "done"]

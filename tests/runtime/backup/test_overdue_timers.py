@@ -28,6 +28,7 @@ from raftoral.cli.runs import bulk
 from raftoral.interface.explanations import why
 from raftoral.machines.runs.restored_runs import REASON, TIMER_REASON
 from raftoral.runtime.backup import rebootstrap
+from tests.restoring import as_operator, restore_as_1_2
 from tests.runtime.backup.overdue_timers import has_started_timer
 from tests.waiting import until
 
@@ -88,7 +89,9 @@ def node_of(folder, **settings):
     return BlockingNode(registry, data=folder, listen="127.0.0.1:0", groups=1, dev=True, **settings)
 
 
-def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch):
+def test_overdue_timers_wait_in_a_cluster_that_release_1_2_has_restored(
+    tmp_path, capsys, monkeypatch
+):
     """Each kind of message is read while the run is parked, and a resume confirms no ``at_most_once`` step."""
     waits, loops = ["paid", "unpaid", "once", "branch", "callback", "cancel"], ["plan", "stop"]
     with node_of(tmp_path / "old") as node:
@@ -101,7 +104,7 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
     later = time.time_ns() + 2 * SECONDS * 10**9
     monkeypatch.setattr(rebootstrap, "time", SimpleNamespace(time_ns=lambda: later))
     new = str(tmp_path / "new")
-    assert main(["restore", str(tmp_path / "backup"), "--data", new]) == 0
+    restore_as_1_2(tmp_path / "backup", new)
 
     def parks(*runs, reason=TIMER_REASON):
         until(lambda: all(node.show(run).reason.startswith(reason) for run in runs))
@@ -112,10 +115,9 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
 
     with node_of(new) as node:
         node.advance_clock("3h")
-        parks(*waits, *loops)
+        parks(*waits, *loops, "sleep")
         for run in (*waits, *loops):
             assert "The timer was due at 2" in why(node.show(run), 0).then, run
-        assert results("sleep") == [None]
     with node_of(new) as node:
         node.signal("paid", "paid", 5)
         node.complete_callback(DONE.pop("callback")[0], 6)
@@ -139,7 +141,7 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
 
         command = ["bulk", "resume", "--yes", "--node", new]
         until(lambda: main(command) == 0 and node.show("plan").ended)
-        assert results("unpaid", "plan") == [None, None]
+        assert results("unpaid", "plan", "sleep") == [None] * 3
         parks("once", reason=REASON)
         main(command)
         assert "1  left out" in capsys.readouterr().out
@@ -150,8 +152,8 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
         }
 
 
-def test_paused_timers_include_those_that_are_due_after_the_restore(tmp_path):
-    """Also without a wait for a message. They fire after a restart without the setting."""
+def test_the_timers_of_a_closed_cluster_include_those_that_are_due_after_the_restore(tmp_path):
+    """Also without a wait for a message. They fire at the reopening."""
     runs, new = ["sleep", "paid", "resumed", "ask"], str(tmp_path / "new")
     with node_of(tmp_path / "old") as node:
         for run in runs:
@@ -159,29 +161,32 @@ def test_paused_timers_include_those_that_are_due_after_the_restore(tmp_path):
             until(lambda run=run: has_started_timer(node.history(run)))
         (tmp_path / "backup").write_bytes(b"".join(node.backup()))
     assert main(["restore", str(tmp_path / "backup"), "--data", new]) == 0
-    with node_of(new, pause_timers=True) as node:
+    with node_of(new) as node, as_operator(node):
         node.advance_clock("3h")
         until(lambda: all(node.show(run).reason == TIMER_REASON for run in runs))
         node.signal("paid", "paid", 5)
         node.resume("resumed")
         until(lambda: all(node.show(run).ended for run in ("paid", "resumed")))
         assert (node.show("paid").result, node.show("sleep").status) == (5, "parked")
-    with node_of(new) as node:
-        until(lambda: all(node.show(run).status == "completed" for run in runs))
+        node.reopen()
+        until(lambda: all(node.show(run).status == "completed" for run in runs[:3]))
+        until(lambda: node.show("ask").ended)
 
 
-def test_a_start_that_is_repeated_while_timers_are_paused_is_marked(tmp_path):
+def test_a_start_that_is_repeated_while_the_cluster_is_closed_is_marked(tmp_path):
     """Its run waits for the lost messages that followed, and repeats no ``at_most_once`` step."""
     new, past = str(tmp_path / "new"), datetime.fromtimestamp(time.time() - SECONDS, UTC)
     with node_of(tmp_path / "old") as node:
         (tmp_path / "backup").write_bytes(b"".join(node.backup()))
     assert main(["restore", str(tmp_path / "backup"), "--data", new]) == 0
-    with node_of(new, pause_timers=True) as node:
+    with node_of(new) as node, as_operator(node):
         node.start(renew, "lost", past, id="lost")
         node.signal("once", "paid", 5, start=wait, input=["once"])
         until(lambda: node.show("lost").reason == TIMER_REASON)
         until(lambda: node.show("once").reason.startswith(REASON))
         node.signal("lost", "stop")
+        until(lambda: node.show("lost").park_code == "closed")
+        node.reopen()
         until(lambda: node.show("lost").ended)
         assert (DONE.pop("lost"), DONE.get("once")) == (["stop"], None)
     with node_of(new) as node:
@@ -204,7 +209,7 @@ def test_bulk_resume_fires_one_timer_after_another(scopes, tmp_path, monkeypatch
 
     clock = SimpleNamespace(time=lambda: time.time() + 3 * SECONDS, sleep=settle)
     monkeypatch.setattr(bulk, "time", clock)
-    with node_of(new, pause_timers=True, http="127.0.0.1:0") as node:
+    with node_of(new, http="127.0.0.1:0") as node:
         node.advance_clock("3h")
         until(lambda: node.show("late").reason == TIMER_REASON)
         monkeypatch.setenv("RAFTORAL_TOKEN", node.create_token(scopes))

@@ -246,7 +246,7 @@ class Site:
     def finish_recovery(self, first, paid, unpaid):
         """Follow the last section. The cluster has lost the payments of ``paid``."""
         first.wait_until_serving()
-        create_token, list_parked = section_commands("after-a-recovery")
+        create_token, reopen, list_parked = section_commands("after-a-recovery")
         with self.client(first) as client, pytest.raises(RaftoralError, match="token"):
             client.nodes()
         self.token = first.run(create_token).strip()
@@ -255,6 +255,7 @@ class Site:
                 each.lose_disk()
                 each.start()
         self.wait_until_whole()
+        first.run(reopen)
         with self.client() as client:
             for order in paid + unpaid:
                 client.signal(order, "go", id="go")

@@ -18,9 +18,9 @@ from raftoral import (
     activity,
     durable,
 )
-from raftoral.cli import main
 from raftoral.runtime.backup.recovery import Recovery
 from raftoral.security.keys import create_ring
+from tests.restoring import restore_open
 
 pytestmark = pytest.mark.processes
 
@@ -96,7 +96,7 @@ def test_after_a_restore_a_child_parks_before_its_payment(tmp_path, encrypted: b
             assert DONE == ["check", "pay"] * 2
 
     (tmp_path / "backup").write_bytes(asyncio.run(before()))
-    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new")]) == 0
+    restore_open(tmp_path / "backup", tmp_path / "new")
     asyncio.run(after())
 
 
@@ -118,7 +118,7 @@ def test_a_recovery_marks_runs_even_if_it_has_the_folder_of_every_voter(tmp_path
     asyncio.run(before())
     with Recovery([tmp_path / "old"]) as recovery:
         assert all(each.has_majority for each in recovery.found)
-        recovery.rebuild()
+        recovery.rebuild(reopen=True)
     asyncio.run(after())
 
 

@@ -29,7 +29,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
-DROP = "--force-new-cluster", "--drop-damaged-runs"
+DROP = "--force-new-cluster", "--drop-damaged-runs", "--reopen"
 
 
 @activity(idempotent=True)
@@ -117,6 +117,7 @@ def test_recover_drops_only_the_damaged_runs(data, tmp_path, capsys):
         (tmp_path / "backup").write_bytes(b"".join(node.backup()))
     assert command("restore", tmp_path / "backup", "--data", tmp_path / "restored") == 0
     with node_in(tmp_path / "restored") as node:
+        node.reopen()
         with pytest.raises(ResultExpired):
             node.run(album, "ended", "continue", id="ended")
         assert any(photo("intact") in each for each in node.history("intact").events)

@@ -62,6 +62,7 @@ def test_a_lost_cluster_comes_back_from_a_backup_and_from_what_survived(tmp_path
         assert said in restored.stdout + restored.stderr
     with Cluster(new, app=FAMILY, size=3, own=True) as cluster:
         first, second = cluster.members
+        assert _cli("reopen", "--node", new / "node-1").returncode == 0
         assert cluster.get(first, "/v1/status")["cluster"] != old
         assert cluster.get(first, "/v1/schedules/yearly")["spec"]["when"] == "0 3 1 1 *"
         _check_runs(cluster, first, before, after)
@@ -77,7 +78,7 @@ def test_a_lost_cluster_comes_back_from_a_backup_and_from_what_survived(tmp_path
         assert "group 4: " in asked.stdout
         assert "1 of 2 copies" in asked.stdout
         assert "Nothing was changed" in asked.stdout
-        done = _cli("recover", "--data", folder, "--force-new-cluster")
+        done = _cli("recover", "--data", folder, "--force-new-cluster", "--reopen")
         assert (done.returncode, done.stderr) == (0, ""), done
         second.join = ()
         second.start()

@@ -23,6 +23,7 @@ from raftoral import (
 )
 from raftoral.cli import main
 from raftoral.runtime.backup.recovery import Recovery
+from tests.restoring import restore_open
 from tests.waiting import until_async
 
 pytestmark = pytest.mark.processes
@@ -148,5 +149,5 @@ def test_a_seat_owns_runs_and_serves_requests_but_is_no_voter(tmp_path, capsys):
     assert re.search(
         "group 1: .* 1 of 3 copies and 1 without a vote.* IS LOST", capsys.readouterr().out
     )
-    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "restored")]) == 0
+    restore_open(tmp_path / "backup", tmp_path / "restored")
     asyncio.run(after(run_id))

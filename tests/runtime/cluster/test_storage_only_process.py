@@ -165,6 +165,7 @@ def test_without_a_key_it_holds_no_readable_value_but_can_back_up_all(tmp_path, 
             await book_and_back_up(stack)
         raftoral("restore", tmp_path / "backup", "--data", tmp_path / "restored")
         async with node("restored") as restored:
+            await restored.reopen()
             for run_id, card in cards.items():
                 await restored.signal(run_id, "go")
                 assert (await restored.wait(run_id, timeout=60)).result == f"{card}!"

@@ -6,11 +6,11 @@ import httpx
 import pytest
 
 from raftoral import Node, RunConflict
-from raftoral.cli import main
 from raftoral.interface.explanations import why
 from raftoral.runtime.backup.recovery import Recovery
 from raftoral.security.keys import create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
+from tests.restoring import restore_open
 from tests.runtime.control.ask_flows import BROKEN, LEDGER, REGISTRY, asker, cluster, desk
 from tests.runtime.control.asks import ask, virtual
 from tests.runtime.definitions.releases import Project
@@ -174,8 +174,8 @@ def test_a_wait_continues_after_a_restore_and_a_recovery(tmp_path):
             assert f"{folder}1" in (await node.wait("r", 30)).result
 
     (tmp_path / "backup").write_bytes(asyncio.run(before()))
-    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new")]) == 0
+    restore_open(tmp_path / "backup", tmp_path / "new")
     asyncio.run(after("new"))
     with Recovery([tmp_path / "old"]) as recovery:
-        recovery.rebuild()
+        recovery.rebuild(reopen=True)
     asyncio.run(after("old"))

@@ -24,6 +24,7 @@ from raftoral import (
 from raftoral.api import proto
 from raftoral.cli import main
 from raftoral.runtime.history.rhx import write_rhx
+from tests.restoring import restore_open
 from tests.runtime.streams.talking import Usage, computed, read, speech, values
 
 pytestmark = pytest.mark.processes
@@ -209,7 +210,7 @@ def test_a_backup_has_the_stream_and_old_ids_read_from_its_start(tmp_path):
         (tmp_path / "backup").write_bytes(b"".join(old.backup()))
         run.signal("more", "lost")
         *_, lost = items
-    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new")]) == 0
+    restore_open(tmp_path / "backup", tmp_path / "new")
     with member(tmp_path / "new") as new:
         new.signal("r", "more", "new")
         restored = [*new.stream("r", after=lost.id)]

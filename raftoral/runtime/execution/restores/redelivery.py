@@ -18,19 +18,22 @@ from raftoral.runtime.base.tasks import poll_until
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftoral.kv import Reader
     from raftoral.runtime.base.routing import Routing
 
 WAIT_S: Final = 60.0
 """The longest that timers wait, because a database may be down, or no worker may start."""
+
+REOPENING_S: Final = 2.0
+"""How long timers wait after the reopening. A signal that waited for it may yet cancel a child whose timer is due."""
 
 
 class Redelivery:
     """The first pass over the outboxes, as one node knows it. All methods must be called on the node's loop."""
 
     def __init__(self, databases: int) -> None:
-        self.is_manual = False
-        """Whether a user is sending the lost requests again, and has paused all timers for that."""
         self._remaining = databases
+        self._has_outboxes = databases > 0
         self._waiting: list[Callable[[], None]] = []
         self._routing: Routing | None = None
         """Set until a timer first waits. From then on, all workers' outboxes count as one database."""
@@ -76,6 +79,12 @@ class Redelivery:
         await asyncio.gather(*map(routing.barrier, groups), return_exceptions=True)
         await self.report()
 
+    def on_reopened(self, topology: Reader) -> None:
+        """Let timers wait for `REOPENING_S`, if an outbox may have delivered signals to the closed cluster."""
+        if self._has_outboxes or worker_outboxes.clusters(topology):
+            self._remaining = max(self._remaining, 0) + 1
+            asyncio.get_running_loop().call_later(REOPENING_S, self._count_down)
+
     def close(self) -> None:
         """Stop waiting for workers."""
         if self._task is not None:
@@ -83,6 +92,9 @@ class Redelivery:
 
     async def report(self) -> None:
         """Record that one database has had its pass, or has no outbox."""
+        self._count_down()
+
+    def _count_down(self) -> None:
         self._remaining -= 1
         if self._remaining <= 0:
             self._finish()

@@ -1,0 +1,94 @@
+"""Keeps callers' changes out of a closed cluster, and reopens it; see `raftoral.machines.cluster.reopening`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import Unavailable
+from raftoral.ids import MANAGEMENT
+from raftoral.interface.operations import deletion, runs, schedules
+from raftoral.interface.views import WarningView
+from raftoral.machines.children import lineage
+from raftoral.machines.cluster import management, reopening
+from raftoral.machines.commands import JOIN, Reopen
+from raftoral.runtime.control.lost_rows import split_resent
+
+if TYPE_CHECKING:
+    from raftoral.interface.operations.base import Operation
+    from raftoral.kv import Reader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.control.receipts import Receipts
+
+_CHANGES: Final = {
+    runs.Start, runs.Signal, runs.Update, runs.Fork, runs.Retry,
+    runs.Cancel, runs.Terminate, runs.Pause, runs.Resume, runs.Skip, runs.Resolve,
+    runs.CompleteCallback, runs.FailCallback, runs.Migrate, runs.MigrateAsNew,
+    schedules.TriggerSchedule, schedules.BackfillSchedule, deletion.Delete,
+}  # fmt: skip
+"""The operations that change runs. Services declare workflows, schedules and queues when they start, so those pass."""
+
+_CLOSED: Final = "the cluster is closed after a restore"
+_WAY_ON: Final = (
+    "Send the lost requests again with `raftoral` commands, and then run `raftoral reopen`"
+)
+
+
+class Gate:
+    """One node's view of whether its cluster is closed. Call all methods on the node's loop."""
+
+    def __init__(self, routing: Routing, receipts: Receipts) -> None:
+        self._routing, self._receipts = routing, receipts
+        self.is_open = False
+        """False also while a joining node does not know."""
+        self.refresh()
+
+    def refresh(self) -> bool:
+        """Read group 0 again, and return whether a closed cluster has just been reopened."""
+        if self.is_open or management.cluster(self._routing.topology) is None:
+            return False
+        state = reopening.read(self._routing.topology)
+        self.is_open = not state.is_closed
+        return bool(state.at)
+
+    async def check(self, op: Operation[Any]) -> None:
+        """Raise `Unavailable` if the cluster is closed to ``op``."""
+        if type(op) not in _CHANGES or op.is_command or _is_redelivery(op):
+            return
+        await self._routing.barrier(MANAGEMENT)  # Another node may have reopened it.
+        if reopening.read(self._routing.topology).is_closed and not await self._only_joins(op):
+            raise Unavailable(
+                f"{_CLOSED}, so it takes no changes from applications. {_WAY_ON}"
+            ).quoting("")
+
+    async def _only_joins(self, op: Operation[Any]) -> bool:
+        """Return whether ``op`` is the start of an existing run, which a service may send at each of its own starts."""
+        if not isinstance(op, runs.Start) or not op.id or op.policy != JOIN:
+            return False
+        return bool((await self._receipts.receipt(op.id)).lineage)
+
+    async def reopen(self) -> bool:
+        """Open the cluster, and return whether it was closed."""
+        await self._routing.barrier(MANAGEMENT)
+        if (
+            not self._routing.supports("reopen")
+            or not reopening.read(self._routing.topology).is_closed
+        ):
+            return False
+        await self._routing.propose(MANAGEMENT, Reopen().encode())
+        await self._routing.barrier(MANAGEMENT)
+        return True
+
+
+def closed_warnings(topology: Reader) -> list[WarningView]:
+    """Return the finding of `raftoral doctor` about a closed cluster."""
+    if not reopening.read(topology).is_closed:
+        return []
+    text = f"{_CLOSED}: steps, timers and schedules wait, and applications can only read"
+    return [WarningView("closed", "warning", text, _WAY_ON)]
+
+
+def _is_redelivery(op: Operation[Any]) -> bool:
+    """Return whether an outbox sends ``op`` for a row from before the restore."""
+    if isinstance(op, runs.Start):
+        return lineage.split_request(op.request or "")[1]
+    return isinstance(op, runs.Signal) and bool(split_resent(op.id or "")[1])
