@@ -44,7 +44,6 @@ def node(data):
         yield made
 
 
-@pytest.mark.warns("ignores the variable RAFTORAL_TRUST")
 @pytest.mark.long
 def test_every_path_starts_the_next_generation(node, data, monkeypatch, caplog):
     """The scope `act` is enough, and the audit log names the start."""

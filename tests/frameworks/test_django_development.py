@@ -164,20 +164,20 @@ class Orders(TransactionTestCase):
     def test_one(self):
         print(len(node.list()))
         node.run("probe", timeout=60)
+        node.stop()
+        node.start()
+        print(len(node.list()))
 
     test_two = test_three = test_one
 """
 
 
-@pytest.mark.parametrize(("is_clean", "runs", "warnings"), [(False, "012", 1), (True, "000", 0)])
-def test_a_node_warns_once_that_it_keeps_the_runs_of_earlier_tests(
-    tmp_path, is_clean, runs, warnings
-):
-    """A folder for each test ends that."""
+@pytest.mark.parametrize("is_clean", [False, True])
+def test_each_test_starts_without_the_runs_of_earlier_ones(tmp_path, is_clean):
+    """A restart within a test keeps its runs."""
     site = new_site(tmp_path, settings=SETTINGS, test_orders=SHARING.format(is_clean=is_clean))
     done = site.run("-m", "django", "test", "--noinput", "--verbosity", "0")
-    assert "".join(filter(str.isdigit, done.stdout.split())).startswith(runs)
-    assert done.stderr.count("earlier tests") == warnings
+    assert "".join(filter(str.isdigit, done.stdout.split())).startswith("010101")
 
 
 WATCHED = """

@@ -25,7 +25,6 @@ from raftoral import (
 )
 from raftoral.advice import slips
 from raftoral.cli import main
-from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.unused_settings import node_warnings
 from raftoral.testing import World
 
@@ -234,23 +233,15 @@ def test_setting_an_unknown_queue_says_so(node, capsys):
 @pytest.mark.parametrize(
     ("variables", "options", "text"),
     [
-        ({"RETENTION": "1d"}, dict, "ignores the variable RAFTORAL_RETENTION"),
-        ({"RETENTION": "1d"}, settings, ""),
-        ({"DEV": "1"}, lambda: settings(dev=False), ""),
-        ({"CONFIG": "node.toml"}, dict, "ignores `zone`"),
-        ({"CONFIG": "node.toml"}, settings, ""),
         ({"PEERS": "a:1"}, settings, "did you mean RAFTORAL_JOIN?"),
         ({"PORT": "tcp://a:1", "API_SERVICE_HOST": "a", "PORT_1_TCP_ADDR": "a"}, dict, ""),
-        ({}, lambda: {"config": NodeConfig(), "data": "d"}, "`data` has no effect"),
         ({}, lambda: {"plain_cells": "a"}, "without `encryption`"),
         ({}, lambda: {"tls_mode": "prefer"}, "without `tls`"),
         ({}, lambda: {"id_retention": "1d"}, "`id_retention` has no"),
     ],
 )
-def test_the_settings_of_a_node(monkeypatch, tmp_path, variables, options, text):
+def test_the_settings_of_a_node(monkeypatch, variables, options, text):
     """An empty text is a correct form."""
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "node.toml").write_text('zone = "a"')
     for name, value in variables.items():
         monkeypatch.setenv(f"RAFTORAL_{name}", value)
     warnings = node_warnings(options(), Node(**options()).config)
@@ -267,11 +258,11 @@ def test_a_client_accepts_another_spelling_of_its_default_node(monkeypatch, url)
 @pytest.mark.long
 def test_a_script_is_told_what_it_ignores_and_leaves(monkeypatch, found, caplog):
     """A client does not read the command line's variable either."""
-    monkeypatch.setenv("RAFTORAL_ZONE", "a")
     monkeypatch.setenv("RAFTORAL_NODE", "http://127.0.0.1:1")
     with pytest.raises(UsageError, match="RAFTORAL_NODE names another node"):
         Client()
     Client("http://127.0.0.1:2").close()
+    monkeypatch.setenv("RAFTORAL_ZOME", "a")
     with (
         caplog.at_level(logging.WARNING, "raftoral"),
         BlockingNode(Registry(activities=[ping]), data=":memory:", groups=1) as one,

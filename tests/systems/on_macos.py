@@ -10,6 +10,7 @@ def main():
     """Fail on the first thing that does not work."""
     imitate.macos()
     from raftoral import BlockingNode, Client, Registry, cli
+    from raftoral.storage.engine import stored_engine
     from raftoral.storage.folder import Folder
     from raftoral.system import platforms
     from raftoral.transport.descriptors import raise_limit
@@ -34,6 +35,7 @@ def main():
         assert cli.main(["backup", "backup.rbk", "--node", "data"]) == 0
     with BlockingNode(Registry(workflows=[keep]), **options) as node:
         assert node.show("k").result == 7
+    assert stored_engine("data") == "sqlite"
     assert cli.main(["restore", "backup.rbk", "--data", "restored"]) == 0
 
 

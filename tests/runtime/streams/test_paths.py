@@ -77,7 +77,6 @@ def token(node):
     return node.create_token(["read", "values"])
 
 
-@pytest.mark.warns("ignores the variable RAFTORAL_TRUST")
 @pytest.mark.long
 def test_nodes_clients_and_web_workers_read_the_same_items(node, data, token):
     """Values keep their types, and a reader that waits gets later items."""

@@ -1,0 +1,75 @@
+"""A node does not start if it would ignore what its user has set."""
+
+import asyncio
+import decimal
+import re
+
+import pytest
+
+from raftoral import BlockingNode, Node, Registry, UsageError, Worker, activity, settings
+from raftoral.runtime.config import NodeConfig
+from raftoral.runtime.unused_settings import check_variables
+
+ANYWHERE = {"listen": "127.0.0.1:0", "groups": 1}
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "node.toml").write_text('zone = "a"')
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "options", "text"),
+    [
+        ("ENCRYPTION", "keys.json", {"data": "d"}, "the variable RAFTORAL_ENCRYPTION"),
+        ("ENCRYPTION", "keys.json", {"data": ":memory:", "join": "a:1"}, "RAFTORAL_ENCRYPTION"),
+        ("BACKUPS", "b", {"config": NodeConfig(data="d")}, "RAFTORAL_BACKUPS"),
+        ("CONFIG", "node.toml", {"data": "d"}, "`zone` in the file"),
+        ("APP", "app.py", {"config": NodeConfig(data="d"), "encryption": "k"}, "`encryption`"),
+    ],
+)
+def test_an_ignored_setting_refuses_the_start(
+    monkeypatch, tmp_path, variable, value, options, text
+):
+    """No folder is made."""
+    monkeypatch.setenv(f"RAFTORAL_{variable}", value)
+    with pytest.raises(UsageError, match=f"would ignore .*{text}"):
+        BlockingNode(**options).start()
+    assert not (tmp_path / "d").exists()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        settings,
+        lambda: {"zone": "", "election_timeout": 1},
+        lambda: {"config": NodeConfig(zone="b", election_ticks=20)},
+    ],
+)
+def test_a_setting_may_be_applied_or_stated(monkeypatch, options):
+    """These are the ways that the error names."""
+    monkeypatch.setenv("RAFTORAL_CONFIG", "node.toml")
+    monkeypatch.setenv("RAFTORAL_ELECTION_TIMEOUT", "2")
+    check_variables(options(), Node(**options()).config)
+
+
+def test_a_lone_node_in_memory_ignores_the_variables(monkeypatch):
+    """So a test runs in the production image."""
+    monkeypatch.setenv("RAFTORAL_JOIN", "127.0.0.1:1")
+    BlockingNode(data=":memory:", **ANYWHERE).start().stop()
+
+
+@pytest.mark.parametrize("changes", [{"prec": 9}, {"rounding": decimal.ROUND_HALF_UP}])
+def test_another_rounding_refuses_the_start(monkeypatch, changes):
+    """The line in the error ends that."""
+    (name,) = changes
+    monkeypatch.setattr(decimal.DefaultContext, name, getattr(decimal.DefaultContext, name))
+    worker = Worker(Registry(activities=[activity("one")(lambda: 1)]), "http://127.0.0.1:1")
+    with decimal.localcontext(**changes):
+        with pytest.raises(UsageError, match=name):
+            asyncio.run(worker.start())
+        with pytest.raises(UsageError, match=name) as refusal:
+            BlockingNode(data=":memory:", **ANYWHERE).start()
+        exec(re.findall("`(.*?)`", str(refusal.value))[-1])
+        BlockingNode(data=":memory:", **ANYWHERE).start().stop()
