@@ -3,7 +3,7 @@
 x-node: &node
   build: {context: .., dockerfile: deploy/Dockerfile}
   restart: unless-stopped
-  # Nodes have 8 seconds to end their activities (RAFTORAL_STOP_GRACE), and then store the finished results.
+  # A node waits for the activities that are not safe to repeat. Keep this above the longest of them.
   stop_grace_period: 60s
   healthcheck:
     test: ["CMD", "python", "-c", "from urllib.request import urlopen; urlopen('http://127.0.0.1:7480/readyz')"]

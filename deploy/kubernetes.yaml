@@ -1,5 +1,7 @@
 # Three nodes in Kubernetes: build the image `orders:1` from the Dockerfile, then `kubectl apply -f kubernetes.yaml`.
 # `make chart REWRITE=1` renders this file from the chart's defaults.
+# The nodes have no TLS, so they refuse to start until you set RAFTORAL_INSECURE below to "true". Do that only if your
+# network enforces the NetworkPolicy, or you trust every pod. For TLS, use the chart.
 # Without TLS, any process that reaches the peer port has full access. The API needs a token.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -50,7 +52,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: "orders"
-  annotations: {raftoral/pods: "51d081c5cab0070a315db1fdc39b88f1c23a523c648b263d609b0c2373e27cb1"}
+  annotations: {raftoral/pods: "3f1f637c4cc7f06185bc3fdfec805660754a35dc6710ed518a47f4ec19ac8266"}
 spec:
   serviceName: "orders"
   replicas: 3
@@ -63,7 +65,7 @@ spec:
     metadata:
       labels: {app: "orders"}
     spec:
-      terminationGracePeriodSeconds: 60  # RAFTORAL_STOP_GRACE, and time to store the finished results.
+      terminationGracePeriodSeconds: 60  # A stop waits for the activities that are not safe to repeat.
       # Machines are not a second spread constraint, because the scheduler ignores both where there are no zones.
       affinity:
         podAntiAffinity:
@@ -103,9 +105,7 @@ spec:
             - name: RAFTORAL_EXPECT
               value: "3"
             - name: RAFTORAL_INSECURE
-              value: "true"
-            - name: RAFTORAL_STOP_GRACE
-              value: "8"
+              value: "false"
             - name: RAFTORAL_ZONE
               valueFrom:
                 fieldRef:

@@ -43,9 +43,15 @@ def image(folder: Path = DEPLOY) -> tuple[list[str], dict[str, str]]:
     return yaml.safe_load(command), dict(each.split("=", 1) for each in shlex.split(variables))
 
 
+def trusting_manifest() -> str:
+    """Return `kubernetes.yaml` after the edit that it asks for."""
+    text = (DEPLOY / "kubernetes.yaml").read_text()
+    return re.sub(r'(RAFTORAL_INSECURE\n +value: )"false"', r'\1"true"', text)
+
+
 def manifest() -> dict[tuple[str, str], Any]:
     """Return the objects of `kubernetes.yaml`, by kind and name."""
-    return by_name((DEPLOY / "kubernetes.yaml").read_text())
+    return by_name(trusting_manifest())
 
 
 def by_name(text: str) -> dict[tuple[str, str], Any]:

@@ -24,7 +24,7 @@ import yaml
 from raftoral import Client
 from raftoral.cli import main
 from raftoral.security.certificates import create_authority, issue
-from tests.cli.deployments import DEPLOY, Here, begin, by_name, image, kubernetes
+from tests.cli.deployments import DEPLOY, Here, begin, by_name, image, kubernetes, trusting_manifest
 from tests.waiting import until
 
 CHART, MANIFEST = DEPLOY / "chart", DEPLOY / "kubernetes.yaml"
@@ -32,6 +32,8 @@ RELEASED = Path(__file__).with_name("kubernetes-0.5.0.yaml")
 HEADER = """\
 # Three nodes in Kubernetes: build the image `orders:1` from the Dockerfile, then `kubectl apply -f kubernetes.yaml`.
 # `make chart REWRITE=1` renders this file from the chart's defaults.
+# The nodes have no TLS, so they refuse to start until you set RAFTORAL_INSECURE below to "true". Do that only if your
+# network enforces the NetworkPolicy, or you trust every pod. For TLS, use the chart.
 """
 CUSTOM_KINDS = {
     "Certificate": "cert-manager.io",
@@ -93,7 +95,8 @@ def run(*command, given=None):
 
 
 def render(values, release="orders"):
-    """Return the manifest for some values."""
+    """Return the manifest for some values. By default, they trust the network."""
+    values = {"insecure": True, **values}
     return run("helm", "template", release, CHART, "-f", "-", given=values)
 
 
@@ -200,8 +203,9 @@ def stateful_set(namespace):
 
 def test_the_manifest_is_what_the_chart_renders(rewrite):
     """With its defaults."""
-    run("helm", "lint", "--strict", CHART)
+    run("helm", "lint", "--strict", "--set=insecure=true", CHART)
     text = HEADER + re.sub(r"# Source: .*\n|\n(?=\n)", "", render({})).removeprefix("---\n")
+    text = re.sub(r'(RAFTORAL_INSECURE\n +value: )"true"', r'\1"false"', text)
     if rewrite:
         MANIFEST.write_text(text)
     assert MANIFEST.read_text() == text
@@ -210,7 +214,7 @@ def test_the_manifest_is_what_the_chart_renders(rewrite):
 @pytest.mark.parametrize("name", VALUES)
 def test_the_server_accepts_a_release_its_pod_and_an_upgrade(name, tmp_path):
     """Unknown fields and warnings are errors. A pod is validated more strictly than its template."""
-    namespace, values = new_namespace(), VALUES[name]
+    namespace, values = new_namespace(), {"insecure": True, **VALUES[name]}
     (file := tmp_path / "all.yaml").write_text(render(values))
     run(
         "kubectl", "-n", namespace, "create", "--dry-run=server", "--warnings-as-errors", "-f", file
@@ -223,6 +227,17 @@ def test_the_server_accepts_a_release_its_pod_and_an_upgrade(name, tmp_path):
     create("v1", "Pod", {"name": "orders-0", "namespace": namespace}, spec=pod)
     run("helm", "-n", namespace, "upgrade", "orders", CHART, "--reuse-values", "--set=replicas=4")
     assert stateful_set(namespace)["spec"]["replicas"] == 4
+
+
+def test_a_release_with_the_removed_stop_grace_upgrades_as_the_changelog_says(tmp_path):
+    """`--reuse-values` alone would keep the earlier default, which the schema refuses."""
+    namespace, earlier = new_namespace(), shutil.copytree(CHART, tmp_path / "earlier")
+    (earlier / "values.schema.json").unlink()
+    with (earlier / "values.yaml").open("a") as file:
+        file.write("stopGraceSeconds: 8\n")
+    run("helm", "-n", namespace, "install", "orders", earlier, "--set=insecure=true")
+    run("helm", "-n", namespace, "upgrade", "orders", CHART, "--reset-then-reuse-values")
+    assert "STOP_GRACE" not in json.dumps(stateful_set(namespace))
 
 
 def test_a_bucket_is_a_setting_without_a_volume():
@@ -256,7 +271,7 @@ def test_a_release_without_the_value_bootstraps_until_it_follows_the_notes(tmp_p
     namespace = new_namespace()
     values = shutil.copytree(CHART, tmp_path / "earlier") / "values.yaml"
     values.write_text(values.read_text().replace("bootstrap: true\n", ""))
-    run("helm", "-n", namespace, "install", "orders", values.parent)
+    run("helm", "-n", namespace, "install", "orders", values.parent, "--set=insecure=true")
     upgrade = ["helm", "-n", namespace, "upgrade", "orders", CHART, "--reuse-values"]
     notes = run(*upgrade)
     assert may_bootstrap(stateful_set(namespace))
@@ -298,12 +313,13 @@ def test_the_manifest_applies_over_that_of_the_last_release(options):
     assert stateful_set(upgraded)["spec"] == stateful_set(new)["spec"]
 
 
-def test_helm_adopts_the_objects_of_the_manifest():
+def test_helm_adopts_the_objects_of_the_manifest(tmp_path):
     """With the command in the guide."""
     namespace = new_namespace()
-    run("kubectl", "-n", namespace, "apply", "-f", MANIFEST)
+    (file := tmp_path / "edited.yaml").write_text(trusting_manifest())
+    run("kubectl", "-n", namespace, "apply", "-f", file)
     before = stateful_set(namespace)
-    options = ["orders", CHART, "-n", namespace]
+    options = ["orders", CHART, "-n", namespace, "--set=insecure=true"]
     run("helm", "install", *options, "--take-ownership", "--server-side=false")
     assert stateful_set(namespace)["spec"] == before["spec"]
     run("helm", "upgrade", *options, "--set=image=orders:2,replicas=4")
@@ -323,6 +339,13 @@ def test_helm_adopts_the_objects_of_the_manifest():
         ("orders", {"workers": {"slot": 4}}, "slot"),
         ("orders", {"backups": {"url": "gs://copies"}}, "url"),
         ("orders", {"backups": {"url": "s3://copies", "claimName": "offsite"}}, "either"),
+        ("orders", {"insecure": False}, "insecure=true"),
+        (
+            "orders",
+            {"insecure": False, "tls": {"enabled": True, "mode": "accept"}},
+            "insecure=true",
+        ),
+        ("orders", {"insecure": False, "tls": {"enabled": True, "https": False}}, "insecure=true"),
         ("my.orders", {}, "use a letter"),
     ],
 )
@@ -334,7 +357,9 @@ def test_a_mistake_is_named(release, values, message):
 
 def test_nodes_form_a_cluster_with_the_rendered_secrets_and_probes(tmp_path):
     """They are processes, whose files are where the kubelet would mount them."""
-    objects = by_name(render({key: EVERYTHING[key] for key in ("tls", "encryption")}))
+    objects = by_name(
+        render({"insecure": False} | {key: EVERYTHING[key] for key in ("tls", "encryption")})
+    )
     pod = objects["StatefulSet", "orders"]["spec"]["template"]["spec"]
     mounts = {
         each["name"]: Path(each["mountPath"]).name for each in pod["containers"][0]["volumeMounts"]
@@ -371,7 +396,7 @@ def test_a_parent_chart_enables_it(tmp_path):
     parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": needs}
     (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
     assert "StatefulSet" in run(
-        "helm", "template", "orders", tmp_path, "--set=raftoral.enabled=true"
+        "helm", "template", "orders", tmp_path, "--set=raftoral.enabled=true,raftoral.insecure=true"
     )
 
 
@@ -449,7 +474,7 @@ def test_a_rollout_stops_no_second_pod_and_a_repair_stays_possible(mode):
             mode,
             "--reuse-values",
             "--set",
-            values,
+            f"insecure=true,{values}",
         )
 
     def reach(images):
@@ -498,9 +523,9 @@ def test_the_notes_complete_an_upgrade_while_no_pod_is_ready():
         path = "-o=jsonpath={.items[*].spec.containers[0].image}"
         until(lambda: run("kubectl", "-n", namespace, "get", "pods", path) == images, 60)
 
-    run("helm", "-n", namespace, "install", "orders", CHART, "--set=image=a")
+    run("helm", "-n", namespace, "install", "orders", CHART, "--set=image=a,insecure=true")
     reach("a a a")
-    notes = run("helm", "-n", namespace, "upgrade", "orders", CHART, "--set=image=b")
+    notes = run("helm", "-n", namespace, "upgrade", "orders", CHART, "--set=image=b,insecure=true")
     reach("a a b")
     (advice,) = re.findall(r"^  (kubectl .* delete pods .*)", notes, re.MULTILINE)
     run(*advice.split())

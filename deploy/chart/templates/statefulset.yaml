@@ -39,7 +39,7 @@ spec:
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      terminationGracePeriodSeconds: {{ add .Values.stopGraceSeconds 52 }}  # RAFTORAL_STOP_GRACE, and time to store the finished results.
+      terminationGracePeriodSeconds: {{ int (.Values.terminationGracePeriodSeconds | default 60) }}  # A stop waits for the activities that are not safe to repeat.
       {{- range $key, $value := pick .Values "imagePullSecrets" "serviceAccountName" "nodeSelector" "tolerations" }}
       {{- if $value }}
       {{- dict $key $value | toYaml | nindent 6 }}
