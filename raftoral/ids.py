@@ -50,3 +50,7 @@ def fit_id(text: str) -> str:
         return text
     suffix = f"~{digest_of(text)}"
     return text[: ID_LENGTH_MAX - len(suffix)] + suffix
+
+
+SCRATCH_CLUSTER: Final = "tmp"
+"""Starts the id of a cluster that was founded in memory or for development. Other ids are hexadecimal."""

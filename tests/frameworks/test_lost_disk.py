@@ -221,7 +221,8 @@ def test_doctor_prints_the_command_that_resends_refused_rows(shop, monkeypatch):
             commit(shop, "start", member, [id], id=id)
         shop.states()
         backup = shop.backup(node)
-    with shop.node():
+    with shop.node() as empty:
+        until(empty.reopen)
         commit(shop, "signal", "a", "leave", "left")
         assert shop.states()[-1] == "refused"
     with shop.node(backup) as node:

@@ -17,6 +17,7 @@ from raftoral.transactions import audit, other_clusters, outbox, relay
 from tests.frameworks import deadlines
 from tests.frameworks.deadlines import frozen_timers, nap, node_of, wait
 from tests.frameworks.urls import new_url
+from tests.restoring import restore, restore_open
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]
@@ -252,32 +253,67 @@ def test_a_repeated_id_is_delivered_after_its_run_is_deleted(shop):
         shop.send("a", "go", "once", id="")
 
 
-def test_a_new_cluster_notes_the_receipts_of_another(shop, tmp_path, caplog):
-    """A restart and a restore do not, and the note's advice ends it."""
-    with node_of([shop.sql], data=tmp_path / "lost") as node:
+def send_start(shop, run_id):
+    """Commit a start, without waiting for its delivery."""
+    with shop.engine.begin() as connection:
+        shop.sql.start(connection, nap, id=run_id)
+
+
+def test_a_new_cluster_holds_the_outbox_of_another_until_it_is_reopened(shop, tmp_path):
+    """It starts, and a restart keeps both the hold and its end."""
+    data, pending = tmp_path / "new", "select run_id from raftoral_outbox where state = 'pending'"
+    with node_of([shop.sql], data=tmp_path / "lost"):
         shop.start("a")
-        lost = node.status().cluster
+    send_start(shop, "b")
+    for options in ({}, {"data": data}, {"data": data}):
+        with node_of([shop.sql], **options) as node:
+            (warning,) = until(lambda: warnings(node, "outbox_held"))
+            assert (node.run(nap), warning.severity) == (None, "warning")
+        assert shop.query(pending) == ["b"]
+    with node_of([shop.sql], data=data) as node:
+        assert cli.main(["doctor", "--node", str(data)], ends_process=False) == 1
+        assert cli.main(["reopen", "--node", str(data)], ends_process=False) == 0
+        assert (shop.states(), warnings(node, "outbox_held")) == (["delivered"] * 2, [])
+
+
+def test_a_cluster_that_has_delivered_or_is_restored_keeps_its_outbox(shop, tmp_path):
+    """The restored copy has replaced all receipts of the original."""
+    with node_of([shop.sql], data=tmp_path / "real") as node:
         (tmp_path / "backup").write_bytes(b"".join(node.backup()))
-    with node_of([shop.sql]) as node:
-        (note,) = until(lambda: warnings(node, "other_cluster"))
-    assert (note.severity, note.text.endswith(lost)) == ("note", True)
-    assert note.text in caplog.text
-    restore = ["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "restored")]
-    assert cli.main(restore, ends_process=False) == 0
-    for data in ("lost", "restored"):
-        with node_of([shop.sql], data=tmp_path / data) as node:
-            until(lambda: node.node._engine.services.receipts.notes._reports)
-            assert not warnings(node, "other_cluster")
-    with node_of([shop.sql]) as node:
-        until(lambda: warnings(node, "other_cluster"))
-        shop.query("update raftoral_outbox set cluster_id = null")
-        until(lambda: not warnings(node, "other_cluster"))
+        shop.start("a")
+    restore_open(tmp_path / "backup", tmp_path / "copy")
+    with node_of([shop.sql], data=tmp_path / "copy") as node:
+        cluster = node.status().cluster
+        until(lambda: shop.query("select cluster_id from raftoral_outbox") == [cluster])
+        shop.states()
+    with node_of([shop.sql], data=tmp_path / "real"):
+        shop.start("b")
+
+
+def test_the_receipts_of_development_and_of_memory_bind_nobody(shop, tmp_path):
+    """Each new cluster delivers its row."""
+    for id, options in enumerate([{"data": tmp_path / "dev", "dev": True}, {}, {"data": tmp_path}]):
+        with node_of([shop.sql], **options):
+            shop.start(f"run-{id}")
+
+
+def test_a_closed_cluster_delivers_only_the_rows_that_it_has_lost(shop, tmp_path):
+    """New ones wait for the reopening."""
+    with node_of([shop.sql], data=tmp_path / "lost") as node:
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+        shop.start("lost")
+    restore(tmp_path / "backup", tmp_path / "new")
+    send_start(shop, "new")
+    with node_of([shop.sql], data=tmp_path / "new") as node:
+        assert [run.id for run in until(node.list)] == ["lost"]
+        node.reopen()
+        assert shop.states() == ["delivered"] * 2
 
 
 @pytest.mark.in_ci(1)
 @pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
 def test_doctor_fails_while_another_cluster_delivers(shop, tmp_path, monkeypatch, caplog):
-    """The node stays ready. Later the warning becomes a note."""
+    """The node stays ready, and the warning ends by itself."""
     deliver, doctor = relay._Relay.deliver_pending, ["doctor", "--node", str(tmp_path / "one")]
     with node_of([shop.sql], data=tmp_path / "one") as one:
         shop.start("own")
@@ -292,6 +328,7 @@ def test_doctor_fails_while_another_cluster_delivers(shop, tmp_path, monkeypatch
         monkeypatch.setattr(relay._Relay, "deliver_pending", only_other)
         until(is_idle.is_set)
         with node_of([shop.sql]) as other:
+            until(other.reopen)
             shop.start("stray")
             (warning,) = until(lambda: warnings(one, "shared_outbox"))
             assert warning.text.endswith(other.status().cluster)
@@ -299,5 +336,5 @@ def test_doctor_fails_while_another_cluster_delivers(shop, tmp_path, monkeypatch
         assert cli.main(doctor, ends_process=False) == 1
         assert one.run(nap) is None
         monkeypatch.setattr(other_clusters, "ARRIVING_S", 0)
-        until(lambda: warnings(one, "other_cluster"))
+        until(lambda: not warnings(one, "shared_outbox"))
         assert cli.main(doctor, ends_process=False) == 0

@@ -132,6 +132,7 @@ EVERY: list[Command] = [
     commands.ForgetOffers("charge"),
     commands.MarkOutboxes([b"digest"], "cluster"),
     commands.Reopen(),
+    commands.ClaimOutbox(b"digest", "default"),
     commands.Emit(RunId("r-1"), Epoch(3), 7, 2, b"batch"),
     commands.Grant(RunId("r-1"), "R1"),
     commands.Piece(NodeId(1), 7, 2, b"part", True),

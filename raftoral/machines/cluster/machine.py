@@ -20,6 +20,7 @@ from raftoral.machines.cluster import (
     management,
     membership,
     offers,
+    outbox_claims,
     reopening,
     tokens,
     worker_outboxes,
@@ -143,6 +144,10 @@ class Management:
                     return ["ok"], ()
                 case commands.Reopen():
                     reopening.reopen(txn, now)
+                    outbox_claims.release_all(txn)
+                    return ["ok"], ()
+                case commands.ClaimOutbox() as claimed:
+                    outbox_claims.claim(txn, claimed)
                     return ["ok"], ()
                 case commands.AddToken() as token:
                     tokens.add(txn, now - dev_clock.offset(txn), token)

@@ -29,6 +29,7 @@ Keys::
     o/<id>     nodes that were moved out of it and may still have its data
     i/<id>     the node that it is growing by, until that node votes or, on a seat, is up
     d/...      definitions
+    outbox/... the application's outboxes (`raftoral.machines.cluster.outbox_claims`)
     names/...  the classes and enum members that releases have had side by side
 
 A node without a disk forgets its votes when it stops. So if it joins a cluster in which some node has a disk, it

@@ -9,7 +9,7 @@ from raftoral.ids import MANAGEMENT
 from raftoral.interface.operations import deletion, runs, schedules
 from raftoral.interface.views import WarningView
 from raftoral.machines.children import lineage
-from raftoral.machines.cluster import management, reopening
+from raftoral.machines.cluster import management, outbox_claims, reopening
 from raftoral.machines.commands import JOIN, Reopen
 from raftoral.runtime.control.lost_rows import split_resent
 
@@ -67,12 +67,9 @@ class Gate:
         return bool((await self._receipts.receipt(op.id)).lineage)
 
     async def reopen(self) -> bool:
-        """Open the cluster, and return whether it was closed."""
+        """Open the cluster and its held outboxes, and return whether anything was closed."""
         await self._routing.barrier(MANAGEMENT)
-        if (
-            not self._routing.supports("reopen")
-            or not reopening.read(self._routing.topology).is_closed
-        ):
+        if not (self._routing.supports("reopen") and closed_warnings(self._routing.topology)):
             return False
         await self._routing.propose(MANAGEMENT, Reopen().encode())
         await self._routing.barrier(MANAGEMENT)
@@ -80,11 +77,22 @@ class Gate:
 
 
 def closed_warnings(topology: Reader) -> list[WarningView]:
-    """Return the finding of `raftoral doctor` about a closed cluster."""
-    if not reopening.read(topology).is_closed:
-        return []
-    text = f"{_CLOSED}: steps, timers and schedules wait, and applications can only read"
-    return [WarningView("closed", "warning", text, _WAY_ON)]
+    """Return the findings of `raftoral doctor` that `raftoral reopen` ends."""
+    warnings = [
+        WarningView(
+            "outbox_held",
+            "warning",
+            f"the outbox of the database {label} is not delivered: another cluster has received its rows, and this "
+            "one lacks their runs",
+            "If this application has lost its data folder, mount it again or run `raftoral restore`. If the other "
+            "cluster still runs, `join` it, or use another database. To give up its runs, run `raftoral reopen`",
+        )
+        for label in outbox_claims.held_labels(topology)
+    ]
+    if reopening.read(topology).is_closed:
+        text = f"{_CLOSED}: steps, timers and schedules wait, and applications can only read"
+        warnings.append(WarningView("closed", "warning", text, _WAY_ON))
+    return warnings
 
 
 def _is_redelivery(op: Operation[Any]) -> bool:

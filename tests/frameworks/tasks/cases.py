@@ -433,6 +433,8 @@ def test_everywhere_two_clusters_run_no_task_twice_and_both_report_it(tmp_path, 
         def both_report():
             nonlocal count
             jobs.note.enqueue(count := count + 1)
+            for one in (node, second):
+                one.reopen()  # The later one holds the outbox.
             codes = ({each.code for each in one.status().warnings} for one in (node, second))
             return all(other_clusters.SHARED_OUTBOX in each for each in codes)
 

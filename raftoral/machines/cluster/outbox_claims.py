@@ -1,0 +1,46 @@
+"""Which outboxes of the application this cluster delivers, stored in group 0.
+
+An outbox is *held* if its receipts name only other clusters, until an operator reopens this one. It is *own* once the
+cluster has delivered from it, and stays so whatever its receipts say later. `raftoral.transactions.claims` decides.
+
+Storage key: ``outbox/<digest>`` the label of a held outbox's database, or empty for an own one. It survives a restore.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import ClaimOutbox
+
+PREFIX: Final = b"outbox/"
+
+OWN: Final = "own"
+HELD: Final = "held"
+UNKNOWN: Final = ""
+
+
+def standing(reader: Reader, digest: bytes) -> str:
+    """Return `OWN`, `HELD` or `UNKNOWN`."""
+    label = reader.get(PREFIX + digest)
+    if label is None:
+        return UNKNOWN
+    return HELD if label else OWN
+
+
+def held_labels(reader: Reader) -> list[str]:
+    """Return the databases whose outboxes are held."""
+    return [label.decode() for _, label in reader.scan(PREFIX) if label]
+
+
+def claim(txn: Transaction, command: ClaimOutbox) -> None:
+    """Record what a relay has found, unless the outbox is already this cluster's."""
+    if standing(txn, command.digest) != OWN:
+        txn.put(PREFIX + command.digest, command.held_label.encode())
+
+
+def release_all(txn: Transaction) -> None:
+    """Make the held outboxes this cluster's."""
+    for key in [key for key, label in txn.scan(PREFIX) if label]:
+        txn.put(key, b"")

@@ -1,0 +1,70 @@
+"""Keeps a cluster from delivering an outbox whose receipts name only other clusters.
+
+Such a cluster has probably lost its data, or was given another installation's database. It would take the rows of
+runs that it lacks. `raftoral.machines.cluster.outbox_claims` stores the verdict.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from raftoral.ids import SCRATCH_CLUSTER
+from raftoral.machines.cluster.outbox_claims import HELD, OWN, UNKNOWN
+from raftoral.runtime.control.lost_rows import split_receiver
+from raftoral.transactions import outbox
+
+if TYPE_CHECKING:
+    from raftoral.runtime.node import Local
+    from raftoral.transactions.background_calls import BackgroundCaller, Source
+
+SCAN_EVERY_S: Final = 10.0
+"""How often the receipts of a held outbox are read again."""
+
+
+class OutboxClaim:
+    """Whether one process may deliver one outbox. Once it may, this makes no further calls."""
+
+    def __init__(self, node: Local, source: Source) -> None:
+        self._node, self._source = node, source
+        self.forget()
+
+    def forget(self) -> None:
+        """Decide again, because a worker has outlived its cluster."""
+        self._standing: str | None = None
+        self._scan_at = 0.0
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the last check has found the outbox to be another cluster's."""
+        return self._standing == HELD
+
+    async def check(self, caller: BackgroundCaller, *, has_rows: bool) -> bool:
+        """Return whether the outbox may be used. An unused one is claimed when it ``has_rows`` to deliver."""
+        if self._standing == OWN or (self._standing == UNKNOWN and not has_rows):
+            return True
+        standing = await self._tell(UNKNOWN)
+        if standing == UNKNOWN or (standing == HELD and time.monotonic() >= self._scan_at):
+            verdict = await self._read_receipts(caller)
+            standing = await self._tell(verdict or (OWN if has_rows or standing else UNKNOWN))
+            self._scan_at = time.monotonic() + SCAN_EVERY_S
+        self._standing = standing
+        return standing != HELD
+
+    async def _tell(self, verdict: str) -> str:
+        database = self._source.database()
+        table = ascii(f"{database.hint_address} {database.plain_name('outbox')}")
+        label = database.label.encode("utf-8", "backslashreplace").decode()
+        return await self._node.with_receipts(lambda each: each.claim_outbox(table, label, verdict))
+
+    async def _read_receipts(self, caller: BackgroundCaller) -> str:
+        """Return what the table says. The clusters that this one was restored from count as itself."""
+        found = {split_receiver(each)[0] for each, *_ in await caller.execute(outbox.receivers)}
+        if not found:
+            return UNKNOWN
+        own = {await self._node.with_receipts(lambda each: each.cluster())}
+        if restores := await self._node.with_receipts(lambda each: each.restores()):
+            own.update(*restores.sources)
+        if found & own:
+            return OWN
+        return UNKNOWN if all(each.startswith(SCRATCH_CLUSTER) for each in found) else HELD
