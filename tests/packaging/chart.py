@@ -251,36 +251,6 @@ def test_a_bucket_is_a_setting_without_a_volume():
     assert "volumes" not in pod
 
 
-def may_bootstrap(nodes):
-    """Return whether the pods of a StatefulSet may create a cluster. They can always join one."""
-    names = {each["name"] for each in nodes["spec"]["template"]["spec"]["containers"][0]["env"]}
-    assert "RAFTORAL_JOIN" in names
-    return "RAFTORAL_EXPECT" in names
-
-
-@pytest.mark.parametrize("replicas", [1, 5])
-@pytest.mark.parametrize(("value", "expected"), [(True, True), (None, True), (False, False)])
-def test_pods_create_a_cluster_unless_bootstrap_is_false(value, expected, replicas):
-    """None removes the value."""
-    objects = by_name(render({"bootstrap": value, "replicas": replicas}))
-    assert may_bootstrap(objects["StatefulSet", "orders"]) == expected
-
-
-def test_a_release_without_the_value_bootstraps_until_it_follows_the_notes(tmp_path):
-    """`--reuse-values` keeps the defaults of the installed chart, and later keeps the `false`."""
-    namespace = new_namespace()
-    values = shutil.copytree(CHART, tmp_path / "earlier") / "values.yaml"
-    values.write_text(values.read_text().replace("bootstrap: true\n", ""))
-    run("helm", "-n", namespace, "install", "orders", values.parent, "--set=insecure=true")
-    upgrade = ["helm", "-n", namespace, "upgrade", "orders", CHART, "--reuse-values"]
-    notes = run(*upgrade)
-    assert may_bootstrap(stateful_set(namespace))
-    (advice,) = re.findall(r"^  (helm .*)", notes, re.MULTILINE)
-    run(*(CHART if word == "CHART" else word for word in advice.split()))
-    assert "bootstrap is false" in run(*upgrade, "--set=replicas=5")
-    assert not may_bootstrap(stateful_set(namespace))
-
-
 def test_workers_are_clients_without_the_nodes_secrets():
     """Their own values replace the nodes', and an autoscaler can own their number."""
     objects = by_name(render(EVERYTHING))
@@ -331,7 +301,6 @@ def test_helm_adopts_the_objects_of_the_manifest(tmp_path):
     [
         ("orders", {"replica": 3}, "replica"),
         ("orders", {"tls": {"enabled": "false"}}, "boolean"),
-        ("orders", {"bootstrap": "no"}, "boolean"),
         ("orders", {"tls": {"enabled": None}}, "enabled"),
         ("orders", {"tls": {"issuerRef": {"name": "ca"}}}, "needs tls.enabled"),
         ("orders", {"monitoring": {"enabled": True}}, "needs monitoring.tokenSecretName"),

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import Unavailable
 from raftoral.ids import MANAGEMENT
-from raftoral.interface.operations import deletion, runs, schedules
+from raftoral.interface.operations import deletion, lanes, runs, schedules
 from raftoral.interface.views import WarningView
 from raftoral.machines.children import lineage
 from raftoral.machines.cluster import management, outbox_claims, reopening
@@ -20,11 +20,12 @@ if TYPE_CHECKING:
     from raftoral.runtime.control.receipts import Receipts
 
 _CHANGES: Final = {
-    runs.Start, runs.Signal, runs.Update, runs.Fork, runs.Retry,
-    runs.Cancel, runs.Terminate, runs.Pause, runs.Resume, runs.Skip, runs.Resolve,
-    runs.CompleteCallback, runs.FailCallback, runs.Migrate, runs.MigrateAsNew,
-    schedules.TriggerSchedule, schedules.BackfillSchedule, deletion.Delete,
-}  # fmt: skip
+    *(kind for kind, lane in lanes.LANES.items() if lane in (lanes.WORK, lanes.CONTROL)),
+    runs.Migrate,
+    runs.MigrateAsNew,
+    schedules.BackfillSchedule,
+    deletion.Delete,
+} - {schedules.PutSchedule, runs.BeatCallback}
 """The operations that change runs. Services declare workflows, schedules and queues when they start, so those pass."""
 
 _CLOSED: Final = "the cluster is closed after a restore"

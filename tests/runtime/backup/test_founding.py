@@ -1,85 +1,95 @@
-"""A cluster that starts empty does not hide the backups of an earlier one."""
+"""A node without data, or with an older copy, does not start where something shows that it lacks work."""
 
+import shlex
+import shutil
 import time
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from raftoral import BlockingNode, UsageError
-from raftoral.runtime.backup import empty_start, regular
+from raftoral import UsageError, cli
+from raftoral.runtime.backup.series import LAST_BACKUP
 from raftoral.runtime.backup.survey import Survey
+from raftoral.runtime.cluster.bootstrap import Newcomer, may_bootstrap
 from tests.ports import next_port
 from tests.runtime.backup.regular import header, node_of, old_files
 from tests.waiting import until
 
 
-@pytest.mark.long
-def test_a_founder_with_join_names_the_backup_and_so_does_later_advice(tmp_path, caplog):
-    """By then the empty cluster's backup is the newest."""
-    earlier = tmp_path / "auto-20200101-030000-1.lost.backup"
-    earlier.touch()
-    address = f"127.0.0.1:{next_port()}"
-    options = {"listen": address, "groups": 1, "backups": tmp_path}
-    with BlockingNode(data=tmp_path / "data", join=address, expect=1, **options) as node:
-        until(lambda: f"raftoral restore {earlier}" in caplog.text)
-        until(lambda: len([*tmp_path.glob("*.backup")]) == 2)
-        (note,) = (each for each in node.status().warnings if each.code == "earlier_backups")
-        assert (note.severity, str(earlier) in note.hint) == ("note", True)
-    with pytest.raises(UsageError, match=f"earlier clusters are .*{earlier.name}"):
-        BlockingNode(data=tmp_path / "other", **options).start()
-
-
 @pytest.fixture
-def backups(tmp_path, monkeypatch):
+def backups(tmp_path):
     """Return a missing folder."""
-    monkeypatch.setattr(regular, "RETRY_S", 0.02)
     return tmp_path / "backups"
 
 
-@pytest.fixture
-def founder(tmp_path, backups):
-    """Return a function that makes a node with `join`, which cannot know at its start that it will found a cluster."""
-    address = f"127.0.0.1:{next_port()}"
-    options = {"listen": address, "join": address, "expect": 1, "groups": 1, "backups": backups}
-    return lambda: BlockingNode(data=tmp_path / "data", **options)
-
-
-def notes(node):
-    """Return the notes about earlier backups."""
-    return [each for each in node.status().warnings if each.code == "earlier_backups"]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("restarts", [0, 1])
-def test_the_check_is_repeated_until_it_gets_a_listing(
-    backups, founder, tmp_path, caplog, restarts
-):
-    """A restart before that does not end it, and one afterwards does not repeat it."""
-    data, volume = tmp_path / "data", tmp_path / "volume"
-    volume.mkdir()
-    (earlier,) = old_files(volume, 1, "lost")
-    for _ in range(restarts):
-        founder().start().stop()
-    caplog.clear()
-    with founder() as node:
-        until(lambda: "cannot write a backup" in caplog.text)
-        volume.rename(backups)
-        (note,) = until(lambda: notes(node))
-    assert f"raftoral restore {backups / earlier.name}" in note.hint
-    assert not (data / empty_start.UNCHECKED).exists()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("content", "count"), [(b"PGDMP", 0), (header("lost")[:-1], 1)])
-def test_a_file_of_unknown_origin_is_no_earlier_cluster(backups, founder, tmp_path, content, count):
-    """Another program's file gets no note, and a damaged one is named as that."""
+def test_a_founder_with_join_refuses_until_its_advice_is_followed(tmp_path, backups):
+    """It also refuses a folder that it cannot list, and leaves nothing in the way of the restore."""
+    address, data = f"127.0.0.1:{next_port()}", tmp_path / "data"
+    options = {"listen": address, "join": address, "expect": 1, "backups": backups}
+    with pytest.raises(UsageError, match="cannot be read"):
+        node_of(data, **options).start()
     backups.mkdir()
-    (backups / "x.backup").write_bytes(content)
-    with founder() as node:
-        until(lambda: not (tmp_path / "data" / empty_start.UNCHECKED).exists())
-        named = ["x.backup cannot be read (its header" in each.hint for each in notes(node)]
-    assert named == [True] * count
+    with node_of(data, **options) as node:
+        until(lambda: [*backups.glob("*.backup")])
+    shutil.rmtree(data)
+    with pytest.raises(UsageError, match="there are backups") as refusal:
+        node_of(data, **options).start()
+    assert cli.main(shlex.split(str(refusal.value).split("`")[1])[1:], ends_process=False) == 0
+    with node_of(data, **options) as node:
+        assert node.reopen()
+
+
+def test_no_cluster_is_founded_while_a_seed_is_silent():
+    """It may have the data."""
+    me, other = Newcomer("a", "a"), Newcomer("b", "a")
+    assert may_bootstrap(me, [me, other], [], 2)
+    assert not may_bootstrap(me, [me, other, None], [], 2)
+
+
+def work_and_back_up(data, backups):
+    """Run a node until it has written a backup with a new entry."""
+    with node_of(data, backups=backups, backups_every=1) as node:
+        node.set_queue(f"queue-{len([*backups.iterdir()])}", concurrency=1)
+        before = {*backups.glob("*.backup")}
+        until(lambda: len({*backups.glob("*.backup")} - before) > 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way_on", [0, 1])
+def test_an_older_copy_is_refused_beside_a_later_backup(tmp_path, backups, way_on):
+    """Both commands of the error lead to a closed cluster."""
+    data = tmp_path / "data"
+    backups.mkdir()
+    work_and_back_up(data, backups)
+    copy = shutil.copytree(data, tmp_path / "copy")
+    work_and_back_up(data, backups)
+    with pytest.raises(UsageError, match="is an older copy") as refusal:
+        node_of(copy, backups=backups).start()
+    words = shlex.split(str(refusal.value).split("`")[1 + 2 * way_on])[1:]
+    if words[0] == "restore":
+        shutil.rmtree(copy)
+    assert cli.main(words, ends_process=False) == 0
+    with node_of(copy, backups=backups) as node:
+        assert node.reopen()
+
+
+@pytest.mark.long
+def test_a_node_starts_beside_backups_that_an_earlier_release_wrote_from_its_folder(
+    tmp_path, backups
+):
+    """Release 1.2 does not record its backups, so a rollback leaves the record outdated. Damage proves nothing."""
+    data = tmp_path / "data"
+    backups.mkdir()
+    work_and_back_up(data, backups)
+    recorded = (data / LAST_BACKUP).read_text()
+    work_and_back_up(data, backups)
+    for is_damaged in (False, True):
+        (data / LAST_BACKUP).write_text(recorded)
+        if is_damaged:
+            max(backups.glob("*.backup")).write_bytes(header("own"))
+        with node_of(data, backups=backups) as node:
+            assert not node.reopen()
 
 
 def test_a_refusal_tells_backups_from_other_files(tmp_path):

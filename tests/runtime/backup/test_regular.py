@@ -197,7 +197,7 @@ def test_a_missing_folder_is_never_created(tmp_path, monkeypatch, caplog):
     missing, data = tmp_path / "missing", tmp_path / "data"
     with pytest.raises(UsageError, match="For a new cluster, create that folder"):
         node_of(data, backups=missing).start()
-    for folder, is_dev in ((None, False), (tmp_path / "dev", True)):
+    for folder, is_dev in ((":memory:", False), (tmp_path / "dev", True)):
         with node_of(folder, backups=missing, dev=is_dev) as node:
             assert 'task="backup"' not in node.metrics()
     node_of(data).start().stop()
@@ -255,7 +255,7 @@ def test_the_command_names_a_failed_file_that_it_cannot_delete(tmp_path, monkeyp
 def test_the_interval_is_at_least_a_second(every):
     """Two backups of one second would have one name."""
     with pytest.raises(UsageError, match="1 second or longer"):
-        node_of(None, backups_every=every)
+        node_of(":memory:", backups_every=every)
 
 
 @pytest.mark.long
@@ -273,7 +273,7 @@ def test_the_interval_decides_whether_a_backup_is_due(backups, tmp_path, every, 
 @pytest.mark.warns("`backups_every` has no effect without `backups`")
 def test_an_interval_alone_warns():
     """Its user expects backups."""
-    with node_of(None, backups_every="1h") as node:
+    with node_of(":memory:", backups_every="1h") as node:
         assert 'task="backup"' not in node.metrics()
 
 

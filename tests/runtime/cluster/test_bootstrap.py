@@ -71,19 +71,3 @@ def test_however_they_start_one_node_founds_the_cluster() -> None:
         start = Start(seed, bootstrap.promise)
         start.story()
         assert len(start.founders) == 1, (seed, start.nodes, start.seeds, start.expect)
-
-
-def _careless(me: Newcomer, seeds: list[Newcomer | None]) -> Newcomer:
-    """Promise the smallest address that is heard now, whatever was promised before."""
-    return bootstrap.promise(Newcomer(me.address), seeds)
-
-
-@pytest.mark.long
-def test_a_promise_that_is_taken_back_makes_two_clusters() -> None:
-    """What the rule is for: without it the same stories end with two founders."""
-    most = 0
-    for seed in range(1_000):
-        start = Start(seed, _careless)
-        start.story()
-        most = max(most, len(start.founders))
-    assert most > 1
