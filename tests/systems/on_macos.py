@@ -9,6 +9,7 @@ from tests.systems import imitate
 def main():
     """Fail on the first thing that does not work."""
     imitate.macos()
+
     from raftoral import BlockingNode, Client, Registry, cli
     from raftoral.storage.engine import stored_engine
     from raftoral.storage.folder import Folder
@@ -35,6 +36,10 @@ def main():
         assert cli.main(["backup", "backup.rbk", "--node", "data"]) == 0
     with BlockingNode(Registry(workflows=[keep]), **options) as node:
         assert node.show("k").result == 7
+        assert "--insecure" in node.node._engine.transport.user_rejection(None)
+    with BlockingNode(Registry(workflows=[keep]), insecure=True, **options) as node:
+        seed = node.status().nodes[0].address
+        BlockingNode(listen="127.0.0.1:0", join=seed).start().stop()
     assert stored_engine("data") == "sqlite"
     assert cli.main(["restore", "backup.rbk", "--data", "restored"]) == 0
 
