@@ -420,3 +420,37 @@ def test_a_message_waits_for_the_workflow_that_it_starts():
         node.deploy(fare("inbox", body="signal go()\nawait go"))
         assert node.wait("patient").result == "sent"
         assert node.wait("inbox-1").result == 14
+
+
+@dataclass
+class Mailing:
+    """What a child or a signal takes."""
+
+    to: str
+    dry_run: bool = False
+
+
+@durable
+def mailer(first: Mailing) -> Flow[list[bool]]:
+    """Return the flags of its input and of a signal."""
+    return [first.dry_run, (yield from ReceiveSignal("more", Mailing)).dry_run]
+
+
+@durable
+def campaign(in_input: str, in_signal: str) -> Flow[list[bool]]:
+    """Send raw data with these keys."""
+    child = RunRef((yield from StartWorkflow("mail", "mailer", {"to": "a", in_input: True})))
+    yield from child.signal("more", {"to": "b", in_signal: True})
+    return (yield from child.result())
+
+
+@pytest.mark.long
+def test_a_misspelt_key_between_runs_parks():
+    """The field would get its default. A key that resembles no field is dropped, as from any caller."""
+    options = {"data": ":memory:", "listen": "127.0.0.1:0", "groups": 1}
+    with BlockingNode(Registry.of(campaign, mailer), **options) as node:
+        assert node.run(campaign, "dry_run", "campaign_id") == [True, False]
+        node.start(campaign, "dryrun", "dry_run", id="input")
+        node.start(campaign, "dry_run", "dryrun", id="signal")
+        until(lambda: {each.id for each in node.list("parked")} == {"input/0/mail", "signal"})
+        assert all("dry_run" in each.reason for each in node.list("parked"))
