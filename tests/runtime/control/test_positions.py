@@ -17,7 +17,7 @@ async def old(image: str, höhe: int = 1) -> list[int]:
     return [0, höhe]
 
 
-@activity("resize", task=2)
+@activity("resize", task=2)  # raftoral: allow RPY38 because callers send the names
 async def new(image: str, width: int = 0, höhe: int = 1) -> list[int]:
     """Insert a parameter."""
     return [width, höhe]
@@ -117,7 +117,7 @@ async def two_names(customer: str = "", account: str = "") -> str:
 
 
 @activity("report", task=2)
-async def merged(account: str = "") -> str:
+async def merged(account: str = "") -> str:  # raftoral: allow RPY38 because callers send names
     """Drop the deprecated one."""
     return account
 
