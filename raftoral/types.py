@@ -7,6 +7,7 @@ from raftoral.interface.pagination import Page
 from raftoral.interface.views import (
     ActionView,
     AdvanceView,
+    ApprovalView,
     AttemptView,
     AttentionView,
     BranchView,
@@ -66,6 +67,7 @@ from raftoral.values import Value
 __all__ = [
     "ActionView",
     "AdvanceView",
+    "ApprovalView",
     "AttemptView",
     "AttentionView",
     "BlockingRun",

@@ -51,6 +51,7 @@ PAGES: Final = {
     "/runs/{id}/events": "events",
     "/workflows": "workflows",
     "/workflows/{id}": "workflows",
+    "/approvals": "approvals",
     "/schedules": "schedules",
     "/cluster": "cluster",
 }

@@ -181,7 +181,9 @@ class Retracing:
                 fresh = decisions.decide(wait, core)
                 assert isinstance(fresh, decisions.Settle)
                 assert isinstance(fresh.event, CallbackOpened)
-                return decisions.Settle(fresh.event._replace(token=outcome.token))
+                return decisions.Settle(
+                    decisions.with_token(wait, fresh.event, outcome.token, core)
+                )
             case ChildWait() if children.find(reader, core.run.id, path) is None:
                 self.unstarted[path] = None
                 return decisions.Later()

@@ -56,6 +56,12 @@ class Callbacks:
         """Forget and return the branches that have waited for a callback. Some may have been cancelled since."""
         return [*self._waiters.pop(path, ())]
 
+    def abandon(self, wait: CallbackWait) -> None:
+        """Note that no code will await a callback, unless it has ended."""
+        if self._waits.get(wait.path) is wait:
+            wait.abandoned = True
+            self._changed[wait.path] = None
+
     def pass_on(self, ended: str, outer: str, *, has_result: bool) -> None:
         """Pass the callbacks of a branch or group to the one around it, or abandon them if no result can hold them.
 
@@ -67,7 +73,6 @@ class Callbacks:
             if self._waits.get(wait.path) is not wait:
                 continue
             if not has_result and not self.is_awaited(wait):
-                wait.abandoned = True
-                self._changed[wait.path] = None
+                self.abandon(wait)
             elif outer:
                 self._opened_in.setdefault(outer, []).append(wait)

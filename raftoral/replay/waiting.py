@@ -15,6 +15,7 @@ from raftoral.replay.display.describe import describe_ask, describe_call, last_k
 from raftoral.replay.display.text import text_of
 from raftoral.replay.effects import Sleep, as_span
 from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.keys import DECISION
 from raftoral.values import instant_of, millis_of, span_of
 
 if TYPE_CHECKING:
@@ -68,7 +69,9 @@ def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
         case w.ValueWait():
             return Awaited(path, w.value_kind(wait.effect), last_key(path), line)
         case _:
-            return Awaited(path, "callback", last_key(path), line)
+            return Awaited(
+                path, "approval" if path.endswith(DECISION) else "callback", last_key(path), line
+            )
 
 
 def timeouts(steps: Sequence[Awaited], notation: Notation) -> dict[str, Awaited]:

@@ -7,17 +7,36 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftoral.errors import UsageError
+from raftoral.errors import CallbackOver, UsageError
 from raftoral.ids import Millis
 from raftoral.machines.runs.callbacks import overdue
 from raftoral.replay.effects import as_span
 from raftoral.replay.errors.failures import failure_of
+from raftoral.replay.history import CallbackOpened, CellSet
+from raftoral.replay.keys import DECISION, REQUEST
 from raftoral.testing.mocks import Takes, as_takes
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
-    from raftoral.replay.history import CallbackOpened
+    from raftoral.replay.history import Event
     from raftoral.testing.world import World
+
+
+class Openings:
+    """Finds the event after which a callback takes its outcome. For an approval, that is its request."""
+
+    def __init__(self) -> None:
+        self._approvals: dict[tuple[str, str], CallbackOpened] = {}
+
+    def completed_by(self, run_id: str, event: Event) -> CallbackOpened | None:
+        """Return the opening that a settled event completes, or None."""
+        if isinstance(event, CallbackOpened):
+            if not event.approval:
+                return event
+            self._approvals[run_id, event.path.removesuffix(DECISION) + REQUEST] = event
+        elif isinstance(event, CellSet):
+            return self._approvals.pop((run_id, event.path), None)
+        return None
 
 
 def schedule_callback(world: World, opened: CallbackOpened, outcome: Any) -> None:
@@ -26,7 +45,12 @@ def schedule_callback(world: World, opened: CallbackOpened, outcome: Any) -> Non
     span = millis_of(as_span(takes.span))
     beats = sorted(millis_of(as_span(each)) for each in takes.beats)
     actions = [(at, partial(_beat, world, opened.token)) for at in beats if at < span]
-    actions.append((span, partial(_complete, world, opened.token, takes.result)))
+    end = (
+        partial(_decide, world, opened.approval)
+        if opened.approval
+        else partial(_complete, world, opened.token)
+    )
+    actions.append((span, partial(end, takes.result)))
     last = 0
     for after, action in actions:
         heartbeat_due = world.clock + last + opened.beat if opened.beat else None
@@ -39,6 +63,13 @@ def schedule_callback(world: World, opened: CallbackOpened, outcome: Any) -> Non
 def _beat(world: World, token: str) -> None:
     with suppress(UsageError):  # Nothing waits for the callback; `_complete` reports a test error.
         world.beat(token)
+
+
+def _decide(world: World, approval_id: str, decision: Any) -> None:
+    with suppress(
+        CallbackOver
+    ):  # The workflow has withdrawn the approval, so this is not a test error.
+        world.decide(approval_id, decision)
 
 
 def _complete(world: World, token: str, value: Any) -> None:

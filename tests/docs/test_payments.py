@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from raftoral import Registry, UpdateRefused, activity
+from raftoral import CallbackOver, Registry, UpdateRefused, activity
 from raftoral.registry.apps import load_file
 from raftoral.testing import InTurn, Takes, World, rwf
 from tests.docs.check import ROOT, blocks_of
@@ -263,8 +263,11 @@ def test_the_first_decision_on_an_expense_stands(ledger):
         Registry.of(ledger.load(program_of("docs/write/approval.md"))["expense"]), real=True
     )
     ledger.fault = world.die
-    world.start("expense", [90])
-    world.signal("run", "decided", {"ok": False, "note": "too much"})
-    world.signal("run", "decided", {"ok": True})
+    world.start("expense", [{"employee": "bob", "euros": 90}])
+    world.run(until=world.approvals)
+    [approval] = world.approvals()
+    world.decide(approval.id, {"approved": False, "note": "too much"})
+    with pytest.raises(CallbackOver):
+        world.decide(approval.id, {"approved": True})
     world.run()
     assert world.result() == "rejected: too much"

@@ -49,6 +49,7 @@ EVERY: list[Command] = [
     commands.SetAside(RunId("r-1"), Epoch(9), "s-1", "no number"),
     commands.CompleteCallback("token", True, b"\xc0"),
     commands.BeatCallback("token"),
+    commands.Decide(RunId("r-1"), "0123456789abcdef", b"\xc0", [b"d"], "ann", False),
     commands.MarkCallback(RunId("r-1"), Epoch(9), "reply", True),
     commands.Delivered(1, 7, 5, b"x"),
     commands.Passed(1, 7),

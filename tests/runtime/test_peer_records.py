@@ -14,6 +14,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from raftoral import (
+    Approval,
     Compute,
     ContinueAsNew,
     Flow,
@@ -132,6 +133,9 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "run.migrate_as_new": _map(),
     "run.check_verdict": lambda row: _row()(row) if len(row) == 3 else row,
     "run.occupants": _row(),
+    "approval.list": _row(_MAPS),
+    "approval.show": _map(),
+    "approval.check": _row(),
     "run.existing": _row(),
     "run.count": _ROWS,
     "run.causes": _each(_row(_row(), None, _ROWS)),
@@ -172,7 +176,7 @@ WITHOUT_FIELDS = """
     run.is_held run.skipped run.left outbox.receipts node.ping run.check_update_start
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
     run.not_done check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
-    definition.calls check.running run.live_keys run.spent_keys run.blockers run.undone_by_hand
+    definition.calls check.running run.live_keys run.spent_keys run.blockers run.undone_by_hand approval.owner
 """
 """The methods that return nothing, one value, or a list of any length."""
 
@@ -206,6 +210,12 @@ def echo() -> Flow[None]:
     yield from Update("echo", str, _same)
 
 
+@durable
+def asking() -> Flow[None]:
+    """Wait for an approval."""
+    yield from Approval("ask", "why")
+
+
 def _loop() -> Flow[None]:
     while not (yield from HistoryIsLong()):
         yield from ReceiveSignal("next", str)
@@ -233,7 +243,7 @@ async def _cluster() -> AsyncIterator[tuple[Node, Node]]:
         nodes = []
         for address in addresses:
             registry = Registry(
-                workflows=[job, job_2, echo, loop, loop_2],
+                workflows=[job, job_2, echo, asking, loop, loop_2],
                 activities=[busy],
                 queues=[Queue("q", concurrency=2)],
             )
@@ -334,6 +344,11 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             child_rows = outsider._engine.services.child_rows
             assert await outsider._call(child_rows.of({"echo": 1}, [])) == {}
             await outsider.finish_upgrade()
+            await outsider.start("asking", id="asking")
+            while not (approvals := await outsider.approvals()):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            assert (await outsider.approval(approvals[0].id)).request == "why"
+            await outsider.decide(approvals[0].id, {"approved": True})
             assert [chunk async for chunk in outsider.backup()]
             assert await outsider.delete("failed") == 1
             assert {(each.done, each.problem) for each in await outsider.compact()} == {(True, "")}

@@ -7,6 +7,7 @@ routes, OpenAPI, gRPC, scopes and the audit log are derived from them.
 from typing import Final
 
 from raftoral.interface.operations import (
+    approvals,
     cluster,
     definitions,
     deletion,
@@ -17,4 +18,6 @@ from raftoral.interface.operations import (
 )
 from raftoral.interface.operations.base import declared_in
 
-OPERATIONS: Final = declared_in(runs, streams, schedules, definitions, cluster, deletion, work)
+OPERATIONS: Final = declared_in(
+    runs, approvals, streams, schedules, definitions, cluster, deletion, work
+)

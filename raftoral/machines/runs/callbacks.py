@@ -28,10 +28,11 @@ from raftoral.machines.context import (
     unpack_outcome,
 )
 from raftoral.machines.events import CallbackMarked
-from raftoral.machines.records import runs
+from raftoral.machines.records import approvals, runs
 from raftoral.machines.retry import outcomes
 from raftoral.machines.runs.appends import append_arrival
 from raftoral.replay import history
+from raftoral.replay.keys import DECISION, REQUEST
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -152,6 +153,37 @@ def _put(txn: Transaction, run_id: RunId, path: str, record: Open) -> None:
     txn.put(keyspace.callback_key(run_id, path), pack_record(astuple(record)))
 
 
+def _mark(txn: Transaction, run_id: RunId, path: str, record: Open) -> None:
+    """Store a callback that has become abandoned, or pending again."""
+    _put(txn, run_id, path, record)
+    if path.endswith(DECISION):
+        approvals.set_state(
+            txn, run_id, record.token, approvals.WITHDRAWN if record.outcome else approvals.OPEN
+        )
+
+
+def _close(txn: Transaction, run_id: RunId, event: CallbackEnded, record: Open) -> None:
+    """Store a callback that has ended with ``event``."""
+    _put(txn, run_id, event.path, record)
+    if event.path.endswith(DECISION):
+        approvals.set_state(
+            txn, run_id, record.token, approvals.DECIDED if event.ok else approvals.TIMED_OUT
+        )
+
+
+def record_request(context: CommandContext, run: Run, event: history.CellSet) -> None:
+    """List an approval, whose request follows the opening of its callback."""
+    path = event.path.removesuffix(REQUEST) + DECISION
+    if context.supports("approvals") and (callback := find(context.txn, run.id, path)):
+        tag, due = (
+            approvals.tag_of(callback.token),
+            callback.due and callback.due + run.clock_offset,
+        )
+        state = approvals.TIMED_OUT if callback.outcome not in (b"", ABANDONED) else approvals.OPEN
+        record = approvals.Record(tag, path, run.name, run.generation, context.now, due, state)
+        approvals.add(context.txn, run, record, event)
+
+
 def _digest(ok: bool, value: Value) -> bytes:
     return sha256(normalize_packed(history.pack_pair(ok, value))).digest()
 
@@ -168,7 +200,7 @@ def record_completed(txn: Transaction, run: Run, event: CallbackEnded) -> None:
     """Store the digest of a callback's completion, so that a duplicate can be recognized."""
     record = find(txn, run.id, event.path)
     if record is not None:
-        _put(txn, run.id, event.path, replace(record, outcome=_digest(event.ok, event.value)))
+        _close(txn, run.id, event, replace(record, outcome=_digest(event.ok, event.value)))
 
 
 def still_abandoned(reader: Reader, run: Run, kept: Sequence[Event]) -> list[str]:
@@ -193,7 +225,7 @@ def restore_marks(txn: Transaction, run: Run, paths: Iterable[str]) -> None:
     """Mark rebuilt callbacks as abandoned, so that their holders are refused before the run has an owner again."""
     for path in paths:
         if (record := find(txn, run.id, path)) and not record.outcome:
-            _put(txn, run.id, path, replace(record, outcome=ABANDONED))
+            _mark(txn, run.id, path, replace(record, outcome=ABANDONED))
 
 
 # ------------------------------------------------------------------ commands from the owner
@@ -225,7 +257,7 @@ def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
     record = find(context.txn, run.id, event.path)
     outcome = record and _before_retry(context.txn, run, event.path, record.token)
     if record and outcome and outcome.event and record.outcome in (b"", ABANDONED):
-        _put(context.txn, run.id, event.path, replace(record, outcome=_digest_of(outcome)))
+        _close(context.txn, run.id, event, replace(record, outcome=_digest_of(outcome)))
     else:
         time_out(context, run, event)
 
@@ -273,7 +305,7 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
     if record is None or record.outcome != old:
         return ["ok", "unchanged"]
     # Heartbeats are refused while it is marked, so that time does not count as silence.
-    _put(
+    _mark(
         context.txn,
         run.id,
         command.path,
@@ -287,15 +319,29 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _find_by_token(context, command.token)
-    value = unpack_outcome(command.ok, command.value, "the result of a callback")
-    check_size_for(context.txn, run, command.value, "the result of a callback")
+    return complete_step(context, run, path, record, command.value, ok=command.ok)
+
+
+def complete_step(
+    context: CommandContext,
+    run: Run,
+    path: str,
+    record: Open,
+    data: bytes,
+    *,
+    ok: bool,
+    by: str = "",
+) -> Result:
+    """End a callback with a packed result or failure, unless it has ended with that one."""
+    value = unpack_outcome(ok, data, "the result of a callback")
+    check_size_for(context.txn, run, data, "the result of a callback")
     check_sealed(run, value)
-    event = history.CallbackEnded(path, command.ok, value)
+    event = history.CallbackEnded(path, ok, value, by)
     try:
         history.check(event)
     except CorruptionError:
         raise UsageError("a failure must be a list of a name, a message and a map") from None
-    if record.outcome and record.outcome == _digest(command.ok, value):
+    if record.outcome and record.outcome == _digest(ok, value):
         return ["ok", "seen"]
     _check_pending(context.txn, run, path, record)
     if (outcome := _before_retry(context.txn, run, path, record.token)) and outcome.is_withheld:

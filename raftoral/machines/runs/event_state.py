@@ -15,7 +15,9 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import keyspace
 from raftoral.machines.context import Refused
 from raftoral.machines.records import search
+from raftoral.machines.runs import callbacks
 from raftoral.replay.history import AttemptFailed, encode, is_beside, is_kind
+from raftoral.replay.keys import REQUEST
 
 if TYPE_CHECKING:
     from raftoral.kv import Transaction
@@ -25,7 +27,9 @@ if TYPE_CHECKING:
 
 
 def index_checkpoint(context: CommandContext, run: Run, event: CellSet) -> Run:
-    """Update the search index if the checkpoint is searchable."""
+    """Update the search index if the checkpoint is searchable, or the inbox if it is the request of an approval."""
+    if event.path.endswith(REQUEST):
+        callbacks.record_request(context, run, event)
     if event.path in run.search:
         search.put(context, run, event.path, event.value)
     return run

@@ -1,0 +1,184 @@
+"""The records of approvals, and a group's index of the open ones.
+
+An approval is a callback, so `raftoral.machines.runs.callbacks` decides when it opens and ends. Its record adds what
+the inbox shows, and outlasts the callback by one generation, so that a repeated decision is recognized.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import normalize_packed, pack_record, pack_value, strip_tags, unpack_record
+from raftoral.errors import InvalidInput
+from raftoral.ids import RunId
+from raftoral.machines import keyspace
+from raftoral.replay import history
+from raftoral.replay.keys import without_decision
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.records.runs import Run
+    from raftoral.values import Value
+
+OPEN, DECIDED, TIMED_OUT, WITHDRAWN = "open", "decided", "timed out", "withdrawn"
+
+RECORDS: Final = b"y/"
+REQUESTS: Final = b"z/"
+"""The sections of a run. A request is kept until its approval has ended, or its generation has."""
+
+TAG_LENGTH: Final = 16
+SHOWN_MAX: Final = 100
+"""How many open approvals the view of one run has."""
+
+
+class Record(NamedTuple):
+    """The approval whose callback is at ``path``. Its ``tag`` digests that callback's random token."""
+
+    tag: str
+    path: str
+    workflow: str
+    generation: int
+    since: int
+    due: int
+    state: str = OPEN
+    by: str = ""
+    digests: Sequence[bytes] = ()
+    """The forms in which its decision may be repeated."""
+
+    @property
+    def step(self) -> str:
+        """The path of the `Approval`."""
+        return without_decision(self.path)
+
+    @property
+    def name(self) -> str:
+        """The key of the `Approval`."""
+        return self.step.rpartition("/")[2]
+
+
+def tag_of(token_digest: bytes) -> str:
+    """Return the tag of the approval whose token has this SHA-256."""
+    return token_digest.hex()[:TAG_LENGTH]
+
+
+def id_of(run_id: str, tag: str) -> str:
+    """Return the id by which users know an approval."""
+    return f"{run_id}:{tag}"
+
+
+def id_for_token(run_id: str, token: str) -> str:
+    """Return the id of the approval whose callback has this token."""
+    return id_of(run_id, tag_of(sha256(token.encode()).digest()))
+
+
+def parse_id(approval_id: str) -> tuple[RunId, str]:
+    """Reverse `id_of`. Raises `InvalidInput`."""
+    run_id, _, tag = approval_id.rpartition(":")
+    if not run_id or len(tag) != TAG_LENGTH or not (tag.isascii() and tag.isalnum()):
+        raise InvalidInput(
+            f"{approval_id!r:.80} is not the id of an approval; `raftoral approvals` lists them"
+        )
+    return RunId(run_id), tag
+
+
+def comparable(decision: Value) -> bytes:
+    """Return the bytes by which a decision is recognized again, as an object or as raw data."""
+    return normalize_packed(strip_tags(pack_value(decision)))
+
+
+def find(reader: Reader, run_id: RunId, tag: str) -> Record | None:
+    """Return a record, whether or not its approval is open."""
+    data = reader.get(_key(run_id, RECORDS, tag))
+    return None if data is None else Record(*unpack_record(data))
+
+
+def request_of(reader: Reader, run_id: RunId, tag: str) -> tuple[Value, int]:
+    """Return the request of an open approval as it is stored, and its size."""
+    data = reader.get(_key(run_id, REQUESTS, tag))
+    assert data is not None, "an open approval has its request"
+    event = history.decode(data)
+    assert isinstance(event, history.CellSet), "a request is stored as its event"
+    return event.value, len(data)
+
+
+def add(txn: Transaction, run: Run, new: Record, request: history.CellSet) -> None:
+    """List an approval. One that a retry opens again keeps its age, and its decision if it has one."""
+    if (old := find(txn, run.id, new.tag)) is not None:
+        new = old._replace(
+            generation=new.generation, due=new.due, state=DECIDED if old.digests else OPEN
+        )
+    txn.put(_key(run.id, REQUESTS, new.tag), history.encode(request, floats=True))
+    put(txn, run.id, new)
+
+
+def put(txn: Transaction, run_id: RunId, record: Record) -> None:
+    """Store a record, and list it if it is open."""
+    txn.put(_key(run_id, RECORDS, record.tag), pack_record([*record]))
+    entry = _entry_key(record.since, id_of(run_id, record.tag))
+    if record.state == OPEN:
+        txn.put(entry, pack_record([record.workflow, record.name]))
+    else:
+        txn.delete(entry)
+    if record.state in (DECIDED, TIMED_OUT):
+        txn.delete(_key(run_id, REQUESTS, record.tag))
+
+
+def set_state(txn: Transaction, run_id: RunId, token_digest: bytes, state: str) -> None:
+    """Follow a change of an approval's callback. A decision stands."""
+    if (record := find(txn, run_id, tag_of(token_digest))) and record.state != DECIDED:
+        put(txn, run_id, record._replace(state=state))
+
+
+def withdraw_all(txn: Transaction, run_id: RunId) -> None:
+    """Withdraw the open approvals of a run whose generation has ended."""
+    for record in [*_with_request(txn, run_id)]:
+        put(txn, run_id, record._replace(state=WITHDRAWN) if record.state == OPEN else record)
+        txn.delete(_key(run_id, REQUESTS, record.tag))
+
+
+def end_generation(txn: Transaction, run: Run) -> None:
+    """Withdraw a run's open approvals, and forget those of the generations before the one that ends."""
+    stored = [*txn.scan(keyspace.run_prefix(run.id) + RECORDS)]
+    if stored:
+        withdraw_all(txn, run.id)
+    for key, data in stored:
+        if Record(*unpack_record(data)).generation < run.generation:
+            txn.delete(key)
+
+
+def open_of(reader: Reader, run_id: RunId) -> list[Record]:
+    """Return some of the open approvals of a run, oldest first."""
+    found = (each for each in _with_request(reader, run_id) if each.state == OPEN)
+    return sorted(islice(found, SHOWN_MAX), key=lambda each: (each.since, each.path))
+
+
+def listed(
+    reader: Reader, workflow: str, name: str, after: tuple[int, str] | None
+) -> Iterator[tuple[RunId, Record]]:
+    """Yield a group's open approvals by their age and id. An empty ``workflow`` or ``name`` matches all."""
+    start = _entry_key(*after) + b"\0" if after else b""
+    for key, data in reader.scan(keyspace.APPROVALS, start):
+        its_workflow, its_name = unpack_record(data)
+        if workflow in ("", its_workflow) and name in ("", its_name):
+            run_id, tag = parse_id(key[len(keyspace.APPROVALS) + 8 :].decode())
+            record = find(reader, run_id, tag)
+            assert record is not None, "the index refers to a missing approval"
+            yield run_id, record
+
+
+def _with_request(reader: Reader, run_id: RunId) -> Iterator[Record]:
+    prefix = keyspace.run_prefix(run_id) + REQUESTS
+    tags = (key[len(prefix) :].decode() for key, _ in reader.scan(prefix))
+    return filter(None, (find(reader, run_id, tag) for tag in tags))
+
+
+def _key(run_id: RunId, section: bytes, tag: str) -> bytes:
+    return keyspace.run_prefix(run_id) + section + tag.encode()
+
+
+def _entry_key(since: int, approval_id: str) -> bytes:
+    return keyspace.APPROVALS + keyspace.u64(since) + approval_id.encode()

@@ -1,0 +1,53 @@
+"""Applies a person's decision on an approval."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.machines.context import Refused, get_run
+from raftoral.machines.records import approvals
+from raftoral.machines.runs import callbacks
+
+if TYPE_CHECKING:
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader
+    from raftoral.machines.base import Result
+    from raftoral.machines.commands import Decide
+    from raftoral.machines.context import CommandContext
+
+
+def decide(context: CommandContext, command: Decide) -> Result:
+    """End an approval with its decision. A duplicate changes nothing."""
+    run = get_run(context, command.run_id)
+    known = approvals.find(context.txn, run.id, command.approval)
+    if known is not None and not {*known.digests}.isdisjoint(command.digests):
+        return ["ok", "seen"]
+    record = find_open(context.txn, run.id, command.approval)
+    # After a cancellation, only a new replay shows whether the code still waits.
+    if not command.value or command.saw_cancel != run.cancel_asked:
+        raise Refused("unavailable", f"run {run.id} has just changed; try again")
+    callback = callbacks.find(context.txn, run.id, record.path)
+    assert callback is not None, "an open approval has its callback"
+    callbacks.complete_step(
+        context, run, record.path, callback, command.value, ok=True, by=command.by
+    )
+    decided = record._replace(state=approvals.DECIDED, by=command.by, digests=command.digests)
+    approvals.put(context.txn, run.id, decided)
+    return ["ok", "decided"]
+
+
+def find_open(reader: Reader, run_id: RunId, tag: str) -> approvals.Record:
+    """Return an open approval, or raise `Refused` with the reason why it is not open."""
+    record, name = approvals.find(reader, run_id, tag), f"approval {approvals.id_of(run_id, tag)}"
+    if record is None:
+        raise Refused("unknown_callback", f"run {run_id} does not wait for the {name}")
+    match record.state:
+        case approvals.OPEN:
+            return record
+        case approvals.DECIDED:
+            why = f"was already decided by {record.by}" if record.by else "was already decided"
+        case approvals.TIMED_OUT:
+            why = "has timed out"
+        case _:
+            why = "was withdrawn: its run or its branch has ended, or was cancelled"
+    raise Refused("callback_done", f"{name} {why}")

@@ -1,0 +1,78 @@
+"""Builds the views of approvals, and the cursors by which the inbox is paged."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raftoral.codec import pack, strip_tags, unpack_trusted
+from raftoral.errors import CodecFailed, InvalidInput
+from raftoral.interface.views import ApprovalView
+from raftoral.machines.records import approvals
+from raftoral.replay.history import without_secrets
+from raftoral.runtime.base.sealing import mask_value
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader
+    from raftoral.runtime.base.encryption import Encryption
+    from raftoral.values import Value
+
+
+def view_of(run_id: RunId, record: approvals.Record, request: Value) -> ApprovalView:
+    """Return the view of an approval, with its ``request`` as it is given."""
+    approval_id = approvals.id_of(run_id, record.tag)
+    return ApprovalView(
+        id=approval_id,
+        run=run_id,
+        workflow=record.workflow,
+        name=record.name,
+        path=record.step,
+        request=request,
+        since=record.since,
+        due=record.due,
+        cursor=f"{record.since}:{approval_id}",
+    )
+
+
+def of_run(reader: Reader, run_id: RunId) -> list[ApprovalView]:
+    """Return the open approvals of a run, with their requests as they are stored."""
+    return [
+        view_of(run_id, each, approvals.request_of(reader, run_id, each.tag)[0])
+        for each in approvals.open_of(reader, run_id)
+    ]
+
+
+def age(view: ApprovalView) -> tuple[int, bytes]:
+    """Return the key by which a group's index orders an approval."""
+    return view.since, view.id.encode()
+
+
+def parse_cursor(cursor: str) -> tuple[int, str]:
+    """Return the time and the id in an `ApprovalView.cursor`. Raises `InvalidInput`."""
+    since, _, approval_id = cursor.partition(":")
+    if not (since.isascii() and since.isdecimal() and len(since) < 19 and ":" in approval_id):
+        raise InvalidInput(f"`after` takes the `cursor` of an approval, not {cursor!r:.80}")
+    return int(since), approval_id
+
+
+def as_data(request: Value) -> Value:
+    """Return a stored request without its classes, and without the secrets of callback tokens."""
+    return unpack_trusted(
+        without_secrets(strip_tags(pack(request, floats=True, bytes_max=sys.maxsize)))
+    )
+
+
+async def readable(views: Iterable[ApprovalView], encryption: Encryption) -> list[ApprovalView]:
+    """Return views whose requests are plain data. One that this node cannot decrypt is shown as "encrypted"."""
+    shown = []
+    for each in views:
+        try:
+            request = as_data(await encryption.open(each.request))
+        except CodecFailed:
+            request = mask_value(each.request)
+        shown.append(replace(each, request=request))
+    return shown
