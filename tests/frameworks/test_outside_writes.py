@@ -9,12 +9,14 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from raftoral import UsageError
+from raftoral import BlockingNode, Registry, UsageError
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions.outside_writes import is_write
-from tests.frameworks.test_boundaries import Item, add, column, error_of, new_engine, step
+from tests.frameworks.test_boundaries import Item, add, column, error_of, new_engine, order, step
 
 pytestmark = pytest.mark.xdist_group("frameworks")
+
+OPTIONS = {"data": ":memory:", "listen": "127.0.0.1:0", "groups": 1}
 
 
 @pytest.mark.parametrize(
@@ -113,3 +115,34 @@ def test_an_async_write_is_refused_unless_its_line_allows_it(request):
     assert "outside its transaction" in error_of(sql.transactional(refused)).message
     step(sql.transactional(allowed))
     assert column(other) == ["allowed"]
+
+
+@pytest.mark.parametrize("options", [{"outbox": True}, {"purge_after": "1d"}])
+def test_a_node_does_not_poll_the_only_connection(options):
+    """It would commit the application's transaction."""
+    sql = Transactions(sa.create_engine("sqlite://", poolclass=sa.StaticPool), **options)
+    with pytest.raises(UsageError, match="StaticPool"):
+        BlockingNode(Registry.of(sql), **OPTIONS).start()
+
+
+def test_a_row_that_no_node_of_this_process_delivers_is_refused(request):
+    """Another object for a delivered table passes, and so does any while no node runs."""
+    engine, other = new_engine(request), new_engine(request)
+    delivered, twin = Transactions(engine, outbox=True), Transactions(engine, outbox=True)
+    omitted, of_table = (
+        Transactions(other, outbox=True),
+        Transactions(engine, table="t", outbox=True),
+    )
+    with BlockingNode(Registry.of(delivered), **OPTIONS):
+        with engine.connect() as connection:
+            twin.start(connection, order)
+            with pytest.raises(UsageError, match="t_outbox"):
+                of_table.signal(connection, "a", "go")
+        with other.connect() as connection:
+            with pytest.raises(UsageError, match="no node of this process"):
+                omitted.start(connection, order)
+            omitted.start(
+                connection, order
+            )  # raftoral: allow RPY38 because it is another cluster's
+    with other.connect() as connection:
+        omitted.start(connection, order)
