@@ -38,6 +38,7 @@ from raftoral.convert import EXACT_VALUES
 from raftoral.django import (
     node,
     project,
+    purge,
     record_starts,
     registry,
     setup_warnings,
@@ -581,24 +582,29 @@ def test_only_enqueue_makes_a_task(caplog):
         rotated = jobs.note.enqueue("rotated")
     until(is_delivered)
     Message.objects.filter(run_id=purged.id).delete()
-    jobs.gate.set()
-    assert states(purged, rotated) == [("SUCCESSFUL",)] * 2
+    with override_settings(RAFTORAL={**settings.RAFTORAL, "missing_rows": "ignore"}):
+        jobs.gate.set()
+        assert states(purged, rotated) == [("SUCCESSFUL",)] * 2
     assert sorted(jobs.ledger()) == ["ann", "gate 1", "purged", "rotated"]
 
 
-@pytest.mark.parametrize("missing_rows", ["park", None])
-def test_a_task_without_its_row_is_logged_if_rows_are_watched(caplog, missing_rows):
-    """After a flush, its arguments may name other rows. It still runs."""
+def test_a_task_whose_row_is_gone_fails_until_it_is_retried():
+    """After a flush, its arguments may name other rows. A purge keeps the row of a task that waits."""
     node.start()
     jobs.blocked.enqueue("gate")
     until(lambda: len(jobs.ledger()) == 1)
-    flushed = jobs.note.enqueue("flushed")
+    flushed, kept, cancelled = map(jobs.note.enqueue, ("flushed", "kept", "cancelled"))
     until(is_delivered)
+    node.terminate(cancelled.id)
+    purge(older_than="0s")
+    assert {each.run_id for each in Message.objects.all()} == {flushed.id, kept.id}
     Message.objects.filter(run_id=flushed.id).delete()
-    with override_settings(RAFTORAL={**settings.RAFTORAL, "missing_rows": missing_rows}):
-        jobs.gate.set()
-        until(lambda: "flushed" in jobs.ledger())
-    assert (f"task {flushed.id} " in caplog.text) == (missing_rows == "park")
+    jobs.gate.set()
+    assert states(flushed, kept) == [("FAILED", "LookupError"), ("SUCCESSFUL",)]
+    assert "flushed" not in jobs.ledger()
+    node.retry(flushed.id)
+    assert node.wait(flushed.id, 60).status == "completed"
+    assert jobs.ledger().count("flushed") == 1
 
 
 def call_of(stored):
