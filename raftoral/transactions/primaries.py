@@ -76,6 +76,17 @@ def discarded_if_read_only(database: Database) -> Iterator[None]:
         raise
 
 
+@contextmanager
+def unless_read_only() -> Iterator[None]:
+    """End the block silently if the database refuses writes. A replica gets its changes from the primary."""
+    try:
+        yield
+    except Exception as error:
+        of_sqlite = getattr(error.__cause__, "sqlite_errorname", None)
+        if not (is_read_only(error) or of_sqlite == "SQLITE_READONLY"):
+            raise
+
+
 def note_failed_step(database: Database) -> None:
     """Record that an attempt has failed because its connection was read-only."""
     refusals, now = _refusals.setdefault(database.name, _Refusals()), time.monotonic()

@@ -68,7 +68,7 @@ class Bank:
         self.engine, self.folder = sa.create_engine(url, **options), folder
         self.sql = Transactions(self.engine, outbox=True, missing_rows=missing_rows)
         self.sql.create_table()
-        self.query("create table ledger (entry text)")
+        self.query("create table if not exists ledger (entry text)")
         self.wired, self.failing, self.node = [], set(), None
 
         @activity("post")

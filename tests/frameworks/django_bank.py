@@ -19,7 +19,6 @@ FOLDER = Path(os.environ["BANK"])
 settings.configure(
     INSTALLED_APPS=["raftoral.django"],
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": FOLDER / "db"}},
-    RAFTORAL={"missing_rows": "park"},
 )
 django.setup()
 

@@ -83,7 +83,7 @@ class Bank:
 
     def bars(self):
         """Return the steps that are barred."""
-        return self.query("select step from raftoral_results where result is null")
+        return self.query("select step from raftoral_results where result is null and run_id <> ''")
 
     def finish(self):
         """Let the first attempt go on, and return the entries once it has ended."""

@@ -72,7 +72,7 @@ def check_text(backend, signal, character_set="latin1"):
         node.retry("🍐")
         assert node.wait("🍐").result == "ripe"
     signal("🍎", "🍐")
-    assert backend.query("select run_id from raftoral_results") == [("🍐",)]
+    assert backend.query("select run_id from raftoral_results where run_id <> ''") == [("🍐",)]
     sent = backend.query("select run_id, name from raftoral_outbox order by id")
     assert sent == [("café", "go"), ("🍎", "🍐")]
     assert [backend.query(f"show columns from {table}") for table in TABLES] == shapes

@@ -9,7 +9,7 @@ from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, current_a
 from raftoral.sqlalchemy import Transactions
 
 engine = sa.create_engine(os.environ.get("SCHOOL_URL", "sqlite://"))
-sql = Transactions(engine, outbox=True, missing_rows="park")
+sql = Transactions(engine, outbox=True)
 
 
 @activity("provider", idempotent=True)

@@ -107,7 +107,7 @@ def test_delivery_and_purge_leave_a_silent_pool(shop, monkeypatch, caplog, is_as
     with silent_pool(engine, is_async=is_async) as hung, node_of(sql) as node:
         until(lambda: not shop.query("select id from raftoral_outbox"))
         assert node.wait("a").status == "completed"
-    assert len(hung) <= 3  # The relay, the purge and the audit.
+    assert len(hung) <= 4  # The relay, the purge, the audit and the report of losses.
     assert "the outbox is not being delivered: DatabaseTimeout" in caplog.text
 
 

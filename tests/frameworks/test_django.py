@@ -51,7 +51,7 @@ def test_on_mariadb(mariadb):
     run_cases(database, "(sync or simulated) and not async")
 
 
-def test_missing_rows_in_the_setting(tmp_path):
+def test_missing_rows_are_noticed(tmp_path):
     """A lost row parks the run also before a step in a process, and `doctor` names it. A purge is no loss."""
     done = subprocess.run(
         [sys.executable, "-c", "from tests.frameworks.django_bank import main; main()"],

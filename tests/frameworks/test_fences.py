@@ -131,7 +131,7 @@ def test_a_terminated_run_is_replayed_for_its_bars(
             getattr(node, then)(started.id)
         may_replay.set()
         until(lambda: bank.bars() == ["debit"])
-        assert bank.query("select failed_in from raftoral_results") == [0]
+        assert bank.query("select failed_in from raftoral_results where run_id <> ''") == [0]
     bank.engine.dispose()
 
 

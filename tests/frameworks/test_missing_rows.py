@@ -1,12 +1,13 @@
-"""A database that has gone back is noticed with `missing_rows="park"`, and no run builds on a lost commit."""
+"""A database that has gone back is noticed, and no run builds on a lost commit."""
 
 import asyncio
 import functools
 import re
 import shlex
+import sqlite3
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 import sqlalchemy as sa
@@ -395,7 +396,7 @@ def test_a_loss_stays_named_until_it_is_repaired_or_its_run_is_gone(bank, compar
         until(lambda: not bank.warnings())
         until(
             lambda: (
-                bank.query("select failure from raftoral_results where step = 'purge'") == [None]
+                bank.query("select failure from raftoral_results where run_id = ''") == [None]
             )
         )
 
@@ -523,7 +524,7 @@ def test_a_plain_step_of_a_parent_parks_once_its_child_is_named(bank, compare, t
         compare()
         start_family(bank, "purged")
         bank.sql.purge(bank.node, older_than="0s")
-        assert bank.query("select step from raftoral_results") == ["purge"]
+        assert bank.query("select run_id from raftoral_results") == [""]
         restore = bank.dump()
         start_family(bank, "lost", credit="wire")
         restore()
@@ -672,10 +673,9 @@ def test_serializable_steps_are_guarded(new_bank, compare):
         bank.debit("lost")
         restore()
         assert (bank.decide("kept").status, bank.decide("lost").status) == ("completed", "parked")
-    assert bank.query("select step from raftoral_results order by 1") == [
+    assert bank.query("select step from raftoral_results where run_id <> '' order by 1") == [
         "credit",
         "debit",
-        "purge",
     ]
 
 
@@ -810,18 +810,9 @@ def test_a_new_row_does_not_get_the_receipt_of_a_lost_one(new_bank, kind, monkey
 
 
 # ------------------------------------------------------------------ without the option
-@pytest.mark.parametrize(
-    ("kind", "value", "has_note"),
-    [
-        ("sqlite", None, False),
-        ("postgres", None, True),
-        ("mariadb", None, True),
-        ("postgres", "ignore", False),
-    ],
-)
-def test_without_the_option_nothing_is_recorded_or_looked_up(new_bank, kind, value, has_note):
-    """Only a server that can fail over gets a note, and only until the user has chosen."""
-    bank, statements = new_bank(kind, value), []
+def test_with_ignore_nothing_is_recorded_or_looked_up(new_bank):
+    """The table gets no marker either."""
+    bank, statements = new_bank("sqlite", "ignore"), []
     sa.event.listen(bank.engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
     with bank.running() as node:
         bank.debit("a")
@@ -836,14 +827,33 @@ def test_without_the_option_nothing_is_recorded_or_looked_up(new_bank, kind, val
         ]
         bank.sql.purge(node, older_than="0s")
         assert bank.query("select 1 from raftoral_results") == []
-        notes = (
-            until(lambda: bank.warnings("unwatched_rows"))
-            if has_note
-            else bank.warnings("unwatched_rows")
-        )
-        assert [(each.severity, "missing_rows" in each.hint) for each in notes] == [
-            ("note", True)
-        ] * has_note
+
+
+def test_a_step_is_looked_for_only_in_its_own_table(tmp_path):
+    """An activity may move to a new database. One that is restored under another name is still its own."""
+
+    def bank_in(name):
+        return Bank(f"sqlite:///{tmp_path}/{name}.db", tmp_path, poolclass=sa.NullPool)
+
+    first = bank_in("first")
+    with first.running():
+        until(lambda: first.query("select 1 from raftoral_results"))  # The marker.
+        with closing(sqlite3.connect(tmp_path / "first.db")) as source:
+            source.execute("vacuum into ?", [f"{tmp_path}/restored.db"])
+        first.debit("a")
+        first.debit("b")
+    with (moved := bank_in("moved")).running():
+        assert moved.decide("a").status == "completed"
+    with (restored := bank_in("restored")).running():
+        assert restored.decide("b").park_code == "missing_rows"
+
+
+@pytest.mark.parametrize(
+    ("url", "options"), [("sqlite://", {}), ("sqlite:///db", {"poolclass": sa.StaticPool})]
+)
+def test_the_database_of_a_test_is_not_polled(url, options):
+    """A poll would commit the test's own transaction, or meet its locks."""
+    assert Transactions(sa.create_engine(url, **options))._service.watched is None
 
 
 def test_another_value_is_refused():

@@ -74,6 +74,7 @@ def test_the_claim_does_not_start_the_snapshot(new_backend):
 
     @backend.sql.transactional
     def read(connection, _item):
+        # raftoral: allow RPY38 because it stands for another process
         backend.query("insert into items values ('meanwhile')")
         return connection.execute(sa.text("select count(*) from items")).scalar_one()
 
@@ -85,7 +86,7 @@ def test_a_new_cluster_writes_one_form(new_backend):
     backend = new_backend()
     with contract.node_of(backend) as node:
         node.run(contract.several, 30)
-    keys = [key for (key,) in backend.query("select `key` from raftoral_results")]
+    keys = [key for (key,) in backend.query("select `key` from raftoral_results where run_id <> ''")]
     assert (len(keys), keys) == (30, [*map(as_mariadb_uuid, keys)])
 
 

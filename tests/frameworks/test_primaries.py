@@ -60,7 +60,7 @@ class Shop:
         self.router = Router(self.direct.url.port)
         address = self.direct.url.set(port=self.router.port)
         self.engine = sa.create_engine(address, pool_size=3, max_overflow=0)
-        self.sql = Transactions(self.engine, outbox=True, missing_rows="park")
+        self.sql = Transactions(self.engine, outbox=True)
         self.sql.create_table()
         self.query("create table ledger (entry text)")
         self.inside, self.calls = lambda connection: None, 0
@@ -358,7 +358,7 @@ def test_an_absence_counts_only_once_the_standby_has_responded(pair, kind):  # n
     assert [type(each) for each in results] == [standbys.NotReplicated]
     pair.connect_standby()
     assert is_absent(database)
-    assert pair.query(f"select 1 from {schema}.raftoral_results where step <> 'purge'") == []
+    assert pair.query(f"select 1 from {schema}.raftoral_results where run_id <> ''") == []
     pair.query("drop schema if exists tenant cascade")
 
 

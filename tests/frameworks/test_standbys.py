@@ -43,7 +43,7 @@ def node_of(pair, driver="psycopg", user="test", **options):
     is_async = driver in ("asyncpg", "psycopg_async")
     create = create_async_engine if is_async else sa.create_engine
     engine = create(url_of(pair, driver, user), **(options or {"poolclass": sa.NullPool}))
-    sql = Transactions(engine, outbox=True, missing_rows="park")
+    sql = Transactions(engine, outbox=True)
 
     def post(connection, name):
         connection.execute(INSERT, {"name": name})

@@ -186,7 +186,7 @@ def test_a_worker_delivers_and_purges_only_if_its_token_allows(request, caplog):
             assert branch.query("select state from raftoral_outbox") == ["pending"]
             async with branch.worker("read", "values", "act"):
                 await until_async(lambda: branch.query("select cents from account") == [31])
-                rows = "select 1 from raftoral_results union select 1 from raftoral_outbox"
+                rows = "select 1 from raftoral_results where run_id <> '' union select 1 from raftoral_outbox"
                 await until_async(lambda: not branch.query(rows))
 
     asyncio.run(main())
@@ -211,7 +211,7 @@ def test_a_bar_waits_for_the_next_worker_even_if_its_activity_was_forgotten(
             await until_async(lambda: "cannot get its bar" in caplog.text)
             async with branch.worker():
                 await until_async(
-                    lambda: branch.query("select run_id from raftoral_results") == ["ended"]
+                    lambda: branch.query("select run_id from raftoral_results where run_id <> ''") == ["ended"]
                 )
 
     asyncio.run(main())

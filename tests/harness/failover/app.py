@@ -27,7 +27,7 @@ from raftoral.transactions import abandoned, background_calls, standbys
 
 STACK, _, VARIANT = os.environ["BANK_STACK"].partition("+")
 PORT = int(os.environ["BANK_PORT"])
-OPTIONS = {"outbox": True, "missing_rows": "park"}
+OPTIONS = {"outbox": True}
 INSERT = sa.text("insert into ledger values (:name, :what)")
 # So short that the next attempt ends the session of a commit that waits.
 step = activity("book", timeout="2s")

@@ -33,7 +33,7 @@ def check_story(story, folder):
 
 async def _play(story, folder, clock):
     async with AsyncExitStack() as stack:
-        missing_rows = None if story.dump is None else "park"
+        missing_rows = "ignore" if story.dump is None else "park"
         site = Site(folder / "site", clock, story.groups, missing_rows=missing_rows)
         stack.push_async_callback(site.stop)
         await _play_until_loss(story, site, folder / "copy")

@@ -52,7 +52,7 @@ async def command(*words):
 class Site:
     """Everything in one folder. ``paid`` is the provider's ledger: the hour at which it first saw each key."""
 
-    def __init__(self, folder, clock, groups, paid=(), missing_rows=None):
+    def __init__(self, folder, clock, groups, paid=(), missing_rows="ignore"):
         self.folder, self.data, self.clock = folder, folder / "data", clock
         self.paid, self.node, self._groups = dict(paid), None, groups
         folder.mkdir(exist_ok=True)
