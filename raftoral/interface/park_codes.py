@@ -16,6 +16,7 @@ _ALWAYS_PUBLIC: Final = {
     Kind.UNASSIGNED,
     Kind.TARGET_VERSION,
     Kind.LOST_FIELD,
+    Kind.UNREAD_OUTBOX,
     Kind.STALLED,
     Kind.MISSING_ACTIVITY,
     Kind.REFUSED_START,

@@ -73,9 +73,9 @@ def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[SignalWait | Up
 
 
 def may_lose_to_signal(replay: Replay, fired: Sequence[str]) -> bool:
-    """Return whether a signal could beat one of the ``fired`` timers, if it reached the log first."""
+    """Return whether a signal could beat one of the ``fired`` timers, if an outbox delivered it first."""
     waits = chain(map(replay.waits.get, fired), neighbours(replay, fired))
-    return any(isinstance(wait, SignalWait) for wait in waits)
+    return any(isinstance(wait, SignalWait) and wait.effect.outbox for wait in waits)
 
 
 class _Backlog(NamedTuple):

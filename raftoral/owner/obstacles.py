@@ -62,6 +62,7 @@ TABLE: Final = {
     Kind.INCOMPLETE_CODE: Rule((Handling.HAND_OVER_VERSION,)),
     Kind.MISSING_FIELD: Rule((Handling.HAND_OVER_SETTLED,)),
     Kind.LOST_FIELD: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
+    Kind.UNREAD_OUTBOX: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
     Kind.RESTORED: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
     Kind.RESTORED_TIMER: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
     Kind.RESTORED_SIGNAL: Rule((Handling.WITHHOLD,), ends_with_epoch=True),

@@ -29,6 +29,8 @@ def wait(kind: str) -> Flow[str | None]:
     """Return the signal if it beats a short timer of this kind."""
     if kind == "race":
         return (yield from Race("answer", go=GO, due=Sleep("1ms"))).value
+    if kind == "direct":
+        return (yield from ReceiveSignal("go", str, outbox=False).timeout("1ms"))
     if kind == "zero":
         yield from Sleep("1ms")
         return (yield from GO.timeout("0s"))

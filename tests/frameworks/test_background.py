@@ -120,8 +120,8 @@ def test_a_purge_skips_a_replica(shop, monkeypatch, caplog):
     engine, statements = sa.create_engine(url), []
     sa.event.listen(engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
     with node_of(Transactions(engine, purge_after="20ms")) as node:
-        until(lambda: sum(each.startswith("DELETE") for each in statements) > 3)
-        assert "cannot purge" not in caplog.text
+        until(lambda: sum(each.startswith(("INSERT", "DELETE")) for each in statements) > 3)
+        assert "cannot" not in caplog.text
         assert not [each for each in node.status().warnings if "read-only" in each.text]
         shop.query("alter table raftoral_outbox rename column state to other")
         until(lambda: "transactional activities in the database " in caplog.text)

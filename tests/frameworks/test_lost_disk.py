@@ -85,8 +85,8 @@ def commit(shop, method, *args, **options):
 
 
 def notes(node, code):
-    """Return the notes with a code."""
-    return [each for each in node.status().warnings if (each.code, each.severity) == (code, "note")]
+    """Return the findings with a code."""
+    return [each for each in node.status().warnings if each.code == code]
 
 
 def has_timer(node, run_id):

@@ -8,10 +8,11 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from raftoral import InvalidInput, cli
+from raftoral import InvalidInput, cli, formats
 from raftoral.replay.history import TimerStarted, is_kind
 from raftoral.runtime import engine
 from raftoral.runtime.execution.driver import outbox_questions
+from raftoral.runtime.execution.restores import redelivery
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import audit, other_clusters, outbox, relay
 from tests.frameworks import deadlines
@@ -216,20 +217,65 @@ def test_timers_that_are_due_by_an_answer_ask_no_more(shop, monkeypatch):
     assert len(asked) == 1
 
 
-def test_timers_fire_after_a_long_outage(shop, monkeypatch, caplog):
-    """That is logged once, and later timers wait again once the outbox works."""
-    monkeypatch.setattr(outbox_questions, "CHECK_EVERY_S", 0.02)
-    with node_of([shop.sql]) as node:
-        shop.cut_off(node)
-        caplog.clear()
-        assert [node.run(wait, "timeout") for _ in range(3)] == [None] * 3
-        assert caplog.text.count(GIVEN_UP) == 1
+def is_parked(node, run_id):
+    """Return whether a run is parked before a timer that waits for an outbox."""
+    return node.show(run_id).park_code == "unread_outbox"
+
+
+@pytest.mark.parametrize("is_upgraded", [True, False])
+def test_a_run_parks_before_its_timer_in_a_long_outage(shop, tmp_path, monkeypatch, is_upgraded):
+    """A resume, a direct signal, a cancellation or the database's return ends that, and a restart does not."""
+    monkeypatch.setattr(outbox_questions, "CHECK_EVERY_S", 0.01)
+    if not is_upgraded:
+        monkeypatch.setitem(formats.FEATURES, "unread_outbox", 99)
+    ids = "resumed", "direct", "cancelled", "signalled", "silent"
+    shop.is_cut_off = True
+    shop.send("signalled", "go", "in time")
+    with node_of([shop.sql], data=tmp_path / "data") as node:
+        for run_id in ids:
+            node.start(wait, "race" if run_id == "silent" else "timeout", id=run_id)
+        until(lambda: all(is_parked(node, each) for each in ids))
+        assert node.run(wait, "direct") is None
+        node.signal("direct", "go", "direct")
+        node.cancel("cancelled")
+        until(lambda: node.show("direct").result == "direct")
+        until(lambda: node.show("cancelled").status == "cancelled")
+    monkeypatch.setattr(outbox_questions, "OUTAGE_CHECKS", 10**6)
+    shop.failures = 0
+    with node_of([shop.sql], data=tmp_path / "data") as node:
+        until(lambda: questions(node).has_failed and len(questions(node).open) == 3)
+        assert is_parked(node, "resumed")
+        node.resume("resumed")
+        assert node.wait("resumed", 30).status == "completed"
+        assert is_parked(node, "signalled")
         shop.is_cut_off = False
-        until(lambda: questions(node)._checks_left > 0)
-        assert not questions(node)._is_logged
+        until(lambda: all(node.show(each).status == "completed" for each in ids[3:]))
+        assert [node.show(each).result for each in ids[3:]] == ["in time", None]
 
 
-def test_a_new_cluster_needs_no_database(shop, monkeypatch, caplog):
+def test_a_restored_run_parks_before_any_timer_until_its_outbox_is_read(
+    shop, tmp_path, monkeypatch
+):
+    """A lost signal could have led to its cancellation."""
+    monkeypatch.setattr(redelivery, "WAIT_S", 0.05)
+    monkeypatch.setattr(relay, "REACTION_S", 0)
+    with node_of([shop.sql], data=tmp_path / "lost") as node, frozen_timers():
+        for run_id in "ab":
+            node.start(nap, id=run_id)
+            until(partial(has_timer, node, run_id))
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    restore_open(tmp_path / "backup", tmp_path / "restored")
+    shop.is_cut_off = True
+    with node_of([shop.sql], data=tmp_path / "restored") as node:
+        until(lambda: is_parked(node, "a") and is_parked(node, "b"))
+        node.resume("a")
+        assert node.wait("a", 30).status == "completed"
+        assert is_parked(node, "b")
+        shop.is_cut_off = False
+        until(lambda: node.show("b").status == "completed")
+
+
+def test_a_cluster_in_memory_needs_no_database(shop, monkeypatch, caplog):
     """Its timers do not wait for an outbox that it has never read."""
     monkeypatch.setattr(outbox_questions, "OUTAGE_CHECKS", 10**6)
     shop.is_cut_off = True

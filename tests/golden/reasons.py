@@ -47,5 +47,6 @@ PARKS = [
     ("restored_signal", 1, restored_runs.signal_reason(1)),
     ("closed", 1, restored_runs.CLOSED_REASON),
     ("restored", 1, "the cluster was restored, and the lost one took another path"),
+    ("unread_outbox", 1, "a timer is due, but an outbox is not being delivered: it may hold"),
     ("stalled", 1, "it has stalled: it waits for nothing"),
 ]

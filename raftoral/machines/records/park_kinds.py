@@ -25,6 +25,7 @@ class Kind(StrEnum):
     STALLED = auto()
     TARGET_VERSION = auto()
     LOST_FIELD = auto()
+    UNREAD_OUTBOX = auto()
     RESTORED = auto()
     RESTORED_STEP = auto()
     RESTORED_TIMER = auto()
@@ -49,6 +50,7 @@ AWAITING_RESUME: Final = frozenset({Kind.RESTORED_TIMER, Kind.RESTORED_SIGNAL, K
 """The run is parked only before a timer, a signal or a step, and is otherwise healthy."""
 AFTER_RESTORE: Final = AWAITING_RESUME | {Kind.RESTORED, Kind.RESTORED_STEP}
 
+UNREAD_OUTBOX: Final = "a timer is due, but an outbox is not being delivered: "
 _RESTORED: Final = "the cluster was restored, and "
 _BY_PREFIX: Final = {
     NOBODY_YET: Kind.UNASSIGNED,
@@ -63,6 +65,7 @@ _BY_PREFIX: Final = {
     "its workflow code may be what ends the nodes' processes: ": Kind.CRASHING_CODE,
     "it cannot start: ": Kind.REFUSED_START,
     "it has stalled: ": Kind.STALLED,
+    UNREAD_OUTBOX: Kind.UNREAD_OUTBOX,
 }
 """The first prefix that matches applies."""
 _REFUSED_STEP: Final = re.compile(r"activity .+? \(step `(?!undo/)")

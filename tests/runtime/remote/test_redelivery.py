@@ -44,10 +44,16 @@ async def test_timers_wait_for_a_pass_over_each_outbox_at_any_node(tmp_path):
 
 @in_virtual_time
 async def test_a_cluster_gives_up_on_an_outbox_once(tmp_path, monkeypatch):
-    """The next process of a node does not wait for it again."""
+    """Only an operator does that. The next process of a node does not wait for it again."""
     monkeypatch.setattr(redelivery, "WAIT_S", 3)
     async with cluster(tmp_path) as site:
         fired = await waiting_timer(site.engines[0], "retired")
+        await fired.wait()
+        own = site.engines[0].redelivery
+        assert (own.is_overdue, own.is_done) == (True, False)
+        fired.clear()
+        own.when_done(fired.set)
+        own.give_up_on_workers()
         await fired.wait()
         fired.clear()
         restarted = redelivery.Redelivery(0)

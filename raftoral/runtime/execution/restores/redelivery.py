@@ -1,11 +1,13 @@
 """Tracks whether the outboxes have been delivered once: a node's own since its start, and workers' since the restore.
 
 The timers of restored runs wait for that, since a signal that the lost cluster received in time is among those rows.
+After `WAIT_S`, their runs park; see `raftoral.owner.outbox_timers`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.base.routing import Routing
 
 WAIT_S: Final = 60.0
-"""The longest that timers wait, because a database may be down, or no worker may start."""
+"""How long timers wait before an operator is asked, because a database may be down, or no worker may start."""
 
 REOPENING_S: Final = 2.0
 """How long timers wait after the reopening. A signal that waited for it may yet cancel a child whose timer is due."""
@@ -32,6 +34,8 @@ class Redelivery:
     """The first pass over the outboxes, as one node knows it. All methods must be called on the node's loop."""
 
     def __init__(self, databases: int) -> None:
+        self._has_started = self._has_waited_long = False
+        self._is_given_up = self._is_reopening = False
         self._remaining = databases
         self._has_outboxes = databases > 0
         self._waiting: list[Callable[[], None]] = []
@@ -49,16 +53,26 @@ class Redelivery:
         # Read at the first restored run, since a joining node has no state of group 0 before.
         if self._routing is not None and not worker_outboxes.clusters(self._routing.topology):
             self._routing = None
-        return self._remaining <= 0 and self._routing is None
+        return self._remaining <= 0 and self._routing is None and not self._is_reopening
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether timers have waited for an outbox for `WAIT_S`."""
+        return self._has_waited_long and self._remaining > 0
 
     def when_done(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` when `is_done` becomes true."""
-        if not self._waiting:
-            asyncio.get_running_loop().call_later(WAIT_S, self._finish)
+        """Call ``callback`` once, when `is_done` or `is_overdue` may have become true."""
+        if not self._has_started:
+            self._has_started = True
+            asyncio.get_running_loop().call_later(WAIT_S, self._on_overdue)
         self._waiting.append(callback)
         if (routing := self._routing) is not None:
             self._routing, self._remaining = None, self._remaining + 1
             self._task = asyncio.create_task(self._wait_for_workers(routing))
+
+    def give_up_on_workers(self) -> None:
+        """Stop waiting for the outboxes of workers, as an operator has decided. One may no longer be in use."""
+        self._is_given_up = True
 
     async def _wait_for_workers(self, routing: Routing) -> None:
         formed = management.cluster(routing.topology)
@@ -69,7 +83,7 @@ class Redelivery:
             recorded = worker_outboxes.clusters(routing.topology)
             return [digest for digest, last in recorded.items() if last != cluster]
 
-        await poll_until(lambda: not awaited(), WAIT_S)
+        await poll_until(lambda: self._is_given_up or not awaited(), math.inf)
         if digests := awaited():
             # Otherwise an outbox that is no longer in use would delay timers after every restart.
             with suppress(RaftoralError):
@@ -82,8 +96,12 @@ class Redelivery:
     def on_reopened(self, topology: Reader) -> None:
         """Let timers wait for `REOPENING_S`, if an outbox may have delivered signals to the closed cluster."""
         if self._has_outboxes or worker_outboxes.clusters(topology):
-            self._remaining = max(self._remaining, 0) + 1
-            asyncio.get_running_loop().call_later(REOPENING_S, self._count_down)
+            self._is_reopening = True
+            asyncio.get_running_loop().call_later(REOPENING_S, self._end_reopening)
+
+    def _end_reopening(self) -> None:
+        self._is_reopening = False
+        self._wake()
 
     def close(self) -> None:
         """Stop waiting for workers."""
@@ -92,14 +110,16 @@ class Redelivery:
 
     async def report(self) -> None:
         """Record that one database has had its pass, or has no outbox."""
-        self._count_down()
-
-    def _count_down(self) -> None:
         self._remaining -= 1
         if self._remaining <= 0:
-            self._finish()
+            self._remaining = 0
+            self._wake()
 
-    def _finish(self) -> None:
-        self._remaining, waiting, self._waiting = 0, self._waiting, []
+    def _on_overdue(self) -> None:
+        self._has_waited_long = True
+        self._wake()
+
+    def _wake(self) -> None:
+        waiting, self._waiting = self._waiting, []
         for callback in waiting:
             asyncio.get_running_loop().call_soon(callback)
