@@ -7,6 +7,7 @@
 | `text` | columns whose character set cannot hold all text |
 | `calls` | decorating functions, and telling calls apart |
 | `steps` | an attempt or a probe of a step |
+| `keepalives` | noticing a dead server |
 | `outside_writes` | refusing a step's writes through other connections |
 | `worker` | background calls of a database, with a deadline |
 | `abandoned` | ending this process's transactions of abandoned attempts |

@@ -1,0 +1,49 @@
+"""Makes a step's connection notice within a minute that its server's machine is gone.
+
+The system's default takes over two hours. Unlike a timeout, a keepalive ends no step that is only slow.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from typing import Any, Final
+from weakref import WeakSet
+
+_IDLE: Final = getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", 0)
+_SYSTEM_IDLE_S: Final = 7200
+IDLE_S, INTERVAL_S, PROBES = 30, 10, 3
+
+_seen: Final[WeakSet[Any]] = WeakSet()
+
+
+def shorten(driver: Any) -> None:
+    """Set the keepalive of a driver's connection, unless the application or the system's operator has chosen one."""
+    with suppress(
+        Exception
+    ):  # It may be closed, no TCP connection, or of a driver that is not known here.
+        if driver in _seen:
+            return
+        _seen.add(driver)
+        if type(driver).__module__.startswith("psycopg"):
+            # libpq turns it on, unless the application says otherwise.
+            with socket.fromfd(driver.fileno(), socket.AF_INET, socket.SOCK_STREAM) as duplicate:
+                _set_times(duplicate)
+        else:
+            own = _socket_of(driver)
+            _set_times(own)
+            own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+
+def _socket_of(driver: Any) -> Any:
+    """Return the socket of asyncpg, pg8000 or PyMySQL. None of them has a public way to it."""
+    if (transport := getattr(driver, "_transport", None)) is not None:
+        return transport.get_extra_info("socket")
+    return getattr(driver, "_usock", None) or getattr(driver, "_sock", None)
+
+
+def _set_times(connected: Any) -> None:
+    if connected.getsockopt(socket.IPPROTO_TCP, _IDLE) >= _SYSTEM_IDLE_S:
+        connected.setsockopt(socket.IPPROTO_TCP, _IDLE, IDLE_S)
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, INTERVAL_S)
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
