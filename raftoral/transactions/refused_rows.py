@@ -43,18 +43,28 @@ class RefusedRow(NamedTuple):
     run_id: str
     error: str
 
+    @property
+    def is_late(self) -> bool:
+        """Whether it is a signal whose run had ended."""
+        return self.kind == SIGNAL and self.error in ("RunEnded", "ResultExpired")
+
     def __str__(self) -> str:
         return f"{self.id} ({self.kind} of {self.run_id})"
 
 
 def find(database: Database, since: int, *, resendable: bool, limit: int = 0) -> list[RefusedRow]:
-    """Return the resendable rows that were refused ``since`` that time, or all other refused rows; newest first."""
+    """Return the resendable rows that were refused ``since`` that time, or all other refused rows.
+
+    The newest come first, but late signals last, so that they push no other row beyond the ``limit``.
+    """
     sql = (
         "SELECT r.id, r.kind, r.run_id, r.error FROM {outbox} r WHERE r.state = :state "
-        f"AND CASE WHEN {_IS_RESENDABLE} THEN 1 ELSE 0 END = {resendable:d} ORDER BY r.id DESC "
-        + (first_rows(database, limit) if limit else "")
+        f"AND CASE WHEN {_IS_RESENDABLE} THEN 1 ELSE 0 END = {resendable:d} "
+        "ORDER BY CASE WHEN r.kind = :kind2 AND (r.error LIKE :error3 OR r.error LIKE :error4) THEN 1 ELSE 0 END, "
+        "r.id DESC " + (first_rows(database, limit) if limit else "")
     )
     values = {"kind1": START, "kind2": SIGNAL, "error1": "UnknownRun%", "error2": "RunConflict%"}
+    values |= {"error3": "RunEnded%", "error4": "ResultExpired%"}
     found = database.execute(sql, state=REFUSED, updated_at=since, **values).rows
     return [
         RefusedRow(id, kind, run_id, (error or REFUSED).partition(":")[0])

@@ -284,6 +284,22 @@ def test_a_cluster_in_memory_needs_no_database(shop, monkeypatch, caplog):
     assert caplog.text.count(GIVEN_UP) == 1
 
 
+def test_a_refused_row_needs_attention_unless_its_run_had_ended(shop, monkeypatch):
+    """Deleting the row ends that."""
+    monkeypatch.setattr(relay, "UNKNOWN_RUN_S", 0.0)
+    with node_of([shop.sql]) as node:
+        node.run(wait, "timeout", id="ended")
+        for run_id in ("ended", "unknown"):
+            shop.send(run_id, "go", "hello")
+        (late,) = until(lambda: warnings(node, "late_signals"))
+        (listed,) = until(lambda: node.attention().warnings)
+        assert (late.severity, listed.severity, listed.code) == ("note", "warning", "refused_rows")
+        assert listed.text.endswith("2 (signal of unknown)")
+        assert warnings(node, "refused_rows") == [listed]
+        shop.query("delete from raftoral_outbox where run_id = 'unknown'")
+        until(lambda: not node.attention().warnings)
+
+
 def test_a_repeated_id_is_delivered_after_its_run_is_deleted(shop):
     """Another id is refused, as is an empty one."""
     with node_of([shop.sql]) as node, frozen_timers():

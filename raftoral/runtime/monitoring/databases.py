@@ -1,0 +1,23 @@
+"""Turns what the nodes have noted about the application's databases into findings."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.interface.views import WarningView
+from raftoral.runtime.control.database_notes import WARNINGS
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.ids import NodeId
+    from raftoral.runtime.monitoring.symptoms import Symptoms
+
+
+def database_warnings(symptoms: Mapping[NodeId, Symptoms]) -> list[WarningView]:
+    """Return each note once, however many nodes have it."""
+    notes = {tuple(row) for each in symptoms.values() for row in each.notes}
+    return [
+        WarningView(code, "warning" if code in WARNINGS else "note", text, hint)
+        for code, text, hint, *_ in sorted(notes)
+    ]
