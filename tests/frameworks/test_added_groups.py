@@ -5,6 +5,7 @@ after that backup, while the application's database keeps what the lost cluster 
 """
 
 import asyncio
+import threading
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -100,11 +101,13 @@ def test_a_recovery_without_an_added_group_gets_only_its_rows_again(bank, tmp_pa
 def test_a_worker_that_outlives_its_cluster_delivers_the_lost_rows_again(bank):
     """Only the worker has the database, so it must notice the restore itself."""
     workflows, api = Registry(workflows=[payment, credit]), {"http": free_address(), "trust": "all"}
+    has_worker = threading.Event()
 
     def story():
         with bank.node(None, workflows, **api) as node:
             backup = bank.backup(node)
             node.grow_groups(4)
+            assert has_worker.wait(60)
             lost = bank.release(bank.start("lost", 4))
             bank.settle(node)
         with bank.node(backup, workflows, **api):
@@ -114,6 +117,7 @@ def test_a_worker_that_outlives_its_cluster_delivers_the_lost_rows_again(bank):
     async def main():
         played = asyncio.create_task(asyncio.to_thread(story))
         async with Worker(bank.registry(), f"http://{api['http']}", stop_grace=0):
+            has_worker.set()
             await played
 
     asyncio.run(main())
