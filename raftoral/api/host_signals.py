@@ -15,6 +15,7 @@ import signal
 import threading
 import time
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftoral.api import gunicorn
@@ -89,16 +90,29 @@ def _chained(number: signal.Signals, on_signal: Callable[[], None]) -> Iterator[
         yield
         return
 
-    def handler(received: int, frame: FrameType | None) -> None:
-        on_signal()
-        host_handler(received, frame)
-
+    handler = _Handler(on_signal, host_handler)
     _replace_python_handler(number, handler)
     try:
         yield
     finally:
+        handler.is_over = True
         if signal.getsignal(number) is handler:  # The host may have installed another meanwhile.
+            while isinstance(host_handler, _Handler) and host_handler.is_over:
+                host_handler = host_handler.next  # Two nodes have stopped at the same time.
             _replace_python_handler(number, host_handler)
+
+
+@dataclass(eq=False)
+class _Handler:
+    """A signal handler in front of another."""
+
+    on_signal: Callable[[], None]
+    next: Callable[[int, FrameType | None], object]
+    is_over: bool = False
+
+    def __call__(self, received: int, frame: FrameType | None) -> None:
+        self.on_signal()
+        self.next(received, frame)
 
 
 def _replace_python_handler(

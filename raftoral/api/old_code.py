@@ -35,8 +35,8 @@ def check_own_holder(data: str, held: Registry, new: Registry, *, dev: bool) -> 
 
 
 def _functions_of(registry: Registry) -> set[object]:
-    members = (*registry.workflows.values(), *registry.activities.values())
-    return {each.function for each in members}
+    workflows = {each.function for each in registry.workflows.values()}
+    return {*workflows, *(each.function for each in registry.activities.values())}
 
 
 def check_other_holder(data: str, process: str, *, dev: bool) -> None:

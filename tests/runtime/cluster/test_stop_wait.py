@@ -119,3 +119,16 @@ def test_a_further_signal_cuts_the_wait(monkeypatch, same_signal_s, cuts):
     finally:
         signal.signal(signal.SIGTERM, before)
     assert (seen, cut) == ([True], cuts)
+
+
+def test_overlapping_stops_restore_the_hosts_handler():
+    """The first one ends first."""
+    before = signal.signal(signal.SIGTERM, handler := lambda *_: None)
+    try:
+        first, second = host_signals.cut_by_signal(bool), host_signals.cut_by_signal(bool)
+        first.__enter__()
+        with second:
+            first.__exit__(None, None, None)
+        assert signal.getsignal(signal.SIGTERM) is handler
+    finally:
+        signal.signal(signal.SIGTERM, before)
