@@ -300,6 +300,7 @@ def test_serialization_failures_are_retried_within_bounds(request, monkeypatch):
     @backend.sql.transactional(isolation="serializable")
     def write(connection, item):
         if conflicts and conflicts.pop():
+            # raftoral: allow RPY38 because it stands for another process
             backend.query("update items set item = item")
         connection.execute(sa.text("update items set item = item || :item"), {"item": item})
         return connection.scalar(
@@ -364,6 +365,7 @@ def test_an_async_session_starts_a_run(request):
 
     async def start():
         async with backend.sessions.begin() as session:
+            # raftoral: allow RPY38 because the node of other tests may be running
             return await backend.sql.start(session, contract.order, ["x"])
 
     run_id = asyncio.run(start())
