@@ -50,6 +50,9 @@ R = TypeVar("R")
 
 REQUIRED: Any = object()
 
+CLUSTER_CLOSED: Final = "the cluster is closed after a restore"
+"""The start of the error for a change that a closed cluster refuses. A client recognizes it, and does not try again."""
+
 SENDER: Final = "raftoral-sender"
 """The request header that sets `Call.is_command`, with the value ``command``."""
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import Unavailable
 from raftoral.ids import MANAGEMENT
 from raftoral.interface.operations import deletion, lanes, runs, schedules
+from raftoral.interface.operations.base import CLUSTER_CLOSED
 from raftoral.interface.views import WarningView
 from raftoral.machines.children import lineage
 from raftoral.machines.cluster import management, outbox_claims, reopening
@@ -28,7 +29,6 @@ _CHANGES: Final = {
 } - {schedules.PutSchedule, runs.BeatCallback}
 """The operations that change runs. Services declare workflows, schedules and queues when they start, so those pass."""
 
-_CLOSED: Final = "the cluster is closed after a restore"
 _WAY_ON: Final = (
     "Send the lost requests again with `raftoral` commands, and then run `raftoral reopen`"
 )
@@ -58,7 +58,7 @@ class Gate:
         await self._routing.barrier(MANAGEMENT)  # Another node may have reopened it.
         if reopening.read(self._routing.topology).is_closed and not await self._only_joins(op):
             raise Unavailable(
-                f"{_CLOSED}, so it takes no changes from applications. {_WAY_ON}"
+                f"{CLUSTER_CLOSED}, so it takes no changes from applications. {_WAY_ON}"
             ).quoting("")
 
     async def _only_joins(self, op: Operation[Any]) -> bool:
@@ -91,7 +91,7 @@ def closed_warnings(topology: Reader) -> list[WarningView]:
         for label in outbox_claims.held_labels(topology)
     ]
     if reopening.read(topology).is_closed:
-        text = f"{_CLOSED}: steps, timers and schedules wait, and applications can only read"
+        text = f"{CLUSTER_CLOSED}: steps, timers and schedules wait, and applications can only read"
         warnings.append(WarningView("closed", "warning", text, _WAY_ON))
     return warnings
 

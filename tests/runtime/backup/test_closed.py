@@ -114,8 +114,8 @@ def test_nothing_happens_until_the_reopening_and_then_everything_does(data, caps
 
 
 def test_applications_can_read_and_declare_but_change_no_run(data):
-    """Also from another process. The start of an existing run is no change."""
-    with node_of(data) as node, Client(f"unix:{socket_of(data)}", patience=0) as other:
+    """A client does not wait for it. The start of an existing run is no change."""
+    with node_of(data) as node, Client(f"unix:{socket_of(data)}", patience=3600) as other:
         for caller in (node, other):
             changes = [
                 lambda on: on.start(parcel, "new"),
