@@ -53,4 +53,7 @@ def fit_id(text: str) -> str:
 
 
 SCRATCH_CLUSTER: Final = "tmp"
-"""Starts the id of a cluster that was founded in memory or for development. Other ids are hexadecimal."""
+"""Starts the id of a cluster that was founded in memory, for development or in a `TEST_FOLDER`."""
+
+TEST_FOLDER: Final = "raftoral-test-"
+"""Starts the name of the temporary data folder that a node gets in Django's tests."""

@@ -70,6 +70,24 @@ def test_a_node_that_starts_during_discovery_leaves_the_real_database_alone(tmp_
     check_discovery(site, "test-db")
 
 
+OWN_RUNNER = """
+from django.test.runner import DiscoverRunner
+
+class Runner(DiscoverRunner):
+    def setup_databases(self, **options):
+        return super().setup_databases(**options)
+"""
+
+
+def test_so_does_a_node_under_a_runner_that_sets_up_the_databases_itself(tmp_path):
+    """The real outbox has no receipt that could hold it."""
+    settings = f"{SETTINGS}TEST_RUNNER = 'shop.runner.Runner'"
+    site = new_site(tmp_path, settings=settings, test_orders=DISCOVERED)
+    (tmp_path / "shop/runner.py").write_text(OWN_RUNNER)
+    enqueue_for_real(site)
+    check_discovery(site, "test-db")
+
+
 def test_so_does_a_node_of_app_config_that_a_test_module_uses(tmp_path):
     """Its start is deferred until that first call."""
     test_orders = DISCOVERED.replace("node.start()", "node.definitions()")
@@ -145,7 +163,8 @@ def test_a_test_on_the_configured_database_gets_its_run(tmp_path):
     test_orders = test_orders.replace("from django.test", "from unittest")
     site = new_site(tmp_path, settings=SETTINGS, test_orders=test_orders)
     site.run("-m", "django", "migrate")
-    check_discovery(site, "db")
+    for _ in range(2):  # The first cluster's receipt does not hold the second one's outbox.
+        check_discovery(site, "db")
 
 
 SHARING = """
