@@ -58,13 +58,13 @@ class OutboxClaim:
         return await self._node.with_receipts(lambda each: each.claim_outbox(table, label, verdict))
 
     async def _read_receipts(self, caller: BackgroundCaller) -> str:
-        """Return what the table says. The clusters that this one was restored from count as itself."""
+        """Return what the table says."""
         found = {split_receiver(each)[0] for each, *_ in await caller.execute(outbox.receivers)}
         if not found:
             return UNKNOWN
-        own = {await self._node.with_receipts(lambda each: each.cluster())}
-        if restores := await self._node.with_receipts(lambda each: each.restores()):
-            own.update(*restores.sources)
-        if found & own:
+        if await self._node.with_receipts(lambda each: each.cluster()) in found:
+            return OWN
+        # An earlier restore of its backup may have replaced all receipts. It starts closed instead.
+        if await self._node.with_receipts(lambda each: each.restores()):
             return OWN
         return UNKNOWN if all(each.startswith(SCRATCH_CLUSTER) for each in found) else HELD
