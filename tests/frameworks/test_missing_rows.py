@@ -777,13 +777,13 @@ def test_a_start_does_not_join_the_run_of_a_lost_row(bank, compare):
 
 def test_a_purge_from_before_the_option_is_no_loss(new_bank, compare):
     """It has left no marker. The steps from that time are not watched either."""
-    bank = new_bank("sqlite", None)
+    bank = new_bank("sqlite", "ignore")
     with bank.running() as node:
         send_start(bank, "a", "a")
         until(bank.ledger)
         bank.sql.purge(node, older_than="0s")
     bank.query("delete from raftoral_results")
-    bank.sql._service.watched = bank.sql._service
+    bank.sql._service._ignores_losses = False
     with bank.running():
         compare()
         assert send_start(bank, "a", "a") == ["delivered", None]
