@@ -196,7 +196,8 @@ def test_all_nodes_of_an_example_have_the_same_settings_but_their_address(exampl
     for machine in example():
         given = {"config": str(DEPLOY / "raftoral.toml")} if example is systemd else {}
         found = {each.setting.name: each.value for each in find(given, machine.environment)}
-        assert found["stop_grace"] + 1 < machine.grace_s
+        assert found["stop_grace"] is None
+        assert machine.grace_s >= 60
         assert found["advertise"] in found["join"]
         assert found["expect"] == len(found["join"]) == len(example())
         seen.append({**found, "advertise": "", "name": "", "zone": ""})

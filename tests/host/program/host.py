@@ -32,7 +32,7 @@ logging.getLogger("uvicorn.access").addHandler(logging.FileHandler("access.log")
 of_import = contextvars.ContextVar("of_import", default="")
 of_last_call = contextvars.ContextVar("of_last_call", default="")
 of_import.set("set")
-decimal.getcontext().rounding = decimal.ROUND_HALF_UP
+decimal.getcontext().capitals = 0
 failed_call, surroundings = [], {}
 
 
@@ -150,7 +150,7 @@ def probe(path, fails):
         "the log": Path("app.log").read_text().count(f"called on {path}."),
         "context variables that the import has set": of_import.get(),
         "context variables that an earlier call has set": of_last_call.get(),
-        "the import's `decimal` context": decimal.getcontext().rounding,
+        "the import's `decimal` context": decimal.getcontext().capitals,
         "the main thread": threading.current_thread() is threading.main_thread(),
         "a new thread is no daemon": not threading.Thread().daemon,
         "the working folder": str(Path.cwd()),

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from types import SimpleNamespace
 
 from raftoral import DefinitionRefused
@@ -88,6 +89,10 @@ def write_app(folder, *edits):
 
 class Hotel(Pods):
     """Nodes that run the application."""
+
+    def __init__(self, *args, **settings):
+        """A restart interrupts any attempt."""
+        super().__init__(*args, **{"stop_grace": timedelta(seconds=8)} | settings)
 
     def code(self, *edits):
         """Return the registry of an edited application."""
