@@ -195,6 +195,7 @@ def test_the_offset_stays_with_the_data(tmp_path, capsys):
                 async with node_of(folder):
                     pass
             async with node_of(folder, dev=True) as node:
+                await node.reopen()
                 assert (await node.show_clock()).offset_ms == 30 * DAY
                 assert (await node.advance_clock(to="r")).by_ms < DAY
                 assert (await node.wait("r", 20)).result == 2
