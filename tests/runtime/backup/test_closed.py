@@ -22,6 +22,7 @@ from raftoral import (
     durable,
 )
 from raftoral.transport.unix import socket_of
+from tests.frameworks.test_redelivery import takes_new_runs
 from tests.restoring import as_operator, restore
 from tests.runtime.backup.overdue_timers import has_started_timer
 from tests.waiting import until
@@ -164,3 +165,33 @@ def test_recover_closes_unless_it_is_told_to_reopen(data, option):
     assert command("recover", "--data", old, "--force-new-cluster", *option) == 0
     with node_of(old) as node:
         assert node.reopen() == (not option)
+
+
+def ship_below(depth: int) -> Flow[None]:
+    """Ship at the bottom of so many children."""
+    if depth:
+        yield from CallWorkflow("inner", "parcel", depth - 1)
+    else:
+        yield from Compute("ship", ship, "below").queue("dock")
+
+
+def test_runs_that_wait_for_the_reopening_do_not_count_against_their_version(tmp_path):
+    """Otherwise a restore would roll a canary back. One of them is a child."""
+
+    def on_two_versions(data):
+        versions = [
+            durable("parcel", version=number, since=number)(ship_below) for number in (1, 2)
+        ]
+        return BlockingNode(Registry.of(*versions), data=data, listen="127.0.0.1:0", groups=1)
+
+    with on_two_versions(tmp_path / "old") as node:
+        until(lambda: takes_new_runs(node, durable("parcel", version=2)(ship_below)))
+        node.set_queue("dock", concurrency=0)
+        node.start("parcel", 1, id="parent")
+        until(lambda: node.queues()[0].waiting)
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    restore(tmp_path / "backup", tmp_path / "new")
+    with on_two_versions(tmp_path / "new") as node:
+        until(lambda: codes(node))
+        canary = node.compare_versions("parcel", 2).canary
+        assert (canary.started, canary.parked) == (2, 0)
