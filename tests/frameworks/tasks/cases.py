@@ -826,8 +826,9 @@ def test_a_call_that_a_rollback_cannot_take_back_is_refused(surroundings):
             Message.objects.filter(id=0).update(error="")
             with suppress(ZeroDivisionError), transaction.atomic():
                 raise ZeroDivisionError
-            with pytest.raises(UsageError, match="has written"):
-                run.resume()
+            for call in (run.resume, lambda: node.put_schedule("a", order, when="every 1h")):
+                with pytest.raises(UsageError, match="has written"):
+                    call()
             assert run.status().status == "paused"
             node.start(order)  # raftoral: allow RPY38 because it should outlive a rollback
         with transaction.atomic():
