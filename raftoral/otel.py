@@ -15,12 +15,13 @@ import time
 from bisect import bisect_left
 from contextlib import contextmanager
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.registry.interceptors import Interceptor
 from raftoral.replay import child_ids
 from raftoral.replay import history as h
+from raftoral.replay.activity.questions import is_wait
 from raftoral.replay.display.describe import describe_call
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.errors.failures import as_error
@@ -306,7 +307,8 @@ class _Spans:
             if isinstance(event, h.AttemptFailed):
                 number, failure = event.attempt, event.error
             elif isinstance(event, h.ActivityEnded):
-                number, failure = event.attempts, None if event.ok else event.value  # type: ignore[assignment]
+                has_failed = not (event.ok or is_wait(event.value))
+                number, failure = event.attempts, cast("Any", event.value if has_failed else None)
             else:
                 start = at if isinstance(event, h.StepResolved) else start
                 continue

@@ -13,6 +13,7 @@ from raftoral.errors import CorruptionError
 from raftoral.interface.secrecy import Public, Secret  # noqa: TC001 - redaction reads the annotations
 from raftoral.interface.views import ErrorView
 from raftoral.replay import history
+from raftoral.replay.activity.questions import is_wait, questions_of
 from raftoral.replay.display.describe import step_name
 from raftoral.replay.errors.failures import as_error
 
@@ -79,9 +80,11 @@ def _row(number: int, at: int, event: history.Event) -> EventRow:
     values: dict[str, Any] = {key: fields[key] for key in _SHOWN if key in fields}
     name, outcome = fields.get("name", ""), fields.get("status", "")
     if "error" in fields or fields.get("ok") is False:
-        outcome = "failed"
+        outcome = "waits" if is_wait(fields.get("value")) else "failed"
     if isinstance(event, _WITH_RESULT):
         values = {"result" if outcome in ("", "completed") else "error": event.value}
+    if outcome == "waits":
+        values = {"questions": questions_of(values["error"])}
     if "error" in values:
         values["error"] = ErrorView.of(as_error(values["error"]))
     if type(event) is history.ActivityEnded:

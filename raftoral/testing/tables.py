@@ -66,6 +66,7 @@ class Tables:
             self._calls.pop((run.id, wait.path), None)
             if marked and results.is_used:
                 self._calls[run.id, wait.path] = partial(marked[0], *untouched[0], **untouched[1])
+        context.memory.check_result()
         warn_of_dropped_calls(context)
         return result
 

@@ -20,6 +20,7 @@ from raftoral.interface.explanations import duration_text
 from raftoral.interface.views import BranchView, LaneView, PartView, ReplayView, StopView
 from raftoral.replay import history as h
 from raftoral.replay.activity.agent_parts import without_digests
+from raftoral.replay.activity.questions import is_wait
 from raftoral.replay.display.describe import (
     describe,
     error_line,
@@ -345,6 +346,8 @@ def _event_mark(event: h.Event) -> str:
     """Return "retry" for a failed attempt, "failed" for another failure, and otherwise ""."""
     if isinstance(event, h.AttemptFailed):
         return "retry"
+    if isinstance(event, h.ActivityEnded) and is_wait(event.value):
+        return ""
     has_failed = not getattr(event, "ok", True) or getattr(event, "status", "") == "failed"
     return "failed" if has_failed else ""
 
@@ -373,6 +376,8 @@ def _title_and_detail(event: h.Event, name: str, notation: Notation) -> tuple[st
         case h.ActivityEnded() | h.ChildEnded() | h.CallbackEnded():
             if event.ok:
                 return f"{name} returned", outcome_text(event, notation, VALUE_WIDTH)
+            if is_wait(event.value):
+                return f"{name} {outcome_text(event, notation)}", ""
             return f"{name} failed", error_line(as_error(event.value), notation)
         case h.TimerStarted() | h.TimerFired():
             timer = TIMEOUT if name == TIMEOUT else f"timer of {name}"

@@ -16,7 +16,7 @@ class Engine:
     name = "Raftoral"
 
     def __init__(self, **options):
-        self._options = {"stored_capabilities": False} | options
+        self._options = {"by": "prompt", "stored_capabilities": False} | options
 
     def durability(self):
         """Return the capability. The suite reads the engine's description from it."""

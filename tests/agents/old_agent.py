@@ -33,7 +33,7 @@ def build(done, *, is_down=False, instructions="Be kind."):
         FunctionModel(respond),
         name="desk",
         instructions=instructions,
-        capabilities=[Durable(), *hooks],
+        capabilities=[Durable(by="prompt"), *hooks],
     )
 
     @agent.tool

@@ -23,7 +23,6 @@ from raftoral.testing.world import World
 needs_engine = pytest.mark.skipif(
     not hasattr(capabilities, "CapabilityState"), reason="it needs Pydantic AI 2.85"
 )
-with_and_without_by = pytest.mark.parametrize("by", ["prompt", None])
 
 
 def world_of(function, attempts=3):

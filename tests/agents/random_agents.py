@@ -293,7 +293,7 @@ class RandomAgent:
         """If so, a request may be repeated, and then gets the same response."""
         self.has_validator &= not self.is_varying
         self.deps = keying and Deps(seed, self._time("token"), [], [])
-        self.identity = {"deps": self.deps, "metadata": {"round": 1}} if keying else {}
+        self.identity = {"deps": self.deps, "metadata": {"round": 1}}
 
     def _time(self, place):
         """Return a text that differs in each attempt, if ``place`` varies. Models ignore it."""
@@ -304,7 +304,7 @@ class RandomAgent:
 
     def _durable(self):
         if not self.keying:
-            return Reordering(stored_capabilities=self.stores_capabilities)
+            return Reordering(by="metadata.round", stored_capabilities=self.stores_capabilities)
         return Reordering(
             by=self.keying.by,
             stored_capabilities=self.stores_capabilities,

@@ -21,10 +21,8 @@ from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart
 
 from raftoral import UsageError, current_attempt, remember
 from raftoral.agents import Durable
-from raftoral.replay.rules import CURRENT, RELEASE_0_5
 from tests.agents.playing import Scripted, attempt_with
 
-both_rules = pytest.mark.parametrize("rules", [RELEASE_0_5, CURRENT], ids=["0.5", "current"])
 RESUMED = {
     "message_history": [
         ModelRequest.user_text_prompt("go"),
@@ -40,7 +38,7 @@ class Watched(Durable):
     """Notes the arguments of each call, and lets that of the tool ``late`` arrive last."""
 
     def __init__(self, late, seen):
-        super().__init__()
+        super().__init__(by="prompt")
         self.late, self.seen = late, seen
 
     async def wrap_tool_execute(self, ctx, *, call, args, **rest):
@@ -54,8 +52,8 @@ class Watched(Durable):
 class Trip:
     """Makes attempts of a turn that calls ``book`` and ``pay``, and returns their results as the model read them."""
 
-    def __init__(self, rules=CURRENT):
-        self.rules, self.parts, self.keys = rules, {}, []
+    def __init__(self):
+        self.parts, self.keys = {}, []
         self.loses_results, self.arguments = False, []
 
     async def _tool(self, amount: int = 1) -> str:
@@ -73,7 +71,7 @@ class Trip:
             tools=[Tool(self._tool, name=name, **options) for name in names],
             capabilities=[*hooks, Watched(late, self.arguments)],
         )
-        with attempt_with(self.parts, self.rules):
+        with attempt_with(self.parts):
             return asyncio.run(agent.run(**start)).output
 
 
@@ -96,11 +94,10 @@ def deciding(verdict):
 
 
 @pytest.mark.sampled
-@both_rules
 @pytest.mark.parametrize("order", [("book", "pay"), ("pay", "book")])
-def test_approved_calls_are_found_in_any_order(rules, order):
+def test_approved_calls_are_found_in_any_order(order):
     """Whichever of them arrived first."""
-    trip = Trip(rules)
+    trip = Trip()
     assert [trip.attempt(RESUMED, late=name) for name in order] == [OK, OK]
     assert len(trip.keys) == 2
 
@@ -115,26 +112,15 @@ def test_approved_calls_in_flight_keep_their_keys():
     assert len(trip.keys) > len({*trip.keys}) == 2
 
 
-def test_a_run_of_release_0_5_keeps_its_names():
-    """That release gave this key."""
-    trip = Trip(RELEASE_0_5)
-    trip.attempt(RESUMED, late="book")
-    assert (
-        trip.keys[0]
-        == "run/0/work/trip-QYoAvUJ7zQKCV4yyPuBL_g/request-0/pay-30VJVyfW8igut1E0hzbvHA"
-    )
-
-
 @pytest.mark.sampled
-@both_rules
 @pytest.mark.parametrize(
     ("start", "error"),
     [(FRESH, ModelRetry("no")), (RESUMED, ToolFailed("no"))],
     ids=["fresh", "resumed"],
 )
-def test_a_validator_cannot_reject_a_finished_call(rules, start, error):
+def test_a_validator_cannot_reject_a_finished_call(start, error):
     """What encloses `Durable`, such as instrumentation, still gets validated arguments."""
-    trip = Trip(rules)
+    trip = Trip()
     trip.attempt(start, late="book")
     assert trip.attempt(start, args_validator=raising(error)) == OK
     assert (len(trip.keys), trip.arguments) == (2, [{"amount": 1}] * 4)
@@ -153,17 +139,16 @@ def test_a_rejected_call_stays_rejected(start, error):
 
 
 @pytest.mark.sampled
-@both_rules
 @pytest.mark.parametrize(
     "change",
     [{"names": ["pay"]}, {"names": []}, {"args_validator": raising(ApprovalRequired())}],
     ids=["one is gone", "all are gone", "deferred again"],
 )
-def test_an_approved_call_whose_result_would_be_dropped_parks(rules, change):
+def test_an_approved_call_whose_result_would_be_dropped_parks(change):
     """Until the change is undone."""
-    trip = Trip(rules)
+    trip = Trip()
     trip.attempt(RESUMED)
-    with pytest.raises(UsageError, match=r"finished tools \(book"):
+    with pytest.raises(UsageError, match="book has started"):
         trip.attempt(RESUMED, **change)
     assert (trip.attempt(RESUMED), len(trip.keys)) == (OK, 2)
 
@@ -174,14 +159,14 @@ def test_a_handler_cannot_deny_or_repeat_a_finished_call():
     for amount in (2, 3):
         approval = deciding(ToolApproved(override_args={"amount": amount}))
         assert trip.attempt(FRESH, approval, requires_approval=True) == OK
-    with pytest.raises(UsageError, match=r"finished tools \(book, pay\)"):
+    with pytest.raises(UsageError, match="book has started"):
         trip.attempt(FRESH, deciding(verdict=False), requires_approval=True)
     assert len(trip.keys) == 2
 
 
 def test_a_call_that_defers_while_its_node_stops_is_stored():
     """It has handed its work to another system."""
-    agent = Agent(Scripted(["start"]), name="trip", capabilities=[Durable()])
+    agent = Agent(Scripted(["start"]), name="trip", capabilities=[Durable(by="prompt")])
     parts, jobs = {}, []
 
     @agent.tool_plain

@@ -86,7 +86,9 @@ async def test_a_failure_that_ends_its_step_does_not_wait():
 
 def test_a_tool_beside_a_failing_one_is_paid_for_once():
     model = Scripted(["refused_once", "paid"], "done")
-    agent = Agent(model, name="desk", capabilities=[Durable()], tools=[refused_once, paid])
+    agent = Agent(
+        model, name="desk", capabilities=[Durable(by="prompt")], tools=[refused_once, paid]
+    )
 
     async def work():
         await agent.run("go")

@@ -1,6 +1,5 @@
 """Ids that a class generates for a model's response are the same in each attempt."""
 
-import asyncio
 from dataclasses import dataclass, field
 from secrets import token_hex
 from uuid import UUID, uuid4
@@ -12,8 +11,7 @@ from pydantic_ai import Agent, PromptedOutput
 from pydantic_ai.models.test import TestModel as Model
 
 from raftoral.agents import Durable
-from raftoral.replay.rules import CURRENT, RELEASE_0_7
-from tests.agents.playing import Scripted, attempt_with, fail_first, is_first, play
+from tests.agents.playing import Scripted, fail_first, is_first, play
 
 pytestmark = pytest.mark.long
 
@@ -67,7 +65,7 @@ class Tagged(BaseModel):
 
 def durable(model=None, name="extract", **options):
     """Return a durable agent, whose model by default fills only the required fields."""
-    return Agent(model or Model(), name=name, capabilities=[Durable()], **options)
+    return Agent(model or Model(), name=name, capabilities=[Durable(by="prompt")], **options)
 
 
 def outputs_of_two_attempts(agent, *, is_streamed=False):
@@ -103,14 +101,14 @@ def test_equal_rows_in_text_keep_their_own_ids_and_stay_unset():
     assert second.rows[0].model_dump(exclude_unset=True) == {"total": 1}
 
 
-def test_another_factory_runs_in_each_attempt():
-    """Its first value may have expired."""
+def test_the_value_of_any_factory_is_kept():
+    """Not only ids."""
 
     class Authorized(Row, frozen=True):
         token: str = Field(default_factory=token_hex)
 
     first, second = outputs_of_two_attempts(durable(output_type=Authorized))
-    assert first.token != second.token
+    assert first.token == second.token
 
 
 def test_a_derived_field_stays_consistent():
@@ -120,7 +118,7 @@ def test_a_derived_field_stays_consistent():
 
 
 def test_the_agent_that_gets_the_output_resumes():
-    """Another id in its deps would park the run."""
+    """Another id would start another turn."""
     booked = []
 
     async def book() -> None:
@@ -128,7 +126,7 @@ def test_the_agent_that_gets_the_output_resumes():
 
     async def work():
         row = (await durable(output_type=Row).run("go")).output
-        await durable(name="clerk", tools=[book]).run("go", deps=row)
+        await durable(name="clerk", tools=[book]).run(f"book {row.id}")
         fail_first()
 
     play(work)
@@ -164,13 +162,3 @@ def test_stored_defaults_are_no_finished_tool():
         return (await durable(tools=[book]).run("go", instructions=f"{is_first()}")).output
 
     assert play(work) == '{"book":0}'
-
-
-@pytest.mark.parametrize(
-    ("kind", "rules", "count"), [(Row, CURRENT, 2), (Tagged, CURRENT, 1), (Row, RELEASE_0_7, 1)]
-)
-def test_only_generated_values_in_new_runs_take_a_part(kind, rules, count):
-    """A node of 0.7 may make the next attempt of an older run."""
-    with attempt_with(parts := {}, rules):
-        asyncio.run(durable(output_type=kind).run("go"))
-    assert len(parts) == count

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextlib import suppress
-from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
 from itertools import count
@@ -44,9 +43,9 @@ async def buy() -> str:
     return "bought"
 
 
-def durable(name, model, **options):
+def durable(name, model, by="prompt", **options):
     """Return a durable agent."""
-    return Agent(model, name=name, capabilities=[Durable()], **options)
+    return Agent(model, name=name, capabilities=[Durable(by=by)], **options)
 
 
 def buyer():
@@ -97,7 +96,7 @@ def test_a_finished_call_is_not_handed_out_for_approval(instructions, is_streame
         async with agent.run_stream("go") as stream:
             return await stream.get_output()
 
-    check_parks(work, "need approval" if instructions == "Old." else "instructions")
+    check_parks(work, "buy has started")
 
 
 @pytest.mark.long
@@ -113,38 +112,17 @@ def test_a_finished_call_that_is_now_rejected_is_not_made_again():
         return "ok"
 
     model = Scripted(["look", "buy"], lambda messages: down_at_first(messages) and ["buy"], "done")
-    capabilities = [Hooks(tool_validate=validate), Durable()]
+    capabilities = [Hooks(tool_validate=validate), Durable(by="prompt")]
     agent = Agent(model, name="desk", tools=[look, buy], capabilities=capabilities)
-    check_parks(lambda: agent.run("go"), "deferred or rejected")
+    check_parks(lambda: agent.run("go"), "buy has started")
 
 
 # ------------------------------------------------------------------ between turns
-@pytest.mark.long
-@pytest.mark.parametrize("via", ["deps", "prompt"])
-def test_a_sub_agent_parks_if_a_stored_sibling_had_changed_deps(via):
-    """No later request of the parent shows the change."""
-
-    @dataclass
-    class Deps:
-        sources: list[str] = field(default_factory=list)
-
-    async def search(ctx: RunContext) -> str:
-        ctx.deps.sources.append("doc")
-        return "found"
-
-    async def delegate(ctx: RunContext) -> str:
-        await (helper.run("go", deps=ctx.deps) if via == "deps" else helper.run(f"{ctx.deps}"))
-        fail_first()
-        return "ok"
-
-    helper, tools = buyer(), [search, Tool(delegate, sequential=True)]
-    desk = durable("desk", Scripted(["search", "delegate"], "done"), tools=tools)
-    check_parks(lambda: desk.run("go", deps=Deps()), "agent 'desk' has another outcome")
 
 
 @pytest.mark.long
-def test_a_hand_off_parks_if_its_response_was_replaced():
-    """The output function had not returned, and the model words the task differently."""
+def test_a_hand_off_keeps_its_task():
+    """The output function had not returned, and the model would word the task differently."""
     helper, numbers = buyer(), count()
 
     async def hand_off(task: str) -> str:
@@ -154,14 +132,18 @@ def test_a_hand_off_parks_if_its_response_was_replaced():
 
     model = Scripted(lambda _: f"task {next(numbers)}")
     desk = durable("desk", model, output_type=TextOutput(hand_off))
-    check_parks(lambda: desk.run("go", instructions=f"{is_first()}"), "agent 'desk' has another")
+
+    async def work():
+        return (await desk.run("go", instructions=f"{is_first()}")).output
+
+    assert (play(work), len(BOUGHT)) == ("ok", 1)
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("shape", ["direct", "in a part", "after a writer"])
 @pytest.mark.parametrize("cause", ["deploy", "outage"])
-def test_an_agent_parks_if_the_one_before_it_ends_differently(cause, shape):
-    """Its prompt derives from that outcome."""
+def test_an_agent_repeats_nothing_if_the_one_before_it_could_end_differently(cause, shape):
+    """Its prompt derives from that outcome. A response is kept, but an outage is not."""
     helper = buyer()
     writer = durable("writer", Scripted(lambda messages: messages[0].parts[0].content))
     model = Scripted(down_at_first if cause == "outage" else lambda _: f"plan {is_first()}")
@@ -179,7 +161,10 @@ def test_an_agent_parks_if_the_one_before_it_ends_differently(cause, shape):
             plan = (await writer.run(plan)).output
         await (remember("execute", execute, plan) if shape == "in a part" else execute(plan))
 
-    check_parks(work, "agent 'planner' has another outcome")
+    if cause == "outage":
+        check_parks(work, "has called tools for another prompt")
+    else:
+        assert (play(work), len(BOUGHT)) == (None, 1)
 
 
 @pytest.mark.long
@@ -192,13 +177,17 @@ def test_other_items_of_a_batch_park_nothing(has_triage):
             down_at_first(messages)
         return "urgent" if has_triage else ["buy"]
 
-    agents = [durable("first", Scripted(respond, "done"), tools=[buy]), *[buyer()] * has_triage]
+    first = durable("first", Scripted(respond, "done"), "deps", tools=[buy])
+    agents = [
+        first,
+        *[durable("buyer", Scripted(["buy"], "done"), "deps", tools=[buy])] * has_triage,
+    ]
 
     async def work():
         for name in ("ann", "bob" if is_first() else "carl"):
             with suppress(ModelHTTPError):
                 for agent in agents:
-                    await agent.run(name)
+                    await agent.run(name, deps=name)
         fail_first()
 
     play(work)
@@ -249,7 +238,7 @@ def test_an_agent_that_was_already_running_keeps_no_unusable_response():
 
     async def work():
         await asyncio.gather(
-            durable("desk", Scripted(["wait"], "done"), tools=[wait]).run(""), classify()
+            durable("desk", Scripted(["wait"], "done"), tools=[wait]).run("go"), classify()
         )
         fail_first()
 

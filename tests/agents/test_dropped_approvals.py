@@ -18,20 +18,20 @@ def respond(messages, _info):
     return ModelResponse([first if len(messages) == 1 else TextPart("done")])
 
 
-def desk(function, by, name="refund"):
+def desk(function, name="refund"):
     """Return an agent whose only tool needs approval."""
     return Agent(
         FunctionModel(respond),
         name="desk",
         tools=[Tool(function, name=name, requires_approval=True)],
         output_type=[str, DeferredToolRequests],
-        capabilities=[Durable(by=by)],
+        capabilities=[Durable(by="deps")],
     )
 
 
 def approve(agent, parts, approval=True):
     """Run the turn after the approval of a call that an earlier release has requested."""
-    asked = asyncio.run(desk(lambda cents: None, None).run("refund it"))
+    asked = asyncio.run(desk(lambda cents: None).run("refund it"))
     results = DeferredToolResults(approvals={"r": approval})
     turn = agent.run(
         message_history=asked.all_messages(), deferred_tool_results=results, deps="t-1"
@@ -39,7 +39,6 @@ def approve(agent, parts, approval=True):
     return attempt(parts, turn)
 
 
-@pytest.mark.parametrize("by", [None, "deps"])
 @pytest.mark.parametrize(
     ("changed", "name"),
     [
@@ -48,18 +47,18 @@ def approve(agent, parts, approval=True):
         (lambda cents: None, "repay"),
     ],
 )
-def test_the_run_parks_until_the_call_fits_again(by, changed, name):
+def test_the_run_parks_until_the_call_fits_again(changed, name):
     """It is then executed once."""
     parts, paid = {}, []
     with pytest.raises(
         UsageError, match="cannot resume agent 'desk': the call of refund was approved"
     ):
-        approve(desk(changed, by, name), parts)
-    approve(desk(lambda cents, why="": paid.append(cents), by), parts)
+        approve(desk(changed, name), parts)
+    approve(desk(lambda cents, why="": paid.append(cents)), parts)
     assert paid == [5]
 
 
 @pytest.mark.parametrize("verdict", [False, ToolApproved(override_args={"euros": 1})])
 def test_the_model_is_told_of_a_denial_and_of_wrong_arguments_in_the_approval(verdict):
     """No release is at fault there."""
-    approve(desk(lambda amount: None, None), {}, verdict)
+    approve(desk(lambda amount: None), {}, verdict)

@@ -31,10 +31,11 @@ def load(tmp_path):
 
 
 def test_the_guides_own_tests_pass(load):
-    """One crashes an agent, and one approves a call."""
-    guide = load()
-    guide["test_no_crash_repeats_a_finished_tool"]()
-    guide["test_an_approved_refund_is_made"]()
+    """One crashes an agent, and the others decide its calls."""
+    tests = [each for name, each in load().items() if name.startswith("test_")]
+    assert len(tests) == 4
+    for test in tests:
+        test()
 
 
 def test_its_sub_agent_pays_under_its_own_key(load, capsys):
@@ -46,13 +47,11 @@ def test_its_sub_agent_pays_under_its_own_key(load, capsys):
     assert name_in_key(call) in capsys.readouterr().out
 
 
-def test_its_crash_test_accepts_a_varying_prompt_only_with_by(load):
+def test_its_crash_test_accepts_a_varying_prompt(load):
     """Each prompt is new, as with the time in it."""
     varying = "desk.run(question,", "desk.run(f'{next(ticks)}',"
     ticks = "import asyncio", "import asyncio\nticks = iter(range(1000))"
     load(varying, ticks)["test_no_crash_repeats_a_finished_tool"]()
-    with pytest.raises(UserWarning, match="stored more parts"):
-        load(varying, ticks, ('by="deps"', ""))["test_no_crash_repeats_a_finished_tool"]()
 
 
 @pytest.mark.release

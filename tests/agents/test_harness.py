@@ -24,7 +24,7 @@ from pydantic_ai_harness.timers import Timers
 from raftoral import current_attempt
 from raftoral.agents import Durable
 from tests.agents.conformance import Engine, anyio_backend  # noqa: F401
-from tests.agents.playing import Scripted, after_outage, fail_first, output_of, with_and_without_by
+from tests.agents.playing import Scripted, after_outage, fail_first, output_of
 
 pytestmark = pytest.mark.long
 
@@ -86,25 +86,23 @@ class TestHarness(HarnessDurableEngineSuite):
         return {"peers.take": 4, "peers.send": 1} if name == "Peers" else None
 
 
-@with_and_without_by
 @pytest.mark.parametrize(
     "budget", [{"per_tool": {"pay": 1}}, {"total": 1}, {"refuse_repeats": {"pay"}}]
 )
-def test_a_tool_budget_holds_after_an_outage(by, budget):
+def test_a_tool_budget_holds_after_an_outage(budget):
     """The second call is refused, as it is without the outage."""
     paid = []
 
     async def pay():
         paid.append(1)
 
-    durable = Durable(by=by, stored_capabilities=True)
+    durable = Durable(by="prompt", stored_capabilities=True)
     model = Scripted(["pay"], after_outage(["pay"]), "done")
     output_of(Agent(model, tools=[pay], capabilities=[durable, ToolBudgets(**budget)]))
     assert paid == [1]
 
 
-@with_and_without_by
-def test_spend_counts_once_and_a_used_budget_recovers(by):
+def test_spend_counts_once_and_a_used_budget_recovers():
     """Attempt 1 meets an outage, 2 is refused, and 3 comes on the next day."""
     totals = []
 
@@ -120,15 +118,14 @@ def test_spend_counts_once_and_a_used_budget_recovers(by):
 
     model = Scripted(["look"], after_outage(["look"]), ["look"], "done")
     agent = Agent(
-        model, tools=[look], capabilities=[Durable(by=by, stored_capabilities=True), spend]
+        model, tools=[look], capabilities=[Durable(by="prompt", stored_capabilities=True), spend]
     )
     assert (output_of(agent), totals) == ("done", [1, 2, 1])
 
 
-@with_and_without_by
 @pytest.mark.parametrize("is_stored", [False, True])
 @pytest.mark.parametrize("failing", ["model", "model twice"])
-def test_a_script_pays_once(by, is_stored, failing, caplog):
+def test_a_script_pays_once(is_stored, failing, caplog):
     """The stored result of a script stands for its calls."""
     paid = []
 
@@ -145,7 +142,7 @@ def test_a_script_pays_once(by, is_stored, failing, caplog):
         return ModelResponse([TextPart("done")])
 
     durable = Durable(
-        by=by, stored_capabilities=is_stored
+        by="prompt", stored_capabilities=is_stored
     )  # raftoral: allow RPY38 because both are tested
     agent = Agent(FunctionModel(respond), tools=[pay], capabilities=[durable, CodeMode()])
     assert (output_of(agent), paid, caplog.messages) == ("done", ["a", "b"], [])

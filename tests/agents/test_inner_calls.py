@@ -22,7 +22,6 @@ from tests.agents.playing import (
     is_first,
     output_of,
     play,
-    with_and_without_by,
 )
 
 CHANGE_NOTHING = {
@@ -46,9 +45,8 @@ def test_each_method_of_the_context_is_classified():
 @pytest.mark.skipif(
     not hasattr(RunContext, "unload_capability"), reason="it needs Pydantic AI 2.85"
 )
-@with_and_without_by
 @pytest.mark.parametrize("is_inner", [False, True])
-def test_an_unloaded_tool_stays_unloaded(by, is_inner):
+def test_an_unloaded_tool_stays_unloaded(is_inner):
     """The model's second call is refused."""
     paid, payments = [], Capability(id="payments", description="Pays", defer_loading=True)
 
@@ -64,7 +62,7 @@ def test_an_unloaded_tool_stays_unloaded(by, is_inner):
         await call(ctx, "pay")
 
     model = Scripted(["load"], ["script" if is_inner else "pay"], after_outage(["pay"]), "done")
-    agent = Agent(model, tools=[load, script], capabilities=[Durable(by=by), payments])
+    agent = Agent(model, tools=[load, script], capabilities=[Durable(by="prompt"), payments])
     assert (output_of(agent), paid) == ("done", [1])
 
 
@@ -88,10 +86,9 @@ class Paid(CustomEvent):
 
 
 @pytest.mark.long
-@with_and_without_by
 @pytest.mark.parametrize("depth", ["script", "nested"])
 @pytest.mark.parametrize("is_unfinished", [False, True])
-def test_a_stored_call_stands_for_its_inner_calls(by, depth, is_unfinished, caplog, monkeypatch):
+def test_a_stored_call_stands_for_its_inner_calls(depth, is_unfinished, caplog, monkeypatch):
     """Their actions are repeated in their order. Those of a sub-agent inside them are not the turn's."""
     monkeypatch.setattr("raftoral.agents.steering.SIBLING_WAIT_S", 0.05)
     paid, events, hooks = [], [], Hooks()
@@ -106,9 +103,9 @@ def test_a_stored_call_stands_for_its_inner_calls(by, depth, is_unfinished, capl
 
     async def pay(ctx: RunContext):
         paid.append(1)
-        await Agent(Scripted(["note"], "noted"), tools=[note], capabilities=[Durable(by=by)]).run(
-            "note"
-        )
+        await Agent(
+            Scripted(["note"], "noted"), tools=[note], capabilities=[Durable(by="prompt")]
+        ).run("note")
         ctx.enqueue("second")
         await ctx.emit(Paid())
 
@@ -123,15 +120,14 @@ def test_a_stored_call_stands_for_its_inner_calls(by, depth, is_unfinished, capl
         await call(ctx, "script")
 
     model = Scripted([depth], fail_twice)
-    output_of(Agent(model, tools=[pay, script, nested], capabilities=[Durable(by=by), hooks]))
+    output_of(Agent(model, tools=[pay, script, nested], capabilities=[Durable(by="prompt"), hooks]))
     parts = [part for message in model.requests[-1] for part in message.parts]
     prompts = [part.content for part in parts if part.part_kind == "user-prompt"]
     assert prompts == ["hi", "first", "second", "third"]
     assert (paid, events, caplog.messages) == ([1], ["pay"], [])
 
 
-@with_and_without_by
-def test_an_inner_call_that_failed_counts_as_reached(by, caplog, monkeypatch):
+def test_an_inner_call_that_failed_counts_as_reached(caplog, monkeypatch):
     """The script has handled its error."""
     monkeypatch.setattr("raftoral.runtime.remembering.FINISH_S", float("inf"))
 
@@ -145,13 +141,12 @@ def test_an_inner_call_that_failed_counts_as_reached(by, caplog, monkeypatch):
     agent = Agent(
         Scripted(["script"], after_outage("done")),
         tools=[pay, script],
-        capabilities=[Durable(by=by)],
+        capabilities=[Durable(by="prompt")],
     )
     assert (output_of(agent), caplog.messages) == ("done", [])
 
 
-@with_and_without_by
-def test_a_new_call_may_overtake_the_inner_call_of_another(by):
+def test_a_new_call_may_overtake_the_inner_call_of_another():
     """Parallel scripts reach their calls in any order."""
     paid, has_paid = [], asyncio.Event()
 
@@ -170,7 +165,9 @@ def test_a_new_call_may_overtake_the_inner_call_of_another(by):
         has_paid.set()
 
     agent = Agent(
-        Scripted(["slow", "fast"], "done"), tools=[pay, slow, fast], capabilities=[Durable(by=by)]
+        Scripted(["slow", "fast"], "done"),
+        tools=[pay, slow, fast],
+        capabilities=[Durable(by="prompt")],
     )
     assert (output_of(agent), paid) == ("done", [1, 1])
 
@@ -194,9 +191,8 @@ def test_a_script_that_now_makes_another_call_parks():
             asyncio.run(agent.run("hi"))
 
 
-@with_and_without_by
 @pytest.mark.parametrize("place", ["deferred tool", "output function"])
-def test_a_stored_outcome_stands_for_the_calls_of_its_sub_agent(by, place, caplog):
+def test_a_stored_outcome_stands_for_the_calls_of_its_sub_agent(place, caplog):
     """No warning says that they were not reached."""
     paid = []
 
@@ -205,7 +201,10 @@ def test_a_stored_outcome_stands_for_the_calls_of_its_sub_agent(by, place, caplo
 
     async def finish(text: str) -> str:
         billing = Agent(
-            Scripted(["pay"], "paid"), name="billing", tools=[pay], capabilities=[Durable(by=by)]
+            Scripted(["pay"], "paid"),
+            name="billing",
+            tools=[pay],
+            capabilities=[Durable(by="prompt")],
         )
         return (await billing.run(text)).output
 
@@ -215,7 +214,9 @@ def test_a_stored_outcome_stands_for_the_calls_of_its_sub_agent(by, place, caplo
 
     model = Scripted(["delegate"] if place == "deferred tool" else "done")
     output_type = [TextOutput(finish), DeferredToolRequests]
-    agent = Agent(model, tools=[delegate], output_type=output_type, capabilities=[Durable(by=by)])
+    agent = Agent(
+        model, tools=[delegate], output_type=output_type, capabilities=[Durable(by="prompt")]
+    )
 
     async def work():
         await agent.run("hi")

@@ -46,14 +46,15 @@ registry = Registry(workflows=[desk], activities=[take_turn])
 with BlockingNode(registry, data="data", listen="127.0.0.1:0", groups=1) as node:
     run = node.start(desk, "Where is my tea?", id="r")
     for number, verdict in enumerate((False, True)):
-        while f"approval-{number}" not in (view := node.show("r")).waiting_for:
+        while not (asked := node.approvals(name=f"call-{number}")):
+            view = node.show("r")
             assert not (view.ended or view.holds), view
             assert view.status != "parked" or view.unassigned, view
             time.sleep(0.05)
         note(verdict)
-        node.signal("r", f"approval-{number}", verdict)
+        node.decide(asked[0].id, {"approved": verdict})
         if not verdict:
-            node.signal("r", f"approval-{number}", verdict)  # A second click.
+            node.decide(asked[0].id, {"approved": verdict})  # A second click.
     print(run.result(60))
 """
 NO_TELEMETRY = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "LANGSMITH_TRACING": "false"}

@@ -4,6 +4,7 @@ import json
 import re
 import sys
 from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import httpx2
@@ -12,7 +13,7 @@ from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.function import FunctionModel
 
-from raftoral import Registry, UsageError, current_attempt
+from raftoral import Decision, Registry, UsageError, current_attempt
 from raftoral.testing import World
 from tests.agents.playing import Scripted
 from tests.agents.sdk_recipe import calls, completion
@@ -41,14 +42,21 @@ def refunding(times):
     return FunctionModel(respond)
 
 
+def approving(world):
+    """Return a click on the open approval."""
+    (asked,) = world.approvals()
+    return partial(world.decide, asked.id, Decision(True))
+
+
 def approve_two_refunds(world, ledger, entry):
     """Click twice on each approval, and crash in each refund."""
     ledger.fault = world.die
     for number in range(2):
         world.run()
         assert ledger.entries == [entry] * number
-        world.signal("run", f"approval-{number}", True)
-        world.signal("run", f"approval-{number}", True)
+        click = approving(world)
+        click()
+        click()
     world.run()
     assert (world.result(), ledger.entries, ledger.repeats) == ("done", [entry] * 2, 2)
 
@@ -108,19 +116,23 @@ def test_another_sdk_refunds_once(ledger, monkeypatch, sdk):
     ],
 )
 def test_a_waiting_approval_needs_a_compatible_tool(ledger, signature, entries):
-    """A release changes the tool between the two turns. Unless the call still fits, the run parks."""
+    """A release changes the tool while the call waits. Unless the call still fits, the run parks."""
     old, new = ledger.load(GUIDE), ledger.load(GUIDE.replace("refund(cents: int)", signature))
 
-    async def take_turn(ticket_id, question, history, approvals):
-        release = new if approvals else old
+    async def answer(ticket_id, question):
         with release["cashier"].override(model=refunding(1)):
-            return await release["take_turn"](ticket_id, question, history, approvals)
+            return await release["answer"](ticket_id, question)
 
-    world = World(Registry.of(old["claim"]), mocks={"cashier.turn": take_turn}, real=True)
+    world, release = (
+        World(Registry.of(old["claim"]), mocks={"cashier.answer": answer}, real=True),
+        old,
+    )
     ledger.fault = world.die
     world.start("claim", [7, "Refund me"])
-    world.signal("run", "approval-0", True)
-    with nullcontext() if entries else pytest.raises(UsageError, match="refund was approved, but"):
+    world.run()
+    release = new
+    approving(world)()
+    with nullcontext() if entries else pytest.raises(UsageError, match="is decided, but"):
         world.run()
         assert world.result() == "done"
     assert ledger.entries == entries

@@ -58,7 +58,7 @@ class Shop:
 
     def agent(self, model, *, name="desk", tools=(), capabilities=(), **options):
         """Return a durable agent."""
-        capabilities = [Durable(), *capabilities]
+        capabilities = [Durable(by="prompt"), *capabilities]
         return Agent(
             model, name=name, tools=[self.refund, *tools], capabilities=capabilities, **options
         )
@@ -111,27 +111,19 @@ CHANGES = {
 # ------------------------------------------------------------------ deploys
 @pytest.mark.sampled
 @pytest.mark.parametrize("what", CHANGES)
-def test_a_change_that_would_repeat_a_tool_parks_until_it_is_undone(shop, what):
-    """Another node parks too, on the response that the first one stored."""
+def test_a_change_of_the_request_repeats_no_tool(shop, what):
+    """Only the response after the last call is requested again."""
     model = Scripted(["refund"], "done")
     new_model = Scripted(["refund"], "done", name="new") if what == "model" else model
     old, new = shop.agent(model), shop.agent(new_model, **CHANGES[what])
-    deployed = [old, new, new, old]
+    deployed = [old, new]
 
     async def work():
         output = (await deployed.pop(0).run("go")).output
         fail_first()
         return output
 
-    world = world_of(work, attempts=2)
-    for _ in range(2):
-        with parks(
-            rf"finished tools \(refund\), because request 1 now differs in its {what}\. Undo"
-        ):
-            world.run()
-        world.crash()
-    world.run()
-    assert (world.result(), len(shop.keys)) == ("done", 1)
+    assert (play(work), len(shop.keys)) == ("done", 1)
     assert len({*map(id, model.requests + new_model.requests)}) == 3
 
 
@@ -166,10 +158,9 @@ def test_a_change_whose_response_calls_no_tool_repeats_none(shop):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_caught", [False, True])
 @pytest.mark.parametrize("changed", ["lead", "helper"])
-def test_the_finished_tools_of_a_sub_agent_count(shop, changed, is_caught):
-    """Although the tool that delegated has not finished, and even if it catches the error."""
+def test_the_finished_tools_of_a_sub_agent_count(shop, changed):
+    """Although the tool that delegated has not finished."""
 
     def instructions(name):
         return lambda: f"attempt {current_attempt().attempt}" if name == changed else "Be kind."
@@ -179,61 +170,19 @@ def test_the_finished_tools_of_a_sub_agent_count(shop, changed, is_caught):
     )
 
     async def delegate() -> str:
-        try:
-            await helper.run("go")
-        except UsageError:
-            if not is_caught:
-                raise
+        await helper.run("go")
         fail_first()
         return "ok"
 
     lead = shop.agent(
-        Scripted(["delegate"], ["refund"], "done"),
-        tools=[delegate],
-        instructions=instructions("lead"),
+        Scripted(["delegate"], "done"), tools=[delegate], instructions=instructions("lead")
     )
-    with parks("differs in its instructions"):
-        play(twice(lead))
-    assert len(shop.keys) == 1
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("runs", [1, 2])
-def test_deps_that_a_stored_tool_had_changed_repeat_no_tool(shop, runs):
-    """Whether the instructions of the same run depend on them, or a later run."""
-
-    @dataclass
-    class Session:
-        user: str = ""
-
-    async def login(ctx: RunContext) -> str:
-        ctx.deps.user = "ann"
-        return "ok"
-
-    if runs == 1:
-        model = Scripted(["login"], ["refund"], "done")
-        agents = [
-            shop.agent(model, tools=[login], instructions=lambda ctx: f"Serve {ctx.deps.user}.")
-        ]
-    else:
-        agents = [
-            shop.agent(Scripted([tool], "done"), tools=[login]) for tool in ("login", "refund")
-        ]
-
-    async def work():
-        session = Session()
-        for agent in agents:
-            await agent.run("go", deps=session)
-        fail_first()
-
-    with parks("does not change deps again"):
-        play(work)
-    assert len(shop.keys) == 1
+    assert (play(twice(lead)), len(shop.keys)) == ("done", 1)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_remembered", [False, True])
-def test_a_history_processor_that_differs_between_attempts_needs_a_part(shop, is_remembered):
+def test_a_history_processor_that_differs_between_attempts_repeats_no_tool(shop, is_remembered):
     """Each request has its own scope for the parts of its hooks."""
     numbers = count()
 
@@ -243,11 +192,7 @@ def test_a_history_processor_that_differs_between_attempts_needs_a_part(shop, is
 
     model = Scripted(["other"], ["refund"], "done")
     work = twice(shop.agent(model, tools=[other], capabilities=[ProcessHistory(summarize)]))
-    if is_remembered:
-        assert (play(work), len(model.requests)) == ("done", 3)
-    else:
-        with parks("request 2 now differs in its history"):
-            play(work)
+    assert (play(work), len(model.requests)) == ("done", 3 if is_remembered else 4)
     assert len(shop.keys) == 1
 
 
@@ -261,7 +206,7 @@ def test_a_hook_that_now_rejects_a_response_repeats_no_tool(shop):
         return response
 
     model = Scripted(["refund"], lambda _: "done" if is_first() else ["refund"], "done")
-    with parks("a hook now rejects"):
+    with parks("refund has started"):
         play(twice(shop.agent(model, capabilities=[Hooks(after_model_request=judge)])))
     assert len(shop.keys) == 1
 
@@ -453,7 +398,9 @@ def test_a_capability_that_the_model_loaded_stays_loaded(shop):
         tools=[shop.refund],
         defer_loading=True,
     )
-    agent = Agent(Loading("", ["refund"], "done"), name="desk", capabilities=[Durable(), money])
+    agent = Agent(
+        Loading("", ["refund"], "done"), name="desk", capabilities=[Durable(by="prompt"), money]
+    )
     assert (play(twice(agent)), len(shop.keys), len(requests)) == ("done", 1, 3)
 
 

@@ -151,8 +151,7 @@ def test_requests_for_openais_host_are_equal_in_each_attempt(converse, sdk):
 
 
 @pytest.mark.usefixtures("default_host")
-@pytest.mark.parametrize("by", [None, "deps"])
-def test_pydantic_ai_reuses_the_responses_of_openais_host(by):
+def test_pydantic_ai_reuses_the_responses_of_openais_host():
     """It needs no recipe."""
     from pydantic_ai import Agent
     from pydantic_ai.models.openai import OpenAIChatModel
@@ -170,7 +169,7 @@ def test_pydantic_ai_reuses_the_responses_of_openais_host(by):
     async def work():
         async with httpx2.AsyncClient(transport=httpx2.MockTransport(respond)) as http:
             model = OpenAIChatModel("mock", provider=OpenAIProvider(http_client=http))
-            agent = Agent(model, name="desk", tools=[look_up], capabilities=[Durable(by=by)])
+            agent = Agent(model, name="desk", tools=[look_up], capabilities=[Durable(by="deps")])
             result = await agent.run("Where is my tea?", deps=7)
         fail_first()
         return result.output

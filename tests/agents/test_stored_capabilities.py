@@ -39,16 +39,15 @@ from tests.agents.playing import (
     needs_engine,
     output_of,
     play,
-    with_and_without_by,
 )
 
 pytestmark = [needs_engine, pytest.mark.long]
 State = getattr(capabilities, "CapabilityState", lambda *_, **__: None)
 
 
-def stored(by="prompt", **options):
+def stored(**options):
     """Return a `Durable` with the option."""
-    return Durable(by=by, stored_capabilities=True, **options)
+    return Durable(by="prompt", stored_capabilities=True, **options)
 
 
 async def nothing():
@@ -109,9 +108,8 @@ class Counting(AbstractCapability):
 
 
 @pytest.mark.in_ci("model-prompt", "activity-None")
-@with_and_without_by
 @pytest.mark.parametrize("failing", ["first", "second", "model", "activity"])
-def test_the_state_ends_as_without_the_failure(by, failing):
+def test_the_state_ends_as_without_the_failure(failing):
     """Hooks, listeners, tools in threads, refusals and the output function each count once."""
 
     def end_after(failure):
@@ -142,7 +140,7 @@ def test_the_state_ends_as_without_the_failure(by, failing):
             model,
             tools=[first, second, refusing],
             output_type=TextOutput(finish),
-            capabilities=[stored(by), counting],
+            capabilities=[stored(), counting],
         )
 
         async def work():
@@ -174,12 +172,11 @@ class Limit(AbstractCapability):
         self.log.append(self.used)
 
 
-@with_and_without_by
-def test_the_scalars_of_a_copy_for_the_run_are_restored(by):
+def test_the_scalars_of_a_copy_for_the_run_are_restored():
     """Its other attributes stay shared, and two capabilities of one class stay apart."""
     first, second = Limit(), Limit(used=10)
     model = Scripted(["nothing"], after_outage(["nothing"]), "done")
-    output_of(Agent(model, tools=[nothing], capabilities=[stored(by), first, second]))
+    output_of(Agent(model, tools=[nothing], capabilities=[stored(), first, second]))
     assert (first.log, second.log) == ([1, 2], [11, 12])
 
 
@@ -294,9 +291,8 @@ def hooks_calling(service):
 
 
 @pytest.mark.in_ci(4)
-@with_and_without_by
 @pytest.mark.parametrize("failing", ["tool", "bug in the tool", "model", "activity"])
-def test_each_operation_runs_once(by, failing):
+def test_each_operation_runs_once(failing):
     """An operation that the agent has acted on stays, whatever fails later."""
     service = Service()
 
@@ -311,12 +307,12 @@ def test_each_operation_runs_once(by, failing):
         fail_at("tool")
 
     model = Scripted(["work"], lambda _: fail_at("model") or "done")
-    instructions = (lambda: str(datetime.now(UTC))) if by and failing == "tool" else None
+    instructions = (lambda: str(datetime.now(UTC))) if failing == "tool" else None
     agent = Agent(
         model,
         tools=[work],
         instructions=instructions,
-        capabilities=[stored(by), service, hooks_calling(service)],
+        capabilities=[stored(), service, hooks_calling(service)],
     )
 
     async def run():
@@ -327,8 +323,7 @@ def test_each_operation_runs_once(by, failing):
     assert service.done == ["start", 1, "guard", "tool", 3, "end"]
 
 
-@with_and_without_by
-def test_operations_keep_their_results_in_another_order(by):
+def test_operations_keep_their_results_in_another_order():
     """They are found by their arguments, and new arguments get a new result."""
     service, results = Service(), []
 
@@ -337,7 +332,7 @@ def test_operations_keep_their_results_in_another_order(by):
         results[:] = await asyncio.gather(*map(service.echo, labels))
         fail_first()
 
-    output_of(Agent(Scripted(["work"], "done"), tools=[work], capabilities=[stored(by), service]))
+    output_of(Agent(Scripted(["work"], "done"), tools=[work], capabilities=[stored(), service]))
     assert results == [("c", 2), ("b", 1), ("a", 1), ("a", 1), ("a", 2)]
 
 
@@ -352,13 +347,12 @@ class Busy(Exception):
 
 
 @pytest.mark.in_ci("before_model_request-False-Refusal-prompt", "before_run-True-Busy-None")
-@with_and_without_by
 @pytest.mark.parametrize("error", [Refusal, Busy])
 @pytest.mark.parametrize("is_first_listed", [False, True])
 @pytest.mark.parametrize(
     "hook", ["before_run", "before_model_request", "after_model_request", "before_tool_execute"]
 )
-def test_a_reading_that_led_to_an_error_is_forgotten(by, hook, error, is_first_listed):
+def test_a_reading_that_led_to_an_error_is_forgotten(hook, error, is_first_listed):
     """The operations of another capability stay."""
 
     async def check(self, ctx, request_context=None, *, response=None, args=None, **_):
@@ -368,16 +362,15 @@ def test_a_reading_that_led_to_an_error_is_forgotten(by, hook, error, is_first_l
         return response or request_context or args
 
     other, budget = Service(id="other"), type("Budget", (Service,), {hook: check})()
-    listed = [budget, stored(by), other] if is_first_listed else [stored(by), other, budget]
+    listed = [budget, stored(), other] if is_first_listed else [stored(), other, budget]
     model = Scripted(["nothing"], "done") if hook == "before_tool_execute" else Scripted("done")
     assert output_of(Agent(model, tools=[nothing], capabilities=listed), attempts=2) == "done"
     # A rejected response takes all operations of its request with it.
     assert (len(budget.done), len(other.done)) == (2, 1 + (hook == "after_model_request"))
 
 
-@with_and_without_by
 @pytest.mark.parametrize("failing", ["tool", "model"])
-def test_the_message_of_an_operation_arrives_once(by, failing):
+def test_the_message_of_an_operation_arrives_once(failing):
     """The stored call has it, whether it ran the operation or found it stored."""
     service = Service()
 
@@ -392,7 +385,7 @@ def test_the_message_of_an_operation_arrives_once(by, failing):
         return "done"
 
     model = Scripted(["work"], fail_twice)
-    output_of(Agent(model, tools=[work], capabilities=[stored(by), service]))
+    output_of(Agent(model, tools=[work], capabilities=[stored(), service]))
     assert (service.done, str(model.requests[-1]).count("notice")) == (["notify"], 1)
 
 
@@ -426,8 +419,7 @@ def test_a_repeated_tool_repeats_its_operations():
     assert service.done == ["file", "file"]
 
 
-@with_and_without_by
-def test_an_approval_with_a_token_is_requested_once(by):
+def test_an_approval_with_a_token_is_requested_once():
     """Neither a bug in the tool nor an outage asks again."""
     tokens = []
 
@@ -449,7 +441,7 @@ def test_an_approval_with_a_token_is_requested_once(by):
     agent = Agent(
         Scripted(["pay"], fail_twice),
         tools=tools,
-        capabilities=[stored(by), HandleDeferredToolCalls(ask)],
+        capabilities=[stored(), HandleDeferredToolCalls(ask)],
     )
     assert (output_of(agent), len(tokens)) == ("done", 1)
 
@@ -477,10 +469,10 @@ def test_turns_keep_their_first_operations_in_another_order():
 def test_ids_are_stable_and_distinct():
     """Each run, part and agent has its own."""
     ids = defaultdict(list)
-    agents = [Agent(TestModel(), name=name, capabilities=[stored(None)]) for name in "ab"]
+    agents = [Agent(TestModel(), name=name, capabilities=[stored()]) for name in "ab"]
 
-    async def ask(agent):
-        result = await agent.run("hi")
+    async def ask(agent, prompt="hi"):
+        result = await agent.run(prompt)
         ids[current_attempt().attempt] += [result.run_id, result.conversation_id]
 
     async def in_part():
@@ -488,8 +480,9 @@ def test_ids_are_stable_and_distinct():
         fail_first()
 
     async def work():
-        for agent in (*agents, agents[0]):
+        for agent in agents:
             await ask(agent)
+        await ask(agents[0], "again")
         await remember("part", in_part)
 
     play(work)
@@ -532,10 +525,9 @@ def test_outside_an_activity_the_option_does_nothing():
 
 
 @pytest.mark.in_ci("tool-True-prompt", "model-False-None")
-@with_and_without_by
 @pytest.mark.parametrize("is_added", [False, True])
 @pytest.mark.parametrize("failing", ["tool", "model"])
-def test_a_release_may_add_or_remove_the_option(by, is_added, failing):
+def test_a_release_may_add_or_remove_the_option(is_added, failing):
     """No finished tool is repeated, and an unfinished one keeps its key, also in an operation."""
     paid, keys = [], set()
 
@@ -552,7 +544,7 @@ def test_a_release_may_add_or_remove_the_option(by, is_added, failing):
 
     async def work():
         first = Durable(
-            by=by, stored_capabilities=is_first() != is_added
+            by="prompt", stored_capabilities=is_first() != is_added
         )  # raftoral: allow RPY38 because both are tested
         listed = [first, service, hooks_calling(service), Counting()]
         return (
@@ -588,7 +580,9 @@ def test_an_agent_that_would_lose_something_must_state_the_option():
 
     harmless = [Rebuilt(), HandleDeferredToolCalls(lambda _ctx, _requests: None)]
     agent = Agent(
-        Scripted("done"), name="loser", capabilities=[Durable(), Counting(), Service(), *harmless]
+        Scripted("done"),
+        name="loser",
+        capabilities=[Durable(by="prompt"), Counting(), Service(), *harmless],
     )
     with pytest.raises(UsageError, match=r"Counting \(state\), Service \(durable operations\)\. "):
         attempt({}, agent.run("hi"))
@@ -596,7 +590,7 @@ def test_an_agent_that_would_lose_something_must_state_the_option():
 
 def test_the_option_accepts_the_loss(caplog):
     """The state may be only a cache."""
-    listed = [Durable(stored_capabilities=False), Counting()]
+    listed = [Durable(by="prompt", stored_capabilities=False), Counting()]
     assert (output_of(Agent(Scripted("done"), capabilities=listed)), caplog.messages) == (
         "done",
         [],

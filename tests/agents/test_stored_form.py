@@ -1,4 +1,4 @@
-"""What an agent stores: the parts of release 0.4.0 are found, results keep their meaning, and people can read them."""
+"""What an agent stores: results keep their meaning, and people can read them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from raftoral.agents import Durable
 from raftoral.replay.display.describe import describe
 from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.history import Remembered
-from raftoral.replay.rules import RELEASE_0_4
 from tests.agents import old_agent
 from tests.agents.playing import Scripted, attempt_with, fail_first, play
 from tests.agents.random_agents import IMAGE, VALUES, transcript
@@ -26,33 +25,12 @@ OLD = json.loads(
 )
 
 
-def test_a_turn_of_release_0_4_continues_with_its_keys():
-    """Its responses have passed the hooks already, and are not signed twice."""
+def test_a_turn_without_by_is_recognized():
+    """It makes no request, and calls no tool."""
     done = []
-    with attempt_with(dict(OLD["parts"])):
-        output = asyncio.run(old_agent.build(done).run("Refund.")).output
-    assert (done, output) == ([OLD["key"], "request"], OLD["output"])
-
-
-def test_a_turn_of_release_0_4_parks_after_a_change():
-    """It stored no fingerprints, so the difference is not known."""
-    done = []
-    with (
-        attempt_with(dict(OLD["parts"])),
-        pytest.raises(UsageError, match=r"\(look\).*instructions, model"),
-    ):
-        asyncio.run(old_agent.build(done, instructions="Be kind!").run("Refund."))
-    assert done == ["request"]
-
-
-def test_a_run_of_release_0_4_gets_parts_that_its_nodes_can_read():
-    """They have its names and its layout, and responses have passed the hooks, which it does not run again."""
-    with attempt_with(parts := {}, RELEASE_0_4), pytest.raises(OSError, match="down"):
-        asyncio.run(old_agent.build([], is_down=True).run("Refund."))
-    assert {name: [type(value[-1]), len(value)] for name, value in parts.items()} == {
-        name: [type(value[-1]), len(value)] for name, value in OLD["parts"].items()
-    }
-    assert all("signed" in value[0] for value in parts.values() if len(value) == 2)
+    with attempt_with(dict(OLD["parts"])), pytest.raises(UsageError, match="had no `by`"):
+        asyncio.run(old_agent.build(done).run("Refund."))
+    assert done == []
 
 
 @pytest.mark.long
@@ -64,7 +42,7 @@ def test_the_model_reads_a_stored_result_as_the_tool_returned_it(value):
 
     async def fetch_once():
         model = Scripted(["fetch"], "done")
-        agent = Agent(model, name="desk", capabilities=[Durable()])
+        agent = Agent(model, name="desk", capabilities=[Durable(by="prompt")])
         agent.tool_plain(name="fetch")(lambda: value)
         seen.append(transcript((await agent.run("go")).all_messages()))
 
@@ -80,7 +58,9 @@ def test_the_model_reads_a_stored_result_as_the_tool_returned_it(value):
 
 def test_a_history_with_the_images_of_tools_can_be_stored():
     """Reading JSON would make them instances of a subclass that messages do not declare."""
-    agent = Agent(Scripted(["draw", "plot"], "done"), name="desk", capabilities=[Durable()])
+    agent = Agent(
+        Scripted(["draw", "plot"], "done"), name="desk", capabilities=[Durable(by="prompt")]
+    )
 
     @agent.tool
     async def draw(ctx: RunContext) -> ToolReturn:
@@ -105,7 +85,9 @@ def test_a_history_with_the_images_of_tools_can_be_stored():
 
 def test_parts_read_as_a_transcript():
     """Those of release 0.4.0 too. Files are not spelled out, and other parts are shown as values."""
-    agent = Agent(Scripted(["draw", "busy"], "größer\x1b"), name="desk", capabilities=[Durable()])
+    agent = Agent(
+        Scripted(["draw", "busy"], "größer\x1b"), name="desk", capabilities=[Durable(by="prompt")]
+    )
 
     @agent.tool_plain(sequential=True)
     async def draw() -> object:
@@ -116,7 +98,9 @@ def test_parts_read_as_a_transcript():
         raise ModelRetry("later")
 
     def lines(parts):
-        events = (Remembered("ask", name, 0, value) for name, value in parts.items())
+        events = (
+            Remembered("ask", name, 0, value) for name, value in parts.items() if "/~" not in name
+        )
         return [describe(each, PYTHON).removeprefix("Remembered ask ") for each in events]
 
     with attempt_with(parts := {}):

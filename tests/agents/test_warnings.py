@@ -1,27 +1,30 @@
-"""The warnings about a shared idempotency key, and about the hold that follows an unusable response."""
+"""The refusal of a shared idempotency key, and the warning of the hold that follows an unusable response."""
 
 from __future__ import annotations
+
+import asyncio
 
 import pytest
 from pydantic_ai import Agent, ModelRetry, UnexpectedModelBehavior
 
-from raftoral import Compute, RunHeld, activity, current_attempt, durable, remember
+from raftoral import Compute, RunHeld, UsageError, activity, current_attempt, durable, remember
 from raftoral.advice import slips
 from raftoral.agents import Durable
 from raftoral.testing import run
-from tests.agents.playing import Scripted, output_of
+from tests.agents.playing import Scripted, attempt_with, output_of
 
 
-def keys_and_warnings(tool, calls, *, inner=(), is_delegated=True):
+def keys_and_warnings(tool, calls, *, inner=()):
     """Return the keys that calls of ``tool`` return in an agent with the capabilities ``inner``, and the warnings."""
     model = Scripted([tool.__name__] * calls, "paid")
-    agent = billing = Agent(model, name="billing", tools=[tool], capabilities=inner)
+    billing = Agent(model, name="billing", tools=[tool], capabilities=inner)
 
     async def delegate():
         await billing.run("pay")
 
-    if is_delegated:
-        agent = Agent(Scripted(["delegate"], "done"), tools=[delegate], capabilities=[Durable()])
+    agent = Agent(
+        Scripted(["delegate"], "done"), tools=[delegate], capabilities=[Durable(by="prompt")]
+    )
     with slips.capture() as found:
         output_of(agent)
     return {part.content for part in model.requests[-1][-1].parts}, found
@@ -33,15 +36,31 @@ def pay():
 
 
 @pytest.mark.parametrize("is_delegated", [False, True])
-def test_a_second_call_with_one_key_draws_a_warning(is_delegated):
-    """The key stays the same."""
-    keys, found = keys_and_warnings(pay, 2, is_delegated=is_delegated)
-    assert (len(keys), {each.at.file for each in found}) == (1, {__file__})
-    assert "tool pay of agent 'billing'" in found[0].message
-    assert "its own `Durable`" in found[0].message
+def test_a_second_call_with_one_key_is_refused(is_delegated):
+    """A service would ignore it."""
+    read = []
+
+    async def charge():
+        read.append(current_attempt().idempotency_key)
+
+    agent = billing = Agent(Scripted(["charge"] * 2, "paid"), name="billing", tools=[charge])
+
+    async def delegate():
+        await billing.run("pay")
+
+    if is_delegated:
+        agent = Agent(
+            Scripted(["delegate"], "done"), tools=[delegate], capabilities=[Durable(by="prompt")]
+        )
+    with (
+        attempt_with({}),
+        pytest.raises(UsageError, match=r"tool charge of agent 'billing'.*its own `Durable`"),
+    ):
+        asyncio.run(agent.run("hi"))
+    assert len(read) == 1
 
 
-def test_one_call_or_own_keys_draw_none():
+def test_one_call_or_own_keys_are_accepted():
     """`Durable` and `remember` give each call its own key."""
     names = iter("ab")
 
@@ -50,13 +69,13 @@ def test_one_call_or_own_keys_draw_none():
 
     assert keys_and_warnings(pay, 1)[1] == []
     for keys, found in (
-        keys_and_warnings(pay, 2, inner=[Durable()]),
+        keys_and_warnings(pay, 2, inner=[Durable(by="prompt")]),
         keys_and_warnings(in_part, 2),
     ):
         assert (len(keys), found) == (2, [])
 
 
-def test_a_comment_silences_the_warning_of_a_key():
+def test_a_comment_allows_a_shared_key():
     """It stands where the key is read."""
 
     def with_suffix():
@@ -75,7 +94,9 @@ def test_an_unusable_response_explains_the_hold(caplog):
             raise TimeoutError
         raise ModelRetry("no")
 
-    agent = Agent(Scripted(["refuse"]), name="desk", tools=[refuse], capabilities=[Durable()])
+    agent = Agent(
+        Scripted(["refuse"]), name="desk", tools=[refuse], capabilities=[Durable(by="prompt")]
+    )
 
     @activity("ask", idempotent=True, raises=(UnexpectedModelBehavior,))
     async def ask() -> str:
