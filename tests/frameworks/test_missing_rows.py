@@ -395,9 +395,7 @@ def test_a_loss_stays_named_until_it_is_repaired_or_its_run_is_gone(bank, compar
         node.delete(ended)
         until(lambda: not bank.warnings())
         until(
-            lambda: (
-                bank.query("select failure from raftoral_results where run_id = ''") == [None]
-            )
+            lambda: bank.query("select failure from raftoral_results where run_id = ''") == [None]
         )
 
 

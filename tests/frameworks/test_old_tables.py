@@ -86,7 +86,9 @@ def test_a_new_cluster_writes_one_form(new_backend):
     backend = new_backend()
     with contract.node_of(backend) as node:
         node.run(contract.several, 30)
-    keys = [key for (key,) in backend.query("select `key` from raftoral_results where run_id <> ''")]
+    keys = [
+        key for (key,) in backend.query("select `key` from raftoral_results where run_id <> ''")
+    ]
     assert (len(keys), keys) == (30, [*map(as_mariadb_uuid, keys)])
 
 

@@ -42,7 +42,11 @@ def test_each_step_without_a_row_waits_for_a_verdict(bank, tmp_path):
         backup = bank.backup(node)
         pay_and_purge(bank, node, "done")
     with bank.node(backup, tmp_path / "new") as node:
-        until(lambda: bank.query("select 1 from raftoral_results where run_id = '' and arguments > ''"))
+        until(
+            lambda: bank.query(
+                "select 1 from raftoral_results where run_id = '' and arguments > ''"
+            )
+        )
         node.start(payout, "new", id="new")
         pay_and_purge(bank, node, "new")
     with bank.node(data=tmp_path / "new") as node:

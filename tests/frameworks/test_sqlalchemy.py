@@ -442,5 +442,7 @@ def test_a_worker_process_that_dies_after_its_commit(local, tmp_path):
     (tmp_path / "app.py").write_text(APP)
     subprocess.run([sys.executable, "app.py"], cwd=tmp_path, check=True)
     assert contract.rows(local, "x") == 2
-    stored = local.query("select coalesce(result, failure) from raftoral_results where run_id <> ''")
+    stored = local.query(
+        "select coalesce(result, failure) from raftoral_results where run_id <> ''"
+    )
     assert [b"4111" in each for (each,) in stored] == [False] * 3

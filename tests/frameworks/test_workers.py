@@ -211,7 +211,10 @@ def test_a_bar_waits_for_the_next_worker_even_if_its_activity_was_forgotten(
             await until_async(lambda: "cannot get its bar" in caplog.text)
             async with branch.worker():
                 await until_async(
-                    lambda: branch.query("select run_id from raftoral_results where run_id <> ''") == ["ended"]
+                    lambda: (
+                        branch.query("select run_id from raftoral_results where run_id <> ''")
+                        == ["ended"]
+                    )
                 )
 
     asyncio.run(main())
