@@ -17,7 +17,7 @@ MODULES = {
     "raftoral.security.keys": ["Codec", "KeyRing"],
     "raftoral.security.tls": ["TlsFiles"],
     "raftoral.sqlalchemy": EXPORTED,
-    "raftoral.agents": ["Durable"],
+    "raftoral.agents": ["Durable", "RunAgent", "ToolCall"],
     "raftoral.otel": ["Tracing"],
 }
 

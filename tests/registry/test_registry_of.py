@@ -155,7 +155,7 @@ def test_a_member_without_definitions_is_refused(load, text, message):
 
 
 def test_it_serves_the_outbox_of_a_module(load):
-    """No activity needs to belong to it. A database without an outbox or a purge needs nothing."""
+    """No activity needs to belong to it. A database without one is watched for lost commits."""
     orders = load("""
         from sqlalchemy import create_engine
         from raftoral.sqlalchemy import Transactions
@@ -163,8 +163,8 @@ def test_it_serves_the_outbox_of_a_module(load):
         shop = Transactions(create_engine("sqlite://"), outbox=True)
         reports = Transactions(create_engine("sqlite://"))
     """)
-    assert Registry.of(orders, databases=[orders.shop]).databases == [orders.shop]
-    assert Registry.of(orders).attachments() == [orders.shop]
+    assert Registry.of(orders, databases=[orders.shop]).databases == [orders.shop, orders.reports]
+    assert Registry.of(orders).attachments() == [orders.shop, orders.reports]
 
 
 @pytest.mark.parametrize("step", [1, -1])

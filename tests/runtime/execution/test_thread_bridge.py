@@ -104,5 +104,5 @@ def test_a_cancelled_start_leaves_no_call_that_never_ran():
             return calls[0]
 
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(Busy(Registry()).start())
+        asyncio.run(Busy(Registry(), data=":memory:").start())
     assert inspect.getcoroutinestate(calls[0]) == inspect.CORO_CLOSED
