@@ -25,6 +25,8 @@ def _in_a_folder(tmp_path, monkeypatch):
         ("ENCRYPTION", "keys.json", {"data": "d"}, "the variable RAFTORAL_ENCRYPTION"),
         ("ENCRYPTION", "keys.json", {"data": ":memory:", "join": "a:1"}, "RAFTORAL_ENCRYPTION"),
         ("BACKUPS", "b", {"config": NodeConfig(data="d")}, "RAFTORAL_BACKUPS"),
+        ("ENCRYPTON", "keys.json", {"data": "d"}, "ENCRYPTON; did you mean ENCRYPTION"),
+        ("BACKUP", "b", {"data": "d"}, "BACKUP; did you mean BACKUPS"),
         ("CONFIG", "node.toml", {"data": "d"}, "`zone` in the file"),
         ("APP", "app.py", {"config": NodeConfig(data="d"), "encryption": "k"}, "`encryption`"),
     ],
