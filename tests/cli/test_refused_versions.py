@@ -6,6 +6,7 @@ import pytest
 
 from raftoral import DefinitionRefused
 from tests.cli.calls import library as library
+from tests.runtime.virtual_node import compiled
 
 pytestmark = pytest.mark.long
 
@@ -51,6 +52,16 @@ def test_an_amendment_cannot_move_a_parameter(library):
     moved = library.write(tariff(1, "zone: int, kilos: int"))
     status, printed = library.run("amend", moved, "--breaking")
     assert (status, "has moved" in printed) == (1, True), printed
+
+
+def test_the_node_checks_compiled_code_too(library):
+    """A caller may have an older command, or none."""
+    library.node.deploy(tariff(1, "kilos: int, zone: int"))
+    deployed = library.node.definition("tariff", 1).meaning_hash
+    with pytest.raises(DefinitionRefused, match="has moved"):
+        library.node.amend(*compiled(tariff(1, "zone: int, kilos: int")), deployed)
+    with pytest.raises(DefinitionRefused, match="RWF0515"):
+        library.node.deploy_all(compiled(source(SLIPS["RWF0515"])))
 
 
 def tariff(version, inputs="kilos: int, zone: int = 1", message="a: int, b: int"):

@@ -85,9 +85,10 @@ def parse_id(approval_id: str) -> tuple[RunId, str]:
     return RunId(run_id), tag
 
 
-def comparable(decision: Value) -> bytes:
-    """Return the bytes by which a decision is recognized again, as an object or as raw data."""
-    return normalize_packed(strip_tags(pack_value(decision)))
+def comparable(decision: Value) -> list[bytes]:
+    """Return the bytes by which a decision is recognized again: as it is, and as raw data without its classes."""
+    packed = pack_value(decision)
+    return [packed, normalize_packed(strip_tags(packed))]
 
 
 def find(reader: Reader, run_id: RunId, tag: str) -> Record | None:

@@ -20,7 +20,8 @@ def decide(context: CommandContext, command: Decide) -> Result:
     """End an approval with its decision. A duplicate changes nothing."""
     run = get_run(context, command.run_id)
     known = approvals.find(context.txn, run.id, command.approval)
-    if known is not None and not {*known.digests}.isdisjoint(command.digests):
+    # The last digest lacks the classes, which may be all that tells an acceptance from a rejection.
+    if known is not None and not {*known.digests}.isdisjoint(command.digests[:2]):
         return ["ok", "seen"]
     record = find_open(context.txn, run.id, command.approval)
     # After a cancellation, only a new replay shows whether the code still waits.

@@ -23,6 +23,7 @@ from raftoral import (
     Saga,
     Sleep,
     UnknownCallback,
+    UsageError,
     WorkflowFailed,
     activity,
     durable,
@@ -302,3 +303,38 @@ def test_a_test_gives_the_decision_by_its_key():
     mocks = {"mocks": {tell: "sent"}}
     assert run(expense, callbacks={"manager": Grant(2)}, **mocks).result == Grant(2)
     assert run(expense, **mocks).result is None
+
+
+@dataclass(frozen=True)
+class Accept:
+    """A decision that has only its class."""
+
+
+@dataclass(frozen=True)
+class Reject:
+    """Its opposite."""
+
+
+def test_the_opposite_decision_is_no_duplicate():
+    """Although both have the same fields."""
+
+    @durable
+    def offer() -> Flow[str]:
+        return type((yield from Approval("buyer", 1, Accept | Reject))).__name__
+
+    world = World(Registry.of(offer))
+    world.start("offer")
+    world.run(until=world.approvals)
+    (asked,) = world.approvals()
+    for _ in range(2):
+        world.decide(asked.id, Accept())
+    with pytest.raises(CallbackOver):
+        world.decide(asked.id, Reject())
+    world.run()
+    assert world.result() == "Accept"
+
+
+def test_a_duration_is_no_kind():
+    """The message names the method."""
+    with pytest.raises(UsageError, match=r"use `\.timeout`"):
+        Approval("manager", 1, "2d")

@@ -454,3 +454,22 @@ def test_a_misspelt_key_between_runs_parks():
         node.start(campaign, "dry_run", "dryrun", id="signal")
         until(lambda: {each.id for each in node.list("parked")} == {"input/0/mail", "signal"})
         assert all("dry_run" in each.reason for each in node.list("parked"))
+
+
+@durable
+def latecomer() -> Flow[list[bool]]:
+    """Send a misspelt key, after a wait."""
+    yield from ReceiveSignal("go")
+    return (yield from campaign.function("dry_run", "dryrun"))
+
+
+@virtual
+async def test_a_sender_from_before_the_upgrade_continues(monkeypatch):
+    """It cannot park, so a refusal would fail it."""
+    monkeypatch.setattr(registration, "NEWEST", 8)
+    async with virtual_node(Registry.of(latecomer, mailer)) as node:
+        old = await node.start(latecomer)
+        monkeypatch.undo()
+        await node.finish_upgrade()
+        await old.signal("go")
+        assert await old.result("1m") == [True, False]

@@ -46,16 +46,16 @@ def test_a_shorter_period_parks_the_run_before_it_catches_up(app, repair):
         assert len(app.calls) == 3
 
 
-def test_past_periods_refuse_a_shorter_one(app):
-    """An earlier date that no later one depends on is accepted."""
+def test_past_periods_are_not_repeated(app):
+    """An earlier date that no later one depends on continues the run."""
 
     @app.play
     async def _():
         await app.release(billing(app, 60))
         await app.start()
         await app.view(after=70)
-        with pytest.raises(DefinitionRefused, match="run r would not continue"):
-            await app.release(billing(app, 10))
+        await app.release(billing(app, 10))
+        assert ((await app.view(after=70)).status, len(app.calls)) == ("parked", 2)
         await app.release(billing(app, 55))
         assert (await app.view(after=130)).status == "completed"
 
@@ -76,4 +76,41 @@ def test_an_unnamed_sleep_cannot_be_inserted_before_a_started_one(app, sleep):
             await release("Sleep('1m')", sleep)
         await release(sleep, "Sleep('1m')")
         await release("Sleep('2h')", "Sleep('1m')")
+        assert (await app.view()).status == "running"
+
+
+@pytest.mark.parametrize(
+    ("code", "old", "new"),
+    [
+        ("for each in {}:\n    yield from Sleep(each)", ["3d", "7d"], ["1d", "3d"]),
+        (f"yield from Sleep({{!r}}){ALLOW}\nyield from Sleep('1d')", "1d", "2d"),
+    ],
+    ids=["loop", "comment"],
+)
+def test_a_length_may_pass_to_a_later_sleep(app, code, old, new):
+    """No sleep is inserted."""
+
+    @app.play
+    async def _():
+        await app.release(app.write(code.format(old)))
+        await app.start()
+        await app.release(app.write(code.format(new)))
+        assert (await app.view()).status == "running"
+
+
+def test_dates_that_have_passed_may_move(app):
+    """Nothing can be repeated."""
+    code = """
+now = yield from Now()
+for seconds in {}:
+    yield from SleepUntil(now + timedelta(seconds=seconds))
+yield from Sleep("1d")
+"""
+
+    @app.play
+    async def _():
+        await app.release(app.write(code.format((30, 60)), more=IMPORTS))
+        await app.start()
+        await app.view(after=70)
+        await app.release(app.write(code.format((10, 20)), more=IMPORTS))
         assert (await app.view()).status == "running"
