@@ -17,6 +17,7 @@ from raftoral.errors import NonDeterminismError, RunHeld
 from raftoral.ids import Millis
 from raftoral.lang.primitives import text
 from raftoral.replay.activity.agent_parts import is_keyed_response
+from raftoral.replay.activity.questions import is_wait, questions_of
 from raftoral.replay.checking.divergence import compare, explain, render
 from raftoral.replay.checking.steps import recorded_steps
 from raftoral.replay.display.describe import describe
@@ -207,6 +208,11 @@ def strip_lost_attempts(event: Event) -> Event:
     match event:
         case ActivityEnded(ok=True):
             return event._replace(attempts=0)
+        case ActivityEnded() if is_wait(event.value):
+            # The names of the questions digest the ids that the model has given its calls.
+            return event._replace(
+                attempts=0, value=[*sorted(questions_of(event.value))], outcome=""
+            )
         case ActivityEnded():
             return event._replace(
                 attempts=0, value=_strip_unknown_marks(_strip_origin(event.value)), outcome=""

@@ -58,7 +58,7 @@ def output_of(agent, attempts=3, **options):
 
 
 @contextmanager
-def attempt_with(parts, rules=CURRENT):
+def attempt_with(parts, rules=CURRENT, number=1):
     """Run a block as an attempt that finds the values in ``parts``, by name, and adds its own to them."""
 
     def settle(part, value):
@@ -74,7 +74,9 @@ def attempt_with(parts, rules=CURRENT):
         }
     )
     memory.settle = settle
-    token = attempt_context.set(ActivityContext("run", 0, "work", 1, 1, memory=memory, rules=rules))
+    token = attempt_context.set(
+        ActivityContext("run", 0, "work", number, 1, memory=memory, rules=rules)
+    )
     try:
         yield
     finally:

@@ -1,17 +1,22 @@
 """`RunAgent`: an agent waits for people and for steps, and neither a wait nor a release repeats a request or a tool."""
 
+import asyncio
 from contextlib import suppress
+from typing import Annotated
+from uuid import UUID, uuid4
 
 import pytest
+from pydantic import AfterValidator, Field
 from pydantic_ai import (
     Agent,
     ApprovalRequired,
     CallDeferred,
     DeferredToolRequests,
+    DeferredToolResults,
     RunContext,
     Tool,
 )
-from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 from raftoral import (
@@ -31,8 +36,9 @@ from raftoral import (
 from raftoral.agents import Durable, RunAgent
 from raftoral.replay.display.describe import describe
 from raftoral.replay.display.notation import PYTHON
-from raftoral.testing.world import World
-from tests.agents.playing import Scripted, fail_first, needs_engine
+from raftoral.replay.rules import RELEASE_1_2
+from raftoral.testing import World, crash_at_every_event
+from tests.agents.playing import Scripted, attempt_with, fail_first, needs_engine, play
 
 YES = Decision(True)
 
@@ -49,6 +55,7 @@ class Desk:
         self.model, self.paid, self.prompt = Scripted(*script, read_out), [], "go"
         self.tools = [Tool(self.pay, requires_approval=True), self.look]
         self.capability = Durable(by="deps", **options)
+        self.deps = 1
 
     async def pay(self, cents: int = 5) -> str:
         """Pay under the key of the call."""
@@ -63,7 +70,7 @@ class Desk:
     async def work(self):
         """Run the agent."""
         agent = Agent(self.model, name="desk", tools=self.tools, capabilities=[self.capability])
-        return (await agent.run(self.prompt, deps=1)).output
+        return (await agent.run(self.prompt, deps=self.deps)).output
 
     def start(self, wrap=RunAgent, activities=()):
         """Start a run of the effect that ``wrap`` makes of the step, and return its world."""
@@ -199,7 +206,7 @@ def test_a_caught_wait_parks():
     work = desk.work
 
     async def forgiving():
-        with suppress(Exception):
+        with suppress(BaseException):
             return await work()
         return "fallback"
 
@@ -326,3 +333,120 @@ def test_a_step_from_before_by_waits_for_a_verdict():
     world.resolve("run", "work", "done", result="checked")
     world.run()
     assert (world.result(), desk.paid, desk.model.requests) == ("checked", [], [])
+
+
+def test_a_wait_starts_no_handler():
+    """Also in a task group."""
+    desk = Desk(["pay"])
+    work = desk.work
+
+    async def careful():
+        try:
+            async with asyncio.TaskGroup() as group:
+                task = group.create_task(work())
+        except Exception:
+            desk.paid.append("released")
+            raise
+        return task.result()
+
+    desk.work = careful
+    world = desk.start()
+    desk.decide()
+    assert (world.result(), len(desk.paid)) == ("paid", 1)
+
+
+def test_a_sub_agents_question_hides_no_other():
+    """One response makes both calls."""
+    desk = delegating()
+    desk.model = Scripted(["delegate", "pay"], read_out)
+    desk.tools.append(Tool(desk.pay, requires_approval=True))
+    world = desk.start()
+    world.run(until=lambda: len(world.approvals()) == 2)
+    assert {each.request["agent"] for each in world.approvals()} == {"desk", "helper"}
+    desk.decide()
+    assert (world.result(), len({*desk.paid})) == ("paid paid", 2)
+
+
+def test_approved_arguments_are_not_validated_twice():
+    """A generated default keeps its value, and a conversion is not applied to its own result."""
+    desk, got = Desk(), []
+
+    async def pay(
+        cents: Annotated[int, AfterValidator(lambda euros: euros * 100)],
+        ref: UUID = Field(default_factory=uuid4),  # noqa: B008
+    ) -> None:
+        got.append({"cents": cents, "ref": str(ref)})
+
+    def respond(_messages, _info):
+        return ModelResponse([TextPart("ok") if got else ToolCallPart("pay", {"cents": 2})])
+
+    desk.model, desk.tools = FunctionModel(respond), [Tool(pay, requires_approval=True)]
+    (asked,) = desk.start().approvals()
+    desk.decide()
+    assert (got, got[0]["cents"]) == ([asked.request["args"]], 200)
+
+
+def test_a_decision_for_an_earlier_prompt_is_not_dropped():
+    """The prompt is the id, and varies."""
+    desk = Desk(["pay"])
+    desk.capability, desk.deps = Durable(by="prompt"), None
+    desk.start()
+    desk.prompt = "another"
+    with pytest.raises(UsageError, match="for another prompt"):
+        desk.decide()
+
+
+def test_a_prompt_that_met_an_outage_is_not_new():
+    """It calls its tool before the later items of its batch are reached again."""
+    desk = Desk()
+
+    def respond(messages):
+        if messages[0].parts[0].content == "first":
+            fail_first()
+        return ["look"]
+
+    agent = Agent(
+        Scripted(respond, "done"),
+        name="desk",
+        tools=[desk.look],
+        capabilities=[Durable(by="prompt")],
+    )
+
+    async def work():
+        for prompt in ("first", "second"):
+            with suppress(OSError):
+                await agent.run(prompt)
+        fail_first()
+
+    assert (play(work), desk.paid) == (None, ["look"] * 2)
+
+
+def test_the_crash_test_accepts_random_ids_of_calls():
+    """A model gives other ones in each run."""
+    desk = Desk(["pay"])
+    work = activity("work", idempotent=True)(desk.work)
+
+    @durable
+    def w():
+        return (yield from RunAgent(Compute("work", work)))
+
+    crash_at_every_event(w, real=True, callbacks={"pay": YES})
+
+
+def test_an_approved_call_from_before_by_is_held_once():
+    """The earlier attempt has stored nothing. A verdict can continue the step."""
+    desk, parts = Desk(), {}
+    agent = Agent(Scripted("done"), name="desk", tools=desk.tools, capabilities=[desk.capability])
+    resumed = {
+        "message_history": [
+            ModelRequest.user_text_prompt("go"),
+            ModelResponse([ToolCallPart("pay", {}, "p")]),
+        ],
+        "deferred_tool_results": DeferredToolResults(approvals={"p": True}),
+    }
+    with attempt_with(parts, RELEASE_1_2, number=2), pytest.raises(UsageError, match="had no `by`"):
+        asyncio.run(agent.run(deps=1, **resumed))
+    assert desk.paid == []
+    with attempt_with(parts, RELEASE_1_2, number=3):
+        asyncio.run(agent.run(deps=1, **resumed))
+    assert len(desk.paid) == 1

@@ -9,6 +9,7 @@ These names are permanent, since idempotency keys digest them. Capitals are dige
 Inside ``desk~by.deps.id-ID``::
 
     turn-RESPONSES-INPUT   a turn, named after the responses in its first history, and that history with the prompt
+    ~begun                 an attempt has sent this prompt, if ``by`` names it
     ~several               an attempt had several turns with this id
     ~several-RESPONSES     and their histories had the same responses
     ~ambiguous             and they were refused
@@ -18,6 +19,7 @@ Inside a turn::
     request-2-REQUEST                          a response of step 2
     request-2-REQUEST/~kept                    it is kept, although it has started no call
     request-2-REQUEST/refund-CALL/~started     the arguments of a call; also ``~started-approved``, ``~started-output``
+    request-2-REQUEST/refund-CALL/~asked       the arguments that its approver sees
     request-2-REQUEST/refund-CALL/~outer       the call that made this one through ``ctx.tool_manager``, if any
     request-2-REQUEST/refund-CALL              the outcome of the call
     request-2-REQUEST/output-CALL/~values      the values of an output that has no function

@@ -9,6 +9,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, TypeGuard
 
 from raftoral.machines.retry.lanes import Lane, LaterEvents, lanes_of
+from raftoral.replay.activity.questions import WAITS
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import (
     ActivityEnded,
@@ -49,9 +50,9 @@ def is_cancellation(event: Event) -> bool:
 
 
 def is_failure(event: Event) -> TypeGuard[StepEnd]:
-    """Return whether an event is a step's own failure, rather than a compensation's or a cancellation."""
+    """Return whether an event is a step's own failure: not a compensation's, a cancellation or an agent's wait."""
     failed = isinstance(event, StepEnd) and not event.ok and not event.path.startswith(UNDO)
-    return failed and not is_cancellation(event)
+    return failed and not is_cancellation(event) and failure_name(event) != WAITS
 
 
 def cleanup_steps(events: Sequence[Event]) -> set[str]:
