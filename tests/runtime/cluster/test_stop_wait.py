@@ -6,8 +6,9 @@ from datetime import timedelta
 
 import pytest
 
-from raftoral import Compute, Registry, Sleep, activity, durable
+from raftoral import Compute, Registry, Sleep, activity, durable, remember
 from raftoral.api import host_signals
+from raftoral.runtime.config import NodeConfig
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
@@ -38,6 +39,13 @@ async def render(name: str, seconds: int) -> None:
     await _work(name, seconds)
 
 
+@activity("study")
+async def study(name: str, seconds: int) -> None:
+    """Three parts that are not safe to repeat."""
+    for number in range(3):
+        await remember(f"part-{number}", _work, f"{name}{number}", seconds)
+
+
 @durable
 def job(kind: str, name: str, seconds: int, after: int = 0):
     """Call an activity by name. ``once`` is the idempotent one, at most once."""
@@ -47,7 +55,7 @@ def job(kind: str, name: str, seconds: int, after: int = 0):
     yield from step.at_most_once() if kind == "once" else step
 
 
-REGISTRY = Registry(workflows=[job], activities=[ship, bill, render])
+REGISTRY = Registry(workflows=[job], activities=[ship, bill, render, study])
 
 
 async def stop_with(*jobs, cut_after=None, **settings):
@@ -105,6 +113,21 @@ async def test_the_only_node_executes_other_runs_while_it_waits():
         "long ends",
     ]
     assert took == pytest.approx(139, abs=1.5)
+
+
+@pytest.mark.parametrize(("others", "seconds"), [((), 19), ([("ship", "slow", 100)], 99)])
+@run
+async def test_an_activity_ends_after_a_part_that_outlasts_the_grace_period(others, seconds):
+    """It does not start again while the stop waits for another one."""
+    assert await stop_with(("study", "a", 20), *others) == pytest.approx(seconds, abs=1.5)
+    assert [each for each in DONE if each.startswith("a")] == ["a0 begins", "a0 ends"]
+
+
+@run
+async def test_a_lone_node_in_memory_waits_only_for_the_grace_period(monkeypatch):
+    """Nothing can repeat its attempts."""
+    monkeypatch.setattr(NodeConfig, "in_memory", True)
+    assert await stop_with(("ship", "a", 100)) == pytest.approx(8, abs=1.5)
 
 
 @pytest.mark.parametrize(("same_signal_s", "cuts"), [(0, [True]), (3600, [])])
