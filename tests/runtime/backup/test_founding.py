@@ -1,5 +1,6 @@
 """A node without data, or with an older copy, does not start where something shows that it lacks work."""
 
+import asyncio
 import shlex
 import shutil
 import time
@@ -8,13 +9,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftoral import UsageError, cli
+from raftoral import Node, UsageError, cli
 from raftoral.runtime.backup.series import LAST_BACKUP
 from raftoral.runtime.backup.survey import Survey
 from raftoral.runtime.cluster.bootstrap import Newcomer, may_bootstrap
 from tests.ports import next_port
 from tests.runtime.backup.regular import header, node_of, old_files
-from tests.waiting import until
+from tests.waiting import until, until_async
 
 
 @pytest.fixture
@@ -36,6 +37,31 @@ def test_a_founder_with_join_refuses_until_its_advice_is_followed(tmp_path, back
     with pytest.raises(UsageError, match="there are backups") as refusal:
         node_of(data, **options).start()
     assert cli.main(shlex.split(str(refusal.value).split("`")[1])[1:], ends_process=False) == 0
+    with node_of(data, **options) as node:
+        assert node.reopen()
+
+
+def test_a_node_that_waits_for_the_founder_names_a_restore_that_works(tmp_path, backups):
+    """The command takes the newest backup of a folder, and replaces the store that has never been used."""
+    backups.mkdir()
+    with node_of(tmp_path / "lost", backups=backups):
+        until(lambda: [*backups.glob("*.backup")])
+    address, data = f"127.0.0.1:{next_port()}", tmp_path / "data"
+    options = {"listen": address, "join": address, "expect": 2, "backups": backups}
+
+    async def advice():
+        node = Node(data=data, groups=1, **options)
+        starting = asyncio.create_task(node.start())
+        await until_async(lambda: node._engine and "restore" in node._engine.waiting)
+        text = node._engine.waiting
+        starting.cancel()
+        await asyncio.wait([starting])
+        await node.stop()
+        return shlex.split(text.split("`")[1])[1:]
+
+    words = asyncio.run(advice())
+    assert cli.main(words, ends_process=False) == 0
+    assert cli.main(words, ends_process=False) == 2
     with node_of(data, **options) as node:
         assert node.reopen()
 
