@@ -13,12 +13,15 @@ from raftoral.machines.children import lineage
 from raftoral.machines.cluster import management, outbox_claims, reopening
 from raftoral.machines.commands import JOIN, Reopen
 from raftoral.runtime.control.lost_rows import split_resent
+from raftoral.system.loggers import OwnLogger
 
 if TYPE_CHECKING:
     from raftoral.interface.operations.base import Operation
     from raftoral.kv import Reader
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.receipts import Receipts
+
+log = OwnLogger("raftoral.node")
 
 _CHANGES: Final = {
     *(kind for kind, lane in lanes.LANES.items() if lane in (lanes.WORK, lanes.CONTROL)),
@@ -29,6 +32,9 @@ _CHANGES: Final = {
 } - {schedules.PutSchedule, runs.BeatCallback}
 """The operations that change runs. Services declare workflows, schedules and queues when they start, so those pass."""
 
+_CLOSED: Final = (
+    f"{CLUSTER_CLOSED}: steps, timers and schedules wait, and applications can only read"
+)
 _WAY_ON: Final = (
     "Send the lost requests again with `raftoral` commands, and then run `raftoral reopen`"
 )
@@ -42,6 +48,8 @@ class Gate:
         self.is_open = False
         """False also while a joining node does not know."""
         self.refresh()
+        if reopening.read(routing.topology).is_closed:
+            log.warning("%s. %s", _CLOSED, _WAY_ON)
 
     def refresh(self) -> bool:
         """Read group 0 again, and return whether a closed cluster has just been reopened."""
@@ -91,8 +99,7 @@ def closed_warnings(topology: Reader) -> list[WarningView]:
         for label in outbox_claims.held_labels(topology)
     ]
     if reopening.read(topology).is_closed:
-        text = f"{CLUSTER_CLOSED}: steps, timers and schedules wait, and applications can only read"
-        warnings.append(WarningView("closed", "warning", text, _WAY_ON))
+        warnings.append(WarningView("closed", "warning", _CLOSED, _WAY_ON))
     return warnings
 
 

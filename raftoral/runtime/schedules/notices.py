@@ -36,6 +36,14 @@ def reset_warnings(schedule: str, old: SpecView, new: SpecView) -> Iterator[str]
         )
 
 
+def overdue_edit_warning(schedule: str, due: int) -> str:
+    """Return the warning for an edit of a schedule that is due in a closed cluster."""
+    return (
+        f"schedule {schedule} has been due since {_time_text(due)}, and the cluster is closed. At `raftoral reopen` "
+        "it catches up from that time with its new settings; backfill the times that those leave out"
+    )
+
+
 def _settings(spec: SpecView) -> dict[str, str]:
     """Return the optional settings as text, by their arguments' names. The input is secret, so it is not quoted."""
     return {

@@ -158,6 +158,62 @@ def test_lost_requests_of_commands_precede_timers_and_new_requests(data):
         assert not {"timer", "delayed"} & {*DONE}
 
 
+@durable
+def letter(name: str) -> Flow[None]:
+    """Ship at most once."""
+    yield from Compute("ship", ship, name).at_most_once()
+
+
+def test_every_start_of_a_command_parks_before_an_at_most_once_step(tmp_path):
+    """The lost cluster may have had the same command, so the reopening does not release them."""
+
+    def on(data):
+        return BlockingNode(Registry.of(letter), data=data, listen="127.0.0.1:0", groups=2)
+
+    with on(tmp_path / "old") as node:
+        node.put_schedule("yearly", letter, ["scheduled"], when="@yearly")
+        node.run(letter, "sent", id="sent")
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    restore(tmp_path / "backup", data := tmp_path / "new")
+    DONE.clear()
+    with on(data) as node:
+        for words in (
+            "schedules trigger yearly",
+            "schedules backfill yearly --from 2020-01-01T00:00Z --to 2020-01-02T00:00Z",
+            "fork sent --at 1 --id copy",
+            'run letter --id again --input ["again"]',
+        ):
+            assert command(*words.split(), "--node", data) == 0
+        until(lambda: [*codes(node).values()] == ["restored_step"] * 4)
+        node.reopen()
+        node.run(letter, "new")
+        assert (DONE, len(codes(node))) == (["new"], 4)
+
+
+@pytest.mark.parametrize("is_calendar_new", [False, True])
+def test_an_overdue_schedule_takes_an_edit_and_keeps_its_time(data, is_calendar_new):
+    """It fires at the reopening, with the new input."""
+    with node_of(data) as node:
+        node.set_queue("dock", concurrency=9)
+        node.advance_clock("3h")
+        before = node.schedule("daily")
+        when = "0 0 29 2 *" if is_calendar_new else before.spec.when
+        with pytest.warns(UserWarning, match="catches up from that time"):
+            after = node.put_schedule("daily", parcel, ["edited"], when=when)
+        assert after.next_at == before.next_at
+        node.reopen()
+        until(lambda: "edited" in DONE)
+
+
+def test_the_log_names_the_reopening_instead_of_each_waiting_run(data, caplog):
+    """One run waits before a timer."""
+    with node_of(data) as node:
+        assert "raftoral reopen" in caplog.text
+        node.advance_clock("3h")
+        until(lambda: "timer" in codes(node))
+    assert "resume the run" not in caplog.text
+
+
 @pytest.mark.parametrize("option", [(), ("--reopen",)])
 def test_recover_closes_unless_it_is_told_to_reopen(data, option):
     """The folder of the old cluster serves as a survivor."""
