@@ -33,7 +33,7 @@ def deposit(cents: int, once: bool = False) -> Flow[None]:
 class Branch:
     """A database with one account, and a node that knows nothing of it."""
 
-    def __init__(self, url, data=None, **options):
+    def __init__(self, url, data=":memory:", **options):
         self.url, self.engine = url, sa.create_engine(url, poolclass=sa.NullPool)
         self.sql = Transactions(self.engine, **options)
         self.sql.create_table()

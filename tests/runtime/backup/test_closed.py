@@ -190,6 +190,7 @@ def test_every_start_of_a_command_parks_before_an_at_most_once_step(tmp_path):
         assert (DONE, len(codes(node))) == (["new"], 4)
 
 
+@pytest.mark.warns("catches up from that time")
 @pytest.mark.parametrize("is_calendar_new", [False, True])
 def test_an_overdue_schedule_takes_an_edit_and_keeps_its_time(data, is_calendar_new):
     """It fires at the reopening, with the new input."""
@@ -198,8 +199,7 @@ def test_an_overdue_schedule_takes_an_edit_and_keeps_its_time(data, is_calendar_
         node.advance_clock("3h")
         before = node.schedule("daily")
         when = "0 0 29 2 *" if is_calendar_new else before.spec.when
-        with pytest.warns(UserWarning, match="catches up from that time"):
-            after = node.put_schedule("daily", parcel, ["edited"], when=when)
+        after = node.put_schedule("daily", parcel, ["edited"], when=when)
         assert after.next_at == before.next_at
         node.reopen()
         until(lambda: "edited" in DONE)
