@@ -16,7 +16,7 @@ After an error, a connection is in one of four states:
 SQLAlchemy alone is not enough. It misses the interruption of a statement that a listener sends through the driver's
 cursor, and its adapter for asyncpg forgets a transaction whose BEGIN or ROLLBACK has raised.
 
-All this is for PostgreSQL and MySQL. Discarding a connection to SQLite would lose a database that is in memory.
+All this is for PostgreSQL and MySQL. A connection to SQLite is only rolled back: its database may be in memory.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class Watch:
         """If the block raises, set `has_died`, and discard the connection unless it is clean."""
         connection = self._connection
         if not is_server(connection):
-            yield
+            with _ending_failed_commit(connection):
+                yield
             return
         # A test may run inside one transaction of asyncpg, in which each BEGIN becomes a savepoint.
         had_transaction = _reports_transaction(connection)
@@ -107,6 +108,18 @@ class Watch:
             discard(connection)
         has_given_up = self._is_given_up and is_from_activity and not _has_continued(error)
         self.has_died = is_dead and not has_given_up
+
+
+@contextmanager
+def _ending_failed_commit(connection: sa.Connection) -> Iterator[None]:
+    """Roll back after an error, since SQLite keeps a transaction open whose COMMIT has failed."""
+    is_nested = connection.in_transaction()  # The transaction is then a test's.
+    try:
+        yield
+    except Exception:
+        if not (is_nested or connection.closed or connection.invalidated):
+            connection.connection.rollback()
+        raise
 
 
 @contextmanager

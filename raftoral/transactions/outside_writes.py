@@ -100,13 +100,13 @@ def check(sql: str, database: str) -> None:
     if running is None or not is_write(sql) or is_harmless():
         return
     from raftoral.advice import slips
-    from raftoral.errors import UsageError
     from raftoral.replay.slips.reporting import definition_of, location_of
+    from raftoral.replay.transactional import OutsideWrite
 
     for at in (definition_of(running.function), *map(location_of, _frames())):
         if at is not None and slips.is_allowed(at, slips.CODE):
             return
-    running.refusal = UsageError(
+    running.refusal = OutsideWrite(
         f"{running.function.__qualname__} writes to {database} through a connection outside its transaction, so a "
         "rollback would leave that write, and another attempt would repeat it. Write through the step's own "
         "connection and thread, or in a transactional function of that database. If the write may be repeated, end "

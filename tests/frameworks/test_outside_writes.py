@@ -9,8 +9,9 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from raftoral import BlockingNode, Registry, UsageError
+from raftoral import BlockingNode, Compute, Registry, RunHeld, UsageError, WorkflowFailed, durable
 from raftoral.sqlalchemy import Transactions
+from raftoral.testing import run
 from raftoral.transactions.outside_writes import is_write
 from tests.frameworks.test_boundaries import Item, add, column, error_of, new_engine, order, step
 
@@ -146,3 +147,47 @@ def test_a_row_that_no_node_of_this_process_delivers_is_refused(request):
             )  # raftoral: allow RPY38 because it is another cluster's
     with other.connect() as connection:
         omitted.start(connection, order)
+
+
+def test_best_effort_does_not_hide_the_refusal(request):
+    """The run would go on without the step's own writes."""
+    engine, other = new_engine(request), new_engine(request)
+
+    @Transactions(engine).transactional
+    def write(_connection):
+        with other.begin() as second:
+            add(second, "second")
+
+    @durable
+    def careless():
+        with suppress(WorkflowFailed):
+            yield from Compute("write", "write").best_effort()
+
+    with pytest.raises(RunHeld, match="outside its transaction"):
+        run(careless, mocks={"write": write})
+
+
+def test_a_failed_commit_leaves_no_transaction_in_sqlites_pool(tmp_path):
+    """The application's next request would commit the step's rows, or fail for them."""
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    drivers = []
+
+    @sa.event.listens_for(engine, "connect")
+    def _(driver, _record):
+        driver.execute("pragma foreign_keys=on")
+        drivers.append(driver)
+
+    with engine.begin() as connection:
+        connection.exec_driver_sql("create table users(id integer primary key)")
+        connection.exec_driver_sql(
+            "create table paid(id references users deferrable initially deferred)"
+        )
+    (sql := Transactions(engine)).create_table()
+
+    @sql.transactional
+    def write(connection):
+        connection.exec_driver_sql("insert into paid values (1)")
+
+    assert "FOREIGN KEY" in error_of(write).message
+    assert not any(each.in_transaction for each in drivers)
+    engine.dispose()
