@@ -259,9 +259,8 @@ def test_a_second_click_on_pay_is_refused(ledger):
 
 def test_the_first_decision_on_an_expense_stands(ledger):
     """A later approval does not reach the second approver's wait."""
-    world = World(
-        Registry.of(ledger.load(program_of("docs/write/approval.md"))["expense"]), real=True
-    )
+    first, *_ = blocks_of(ROOT / "docs/write/approval.md")
+    world = World(Registry.of(ledger.load(first.text)["expense"]), real=True)
     ledger.fault = world.die
     world.start("expense", [{"employee": "bob", "euros": 90}])
     world.run(until=world.approvals)

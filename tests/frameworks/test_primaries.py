@@ -159,7 +159,8 @@ def test_failing_steps_reconnect_with_backoff(shop, monkeypatch):
     """Most attempts keep their read-only connections."""
     monkeypatch.setattr(primaries, "FIRST_DELAY_S", 600)
     monkeypatch.setattr(primaries, "LONGEST_DELAY_S", 600)
-    shop.sql = Transactions(shop.engine)
+    # The watch for lost commits would open a connection of its own, at any time.
+    shop.sql = Transactions(shop.engine, missing_rows="ignore")
     shop.set_read_only("on")
     shop.engine.dispose()
     with shop.node() as node:
