@@ -33,7 +33,7 @@ class ApprovedCalls:
             if not (isinstance(result, ToolApproved) and self._is_dropped(call, result)):
                 continue
             part = turn.name_call(request, call, is_approved=True)
-            if not turn.has_stored(part, part):  # A stored deferral is no start.
+            if not turn.has_stored(part):
                 turn.park(
                     f"the call of {call.tool_name} was approved, but that tool is now gone or has other parameters. "
                     "Restore its name and its parameters, and give new ones a default; or cancel the run"

@@ -211,7 +211,7 @@ def strip_lost_attempts(event: Event) -> Event:
         case ActivityEnded() if is_wait(event.value):
             # The names of the questions digest the ids that the model has given its calls.
             return event._replace(
-                attempts=0, value=[*sorted(questions_of(event.value))], outcome=""
+                attempts=0, value=repr(sorted(questions_of(event.value))), outcome=""
             )
         case ActivityEnded():
             return event._replace(
