@@ -4,6 +4,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from raftoral.machines.cluster import reopening
 from raftoral.runtime import handlers
 from raftoral.runtime.control.lost_rows import Restores
 from raftoral.runtime.control.starts import Starts
@@ -53,7 +54,7 @@ FAULTS = {
         lambda _answers, _run, due: due,
     ),
     "an accepted row is refused": (QUIET, sending, "is_same_run", lambda *_: False),
-    "a cancelled start ran": (CANCELLED, Starts, "as_repeated", lambda _, start: start),
+    "a cancelled start ran": (CANCELLED, reopening, "close", lambda _: None),
     "a timer beat committed SQL": (
         WITHDRAWN,
         RestoredPaths,
@@ -117,6 +118,9 @@ def test_the_checker_finds_a_removed_rule(law, tmp_path, monkeypatch):
     if story is QUIET:
         # Otherwise a row from before the backup is repeated only if no later entry has reached its group.
         monkeypatch.setattr(Restores, "_lost_from", lambda *_: 0)
+    if story is CANCELLED:
+        # This would make up for a cluster that starts open.
+        monkeypatch.setattr(Starts, "as_repeated", lambda _, start: start)
     if story is OUTAGE:
         monkeypatch.setattr(relay._Relay, "recover", recover_late)
     # The node's own comparison of inputs would make up for the relay's rule.
