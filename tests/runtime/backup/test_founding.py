@@ -57,7 +57,9 @@ def test_a_node_that_waits_for_the_founder_names_a_restore_that_works(tmp_path, 
         starting.cancel()
         await asyncio.wait([starting])
         await node.stop()
-        return shlex.split(text.split("`")[1])[1:]
+        assert str(tmp_path) not in text
+        places = {"BACKUPS": str(backups), "DIR": str(data)}
+        return [places.get(each, each) for each in text.split("`")[1].split()[1:]]
 
     words = asyncio.run(advice())
     assert cli.main(words, ends_process=False) == 0
