@@ -2,11 +2,11 @@
 
 import asyncio
 from contextlib import suppress
-from typing import Annotated
+from typing import Annotated, Any
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, BaseModel, Field
 from pydantic_ai import (
     Agent,
     ApprovalRequired,
@@ -387,13 +387,16 @@ def test_approved_arguments_are_not_validated_twice():
 
 
 def test_a_decision_for_an_earlier_prompt_is_not_dropped():
-    """The prompt is the id, and varies."""
+    """The prompt is the id, and varies. It is still new in the attempt after that."""
     desk = Desk(["pay"])
     desk.capability, desk.deps = Durable(by="prompt"), None
     desk.start()
     desk.prompt = "another"
     with pytest.raises(UsageError, match="for another prompt"):
         desk.decide()
+    desk.world.crash()
+    with pytest.raises(UsageError, match="for another prompt"):
+        desk.world.run()
 
 
 def test_a_prompt_that_met_an_outage_is_not_new():
@@ -450,3 +453,42 @@ def test_an_approved_call_from_before_by_is_held_once():
     with attempt_with(parts, RELEASE_1_2, number=3):
         asyncio.run(agent.run(deps=1, **resumed))
     assert len(desk.paid) == 1
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(["a"], ["a", "b"]), ({"a": 1}, {"b": 2}), (None, [1]), (0, 2.5)]
+)
+def test_a_default_of_another_shape_does_not_reach_the_tool(old, new):
+    """The whole argument is the approved one."""
+    desk, got = Desk(["pay"]), []
+
+    def tools(default):
+        async def pay(to: Any = default) -> None:
+            got.append(to)
+
+        return [Tool(pay, requires_approval=True)]
+
+    desk.tools = tools(old)
+    desk.start()
+    desk.tools = tools(new)
+    desk.decide()
+    assert repr(got) == repr([old])
+
+
+def test_a_final_result_hides_no_question():
+    """The same response has delegated, and all its calls must run."""
+    desk = delegating()
+
+    class Done(BaseModel):
+        pass
+
+    options = {"output_type": Done, "end_strategy": "exhaustive", "capabilities": [desk.capability]}
+    agent = Agent(Scripted(["delegate", "final_result"]), name="desk", tools=desk.tools, **options)
+
+    async def work():
+        return str((await agent.run("go", deps=1)).output)
+
+    desk.work = work
+    world = desk.start()
+    desk.decide()
+    assert (world.status("run"), len(desk.paid)) == ("completed", 1)

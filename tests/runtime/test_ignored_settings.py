@@ -2,7 +2,10 @@
 
 import asyncio
 import decimal
+import os
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -25,8 +28,8 @@ def _in_a_folder(tmp_path, monkeypatch):
         ("ENCRYPTION", "keys.json", {"data": "d"}, "the variable RAFTORAL_ENCRYPTION"),
         ("ENCRYPTION", "keys.json", {"data": ":memory:", "join": "a:1"}, "RAFTORAL_ENCRYPTION"),
         ("BACKUPS", "b", {"config": NodeConfig(data="d")}, "RAFTORAL_BACKUPS"),
-        ("ENCRYPTON", "keys.json", {"data": "d"}, "ENCRYPTON; did you mean ENCRYPTION"),
-        ("BACKUP", "b", {"data": "d"}, "BACKUP; did you mean BACKUPS"),
+        ("ENCRYPTON", "keys.json", {"data": "d"}, "ENCRYPTON; did you mean RAFTORAL_ENCRYPTION"),
+        ("BACKUP", "b", {"data": "d"}, "BACKUP; did you mean RAFTORAL_BACKUPS"),
         ("CONFIG", "node.toml", {"data": "d"}, "`zone` in the file"),
         ("APP", "app.py", {"config": NodeConfig(data="d"), "encryption": "k"}, "`encryption`"),
     ],
@@ -75,3 +78,28 @@ def test_another_rounding_refuses_the_start(monkeypatch, changes):
             BlockingNode(data=":memory:", **ANYWHERE).start()
         exec(re.findall("`(.*?)`", str(refusal.value))[-1])
         BlockingNode(data=":memory:", **ANYWHERE).start().stop()
+
+
+@pytest.mark.long
+def test_the_command_refuses_a_misspelt_variable_too(tmp_path):
+    """It reads the others, so it would store plain text."""
+    words = [
+        "-m",
+        "raftoral",
+        "start",
+        "--data",
+        "d",
+        "--listen",
+        "127.0.0.1:0",
+        "--http",
+        "127.0.0.1:0",
+    ]
+    variables = os.environ | {"RAFTORAL_ENCRYPTON": "keys.json"}
+    ended = subprocess.run(
+        [sys.executable, *words], env=variables, capture_output=True, timeout=100, check=False
+    )
+    assert (ended.returncode, b"would ignore" in ended.stderr, (tmp_path / "d").exists()) == (
+        2,
+        True,
+        False,
+    )

@@ -40,7 +40,7 @@ def overdue_edit_warning(schedule: str, due: int) -> str:
     """Return the warning for an edit of a schedule that is due in a closed cluster."""
     return (
         f"schedule {schedule} has been due since {_time_text(due)}, and the cluster is closed. At `raftoral reopen` "
-        "it catches up from that time with its new settings; backfill the times that those leave out"
+        "it catches up from that time with its new settings. Start the runs that those leave out yourself"
     )
 
 

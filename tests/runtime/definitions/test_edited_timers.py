@@ -114,3 +114,17 @@ yield from Sleep("1d")
         await app.view(after=70)
         await app.release(app.write(code.format((10, 20)), more=IMPORTS))
         assert (await app.view()).status == "running"
+
+
+def test_a_sleep_cannot_be_inserted_through_a_helper(app):
+    """Both sleeps are on one line, which has two callers."""
+
+    def release(code):
+        return app.release(app.write(code, more="def wait(span):\n    yield from Sleep(span)\n"))
+
+    @app.play
+    async def _():
+        await release("yield from wait('1h')")
+        await app.start()
+        with pytest.raises(DefinitionRefused, match="give inserted steps names"):
+            await release("yield from wait('1m')\nyield from wait('1h')")
