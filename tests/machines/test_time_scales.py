@@ -28,6 +28,7 @@ DATES = {
     "machines.settling._add_failed_compensation": "shown; it keeps a step's holds in order",
     "machines.settling._on_attempt_failed": "shown; `held_steps.add` keeps a step's holds in order",
     "machines.starts.generations.store_history": "shown; `held_steps.add` keeps a step's holds in order",
+    "machines.runs.callbacks.record_request": "shown, and orders the inbox",
     "machines.runs.alarms.with_times": "converts it to log time",
     "machines.runs.alarms.ring": "leaves a date that is ahead again to `_start`",
     "machines.runs.alarms._start": "computes the log time of a date again",

@@ -5,15 +5,23 @@ from __future__ import annotations
 import asyncio
 import threading
 from importlib import import_module
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftoral.runtime.execution.threads import NODE_THREAD
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+T = TypeVar("T")
+
 _done: Final[set[str]] = set()
 _in_flight: Final[dict[tuple[asyncio.AbstractEventLoop, str], asyncio.Future[None]]] = {}
+
+
+async def off_loop(function: Callable[[], T]) -> T:
+    """Call a slow function in a thread; on a simulated node, directly."""
+    is_simulated = threading.current_thread().name != NODE_THREAD
+    return function() if is_simulated else await asyncio.to_thread(function)
 
 
 async def preload(module: str, set_up: Callable[[], object] = bool) -> None:
