@@ -253,6 +253,7 @@ def test_the_settings_decide_what_doctor_says(commit, names, senders, expected):
     assert all("Patroni owns `synchronous_standby_names`" in each.hint for each in found)
 
 
+@pytest.mark.release
 def test_doctor_names_a_setting_that_hides_cancelled_waits(pair):
     """It does no harm without a standby."""
     database = tables_of(pair)._database()

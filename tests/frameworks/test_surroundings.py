@@ -122,6 +122,7 @@ def redis_server(tmp_path):
         pytest.param("default", 4, 600, marks=pytest.mark.release),
     ],
 )
+@pytest.mark.in_ci(1)
 def test_nothing_grows_with_the_number_of_tasks(site, redis_server, backend, threads, tasks):
     """Neither connections nor the variables of failed tasks, even without the collector. Failures reach the log."""
     url, redis = redis_server
@@ -140,6 +141,7 @@ def test_nothing_grows_with_the_number_of_tasks(site, redis_server, backend, thr
     assert site.read("site.log").count("\nConnectionError: the service is down") >= 2 * (tasks // 4)
 
 
+@pytest.mark.release
 def test_an_operator_sees_the_whole_queue(site):
     """The permit of a terminated task, the tasks in the outbox, and who executes nothing."""
 
@@ -179,6 +181,7 @@ def test_an_operator_sees_the_whole_queue(site):
         until(lambda: "permit_held" not in [each.code for each in client.status().warnings])
 
 
+@pytest.mark.release
 def test_a_draining_node_serves_new_processes(site):
     """A client, a web process, and a second `start`, which then takes over."""
     with site.node() as node, Client(site.url()) as client:

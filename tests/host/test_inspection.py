@@ -104,6 +104,7 @@ def test_flow():
 """
 
 
+@pytest.mark.release
 def test_no_code_of_a_module_s_objects_runs(tmp_path):
     """Not in a registry, the lint, a node, a test, the release check, a command or the REPL."""
     folder = Folder(tmp_path, tripwires=TRIPWIRES, app=APP, uses=USES)

@@ -45,6 +45,7 @@ def test_the_whole_stack_keeps_its_promises(seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.release
 def test_an_operator_resolves_the_held_steps() -> None:
     """The workflows of the simulator need each verdict, and all their runs end."""
     with quiet():

@@ -68,6 +68,7 @@ RESULTS = {"retrying": "retrying", "undeclared": "undeclared", "saga": "SoldOut"
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("goes_back", [False, True], ids=["finished", "rolled back"])
+@pytest.mark.in_ci("finished")
 def test_each_step_works_once_after_the_outage(tmp_path, goes_back):
     """Only the step whose activity declares nothing needs a verdict."""
     (app := tmp_path / "app.py").write_text(APP)
