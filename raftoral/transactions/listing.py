@@ -27,14 +27,11 @@ def table_id(database: Database) -> str:
     return sha256(repr(database.name).encode()).hexdigest()[:16]
 
 
-def select(
-    database: Database, run_id: str, query: ListQuery, *, is_old: bool
-) -> Sequence[Sequence[Any]]:
+def select(database: Database, run_id: str, query: ListQuery) -> Sequence[Sequence[Any]]:
     """Return the next rows for `to_page`. Without an index on ``run_id``, this reads the whole table."""
-    failure = "NULL, NULL" if is_old else "failure, failed_in"
     sql = (
-        f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, {failure}, created_at "
-        "FROM {results} WHERE ((run_id IN (:run_id1, :run_id2) AND generation >= :generation) "
+        f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, failure, failed_in, "
+        "created_at FROM {results} WHERE ((run_id IN (:run_id1, :run_id2) AND generation >= :generation) "
         "OR run_id LIKE :run_id3 ESCAPE '!' OR run_id LIKE :run_id4 ESCAPE '!') "
         f"AND {{key}} > :key ORDER BY {{key}} {first_rows(database, PAGE_ROWS)}"
     )

@@ -132,11 +132,10 @@ class LostRuns:
     def _read_rows(self) -> list[_LostRow]:
         """Return the lost rows with the run's id, oldest first."""
         database, context = self._database, self._context
-        newer = "NULL, NULL" if self._row.is_old else "failed_in, arguments"
         # The period also spans the time between two restores, whose earlier generations this cluster knows.
         sql = (
-            f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, {newer} "
-            f"FROM {{results}} WHERE run_id IN (:run_id1, :run_id2) AND {_IN_PERIOD} "
+            f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, failed_in, "
+            f"arguments FROM {{results}} WHERE run_id IN (:run_id1, :run_id2) AND {_IN_PERIOD} "
             "AND (generation >= :generation OR created_at > :created_at3) ORDER BY created_at"
         )
         plain, escaped = text.spellings(database, context.run_id)

@@ -137,7 +137,7 @@ def test_a_restored_run_finds_escaped_rows(new_backend, run_id):
     for _ in range(2):
         with database.own_transaction():
             assert (rows[0].read().function_name, rows[0].run_has_bar()) == ("оплата", True)
-            found = listing.select(database, run_id, ListQuery(0, "", []), is_old=False)
+            found = listing.select(database, run_id, ListQuery(0, "", []))
         page = listing.to_page(database, PlainResults(info), run_id, found)
         assert sorted(row[:3] for row in page.rows) == [
             (run_id, 0, "шаг"),
