@@ -1,6 +1,7 @@
 """`RunAgent`: an agent waits for people and for steps, and neither a wait nor a release repeats a request or a tool."""
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Annotated, Any
 from uuid import UUID, uuid4
@@ -492,3 +493,23 @@ def test_a_final_result_hides_no_question():
     world = desk.start()
     desk.decide()
     assert (world.status("run"), len(desk.paid)) == ("completed", 1)
+
+
+def test_unusual_arguments_reach_the_approved_tool():
+    """An iterator is not consumed, and an object that cannot be stored parks nothing."""
+    desk, got = Desk(), []
+
+    async def tag(
+        ids: Iterable[int], owner: Annotated[str, AfterValidator(lambda _: object())]
+    ) -> None:
+        got.append(([*ids], type(owner)))
+
+    def respond(_messages, _info):
+        return ModelResponse(
+            [TextPart("ok") if got else ToolCallPart("tag", {"ids": [1, 2], "owner": "a"})]
+        )
+
+    desk.model, desk.tools = FunctionModel(respond), [Tool(tag, requires_approval=True)]
+    desk.start()
+    desk.decide()
+    assert got == [([1, 2], object)]

@@ -112,5 +112,6 @@ def test_parts_read_as_a_transcript():
         'desk/request-2 = "größer\\u001b"',
     ]
     assert 'desk/request-1/look = {"order": 1}' in lines(OLD["parts"])
-    own = {f"{next(iter(parts))}/mine": ["no JSON", {}], "page": "x" * 200}
+    request = next(each for each in parts if "/request-1" in each)
+    own = {f"{request}/mine": ["no JSON", {}], "page": "x" * 200}
     assert lines(own) == ["desk/request-1/mine = ['no JSON', {}]", f"page = '{'x' * 200}'"]

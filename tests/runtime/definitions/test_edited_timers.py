@@ -128,3 +128,4 @@ def test_a_sleep_cannot_be_inserted_through_a_helper(app):
         await app.start()
         with pytest.raises(DefinitionRefused, match="give inserted steps names"):
             await release("yield from wait('1m')\nyield from wait('1h')")
+        await release(f"yield from wait('1m'){ALLOW}\nyield from wait('1h')")
