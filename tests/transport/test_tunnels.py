@@ -10,6 +10,7 @@ from random import Random
 import grpc
 import pytest
 from google.protobuf.wrappers_pb2 import BytesValue
+from hyperframe.frame import GoAwayFrame
 from websockets.asyncio.client import connect
 from websockets.frames import Frame as WebSocketFrame
 from websockets.frames import Opcode
@@ -92,6 +93,34 @@ def test_a_carrier_delivers_every_byte_however_it_is_split(scheme):
         received, wire = received + dialler.receive(wire[:size]), wire[size:]
     assert received == sent
     assert dialler.end_reason
+
+
+@pytest.mark.parametrize(
+    ("to_dialler", "last_stream", "error", "continues"),
+    [
+        (True, 1, 0, True),
+        (True, 2**31 - 1, 0, True),
+        (True, 0, 0, False),
+        (True, 1, 11, False),
+        (False, 0, 0, True),
+        (False, 0, 2, False),
+    ],
+)
+def test_a_goaway_ends_only_a_stream_that_it_has_not_accepted(
+    to_dialler, last_stream, error, continues
+):
+    """A proxy sends a graceful one when it reloads, or at its limit of requests for a connection."""
+    kind = load_scheme("grpc").carrier
+    dialler, listener = kind("grpc://127.0.0.1:1"), kind(None)
+    listener.receive(dialler.outgoing())
+    dialler.receive(listener.outgoing())
+    sender, receiver = (listener, dialler) if to_dialler else (dialler, listener)
+    sender.pending += b"after"
+    wire = GoAwayFrame(0, last_stream, error).serialize() + sender.outgoing()
+    received = b"".join(receiver.receive(wire[at : at + 5]) for at in range(0, len(wire), 5))
+    assert (received == b"after", not receiver.end_reason) == (continues, continues)
+    receiver.pending += b"reply"
+    assert (sender.receive(receiver.outgoing()) == b"reply") == continues
 
 
 @pytest.mark.long

@@ -30,6 +30,12 @@ _FIELD_TAG: Final = 0x0A
 _PAYLOAD_BYTES_MAX: Final = 16_376
 _MESSAGE_BYTES_MAX: Final = 16_384
 """The size of the largest payload once it is wrapped. Every HTTP/2 peer accepts frames of this size."""
+_FRAME_HEADER_BYTES: Final = 9
+_GOAWAY: Final = 7
+_GOAWAY_FIELDS: Final = Struct(">II")
+"""The last stream that the sender processes, and the error code."""
+_PREFACE_BYTES: Final = 24
+"""What a client sends before its first frame."""
 
 
 class GrpcStream(Carrier):
@@ -38,6 +44,8 @@ class GrpcStream(Carrier):
     def __init__(self, url: str | None) -> None:
         super().__init__(url)
         self._received = bytearray()
+        self._partial_frame = bytearray()
+        self._preface_left = _PREFACE_BYTES if url is None else 0
         self._wrapped = b""
         """The part of a message that waits for room in the flow control window."""
         self._stream = 0
@@ -57,13 +65,42 @@ class GrpcStream(Carrier):
         """See `Carrier.receive`."""
         payload = bytearray()
         try:
-            for event in self._http.receive_data(data):
-                self._on_event(event)
-                payload += b"".join(self._take_payloads())
+            for frame in self._take_frames(data):
+                for event in self._http.receive_data(frame):
+                    self._on_event(event)
+                    payload += b"".join(self._take_payloads())
         except (H2Error, PeerError) as error:
             self._stream = 0
             self.end_reason = f"the gRPC stream ended: {str(error)!r:.200}"
         return bytes(payload)
+
+    def _take_frames(self, data: bytes) -> Iterator[bytes]:
+        """Yield the client's preface and the complete frames, except a GOAWAY that lets the stream continue.
+
+        RFC 9113, section 6.8, keeps the streams that a GOAWAY has accepted, but h2 closes its connection at any.
+        """
+        if preface := data[: self._preface_left]:
+            self._preface_left -= len(preface)
+            yield preface
+        buffer = self._partial_frame
+        buffer += data[len(preface) :]
+        while len(buffer) >= _FRAME_HEADER_BYTES:
+            if (size := int.from_bytes(buffer[:3])) > self._http.max_inbound_frame_size:
+                raise PeerError("the other end does not speak HTTP/2, or a frame is too large")
+            if len(buffer) < (end := _FRAME_HEADER_BYTES + size):
+                return
+            frame = bytes(buffer[:end])
+            del buffer[:end]
+            if not self._is_graceful_goaway(frame):
+                yield frame
+
+    def _is_graceful_goaway(self, frame: bytes) -> bool:
+        if frame[3] != _GOAWAY or len(frame) < _FRAME_HEADER_BYTES + _GOAWAY_FIELDS.size:
+            return False
+        last_stream, error = _GOAWAY_FIELDS.unpack_from(frame, _FRAME_HEADER_BYTES)
+        # A client's GOAWAY counts only the streams that the server has opened, and it opens none.
+        is_accepted = self.url is None or last_stream >= self._stream
+        return bool(self._stream) and is_accepted and not error
 
     def _on_event(self, event: events.Event) -> None:
         match event:
