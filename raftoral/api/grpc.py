@@ -27,7 +27,8 @@ from raftoral.transport.descriptors import connections_max
 
 try:
     import grpc
-    from grpc_health.v1 import health_pb2, health_pb2_grpc
+    from google.protobuf.message import DecodeError
+    from grpc_health.v1 import health_pb2
     from grpc_reflection.v1alpha import reflection
 
     from raftoral.api import proto
@@ -66,6 +67,10 @@ _LITERAL: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _PING_TIMEOUT_MS: Final = 600_000
 """How long a caller may take to acknowledge a ping. It is long, because a busy caller must keep its connection."""
 
+_CALLER_PING_INTERVAL_MIN_MS: Final = 500
+
+_HEALTH: Final = "grpc.health.v1.Health"
+
 
 @asynccontextmanager
 async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterator[str]:
@@ -85,15 +90,16 @@ async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterat
         "grpc.keepalive_timeout_ms": _PING_TIMEOUT_MS,
         "grpc.http2.ping_timeout_ms": _PING_TIMEOUT_MS,
         "grpc.http2.max_pings_without_data": 0,
+        # Callers have the same reason to ping. By default, grpcio disconnects one that does so within five minutes.
+        "grpc.http2.min_ping_interval_without_data_ms": _CALLER_PING_INTERVAL_MIN_MS,
+        "grpc.keepalive_permit_without_calls": 1,
     }
     server = grpc.aio.server(options=[*limits.items()])
     methods = {name: _Method(node, name, each).handler() for name, each in proto.METHODS.items()}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(proto.SERVICE, methods)])
-    health_pb2_grpc.add_HealthServicer_to_server(_Health(node), server)
+    server.add_generic_rpc_handlers([_Health(node).handlers()])
     proto.POOL.AddSerializedFile(health_pb2.DESCRIPTOR.serialized_pb)
-    reflection.enable_server_reflection(
-        [proto.SERVICE, "grpc.health.v1.Health"], server, proto.POOL
-    )
+    reflection.enable_server_reflection([proto.SERVICE, _HEALTH], server, proto.POOL)
     try:
         port = (
             server.add_secure_port(config.grpc, _server_credentials(certificate))
@@ -133,22 +139,19 @@ class _Method:
         self._peer = access.Peer("any caller" if node.config.trust == "all" else "")
 
     def handler(self) -> Any:
+        """Return a handler that parses its requests itself, since `grpc.aio` reports a garbled one as a crash."""
+        serialize = self._response_type.SerializeToString
         if self._endpoint.stream or self._endpoint.response is bytes:
-            return grpc.unary_stream_rpc_method_handler(
-                self._handle_streaming,
-                self._request_type.FromString,
-                self._response_type.SerializeToString,
-            )
-        return grpc.unary_unary_rpc_method_handler(
-            self._handle_unary, self._request_type.FromString, self._response_type.SerializeToString
-        )
+            return grpc.unary_stream_rpc_method_handler(self._handle_streaming, None, serialize)
+        return grpc.unary_unary_rpc_method_handler(self._handle_unary, None, serialize)
 
-    async def _handle_unary(self, request: Any, context: Any) -> Any:
-        (response,) = [each async for each in self._handle_streaming(request, context)]
+    async def _handle_unary(self, data: bytes, context: Any) -> Any:
+        (response,) = [each async for each in self._handle_streaming(data, context)]
         return response
 
-    async def _handle_streaming(self, request: Any, context: Any) -> AsyncIterator[Any]:
+    async def _handle_streaming(self, data: bytes, context: Any) -> AsyncIterator[Any]:
         """Execute a call and yield its response messages. An error aborts the call with a gRPC status."""
+        request = await _parse(self._request_type, data, context)
         try:
             kind = self._endpoint.operation
             assert kind is not None, "only operations are methods"
@@ -206,6 +209,18 @@ class _Method:
             endpoint.path.format(**parts),
             f"{unquote(context.peer())} by gRPC",
             warnings=[],
+        )
+
+
+async def _parse(kind: Any, data: bytes, context: Any) -> Any:
+    """Return a request's message, or abort the call with the status that gRPC specifies for a garbled one."""
+    try:
+        return kind.FromString(data)
+    except DecodeError:
+        await context.abort(
+            grpc.StatusCode.INTERNAL,
+            f"the request is not a valid {kind.DESCRIPTOR.full_name}; generate the client from raftoral.proto",
+            (("raftoral-code", "invalid_input"),),
         )
 
 
@@ -273,7 +288,7 @@ def _warning_entry(warning: str) -> tuple[str, str]:
     return WARNING_KEY, warning.encode("unicode_escape")[:WARNING_BYTES_MAX].decode().strip()
 
 
-class _Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
+class _Health:
     """The gRPC equivalent of `/readyz`.
 
     Source: https://github.com/grpc/grpc/blob/master/doc/health-checking.md
@@ -282,19 +297,34 @@ class _Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
     def __init__(self, node: Served) -> None:
         self._node = node
 
-    async def Check(self, request: Any, context: Any) -> Any:  # noqa: N802 - the protocol's name
-        if request.service not in ("", proto.SERVICE):
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"the service is {proto.SERVICE}")
+    def handlers(self) -> Any:
+        serialize = health_pb2.HealthCheckResponse.SerializeToString
+        methods = {
+            "Check": grpc.unary_unary_rpc_method_handler(self._check, None, serialize),
+            "Watch": grpc.unary_stream_rpc_method_handler(self._watch, None, serialize),
+        }
+        return grpc.method_handlers_generic_handler(_HEALTH, methods)
+
+    async def _status(self, service: str) -> str:
+        if service not in ("", proto.SERVICE):
+            return "SERVICE_UNKNOWN"
         try:
             view = await self._node.status()
-            is_ready = not (view.waiting or view.starting)
         except Unavailable:
-            is_ready = False
-        return health_pb2.HealthCheckResponse(status="SERVING" if is_ready else "NOT_SERVING")
+            return "NOT_SERVING"
+        return "NOT_SERVING" if view.waiting or view.starting else "SERVING"
 
-    async def Watch(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
+    async def _check(self, data: bytes, context: Any) -> Any:
+        request = await _parse(health_pb2.HealthCheckRequest, data, context)
+        if (status := await self._status(request.service)) == "SERVICE_UNKNOWN":
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"the service is {proto.SERVICE}")
+        return health_pb2.HealthCheckResponse(status=status)
+
+    async def _watch(self, data: bytes, context: Any) -> AsyncIterator[Any]:
+        request = await _parse(health_pb2.HealthCheckRequest, data, context)
         last = None
         while True:
-            if (current := await self.Check(request, context)) != last:
-                yield (last := current)
+            if (status := await self._status(request.service)) != last:
+                last = status
+                yield health_pb2.HealthCheckResponse(status=status)
             await asyncio.sleep(1)

@@ -2,12 +2,18 @@
 
 import asyncio
 import json
+import socket
+import time
 from dataclasses import dataclass
 from urllib.parse import quote
 
 import grpc
 import httpx
 import pytest
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2_grpc import HealthStub
+from h2.connection import H2Connection
+from h2.events import ConnectionTerminated, PingAckReceived
 
 from raftoral import BlockingNode, Compute, Flow, Registry, Update, WorkflowFailed, durable, emit
 from raftoral.api import proto
@@ -245,3 +251,59 @@ def test_a_quiet_stream_gets_its_headers_and_pings(monkeypatch):
     with BlockingNode(Registry(workflows=[desk]), data=":memory:", groups=1, **anywhere) as node:
         node.start_run(desk, id="d")
         asyncio.run(main(node.node.grpc_address, node.create_token("all")))
+
+
+@pytest.fixture
+def channel(node):
+    """A channel without a token."""
+    with grpc.insecure_channel(node.node.grpc_address, [("grpc.enable_http_proxy", 0)]) as made:
+        yield made
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        f"{proto.SERVICE}/Show",
+        f"{proto.SERVICE}/ReadStream",
+        "grpc.health.v1.Health/Check",
+        "grpc.health.v1.Health/Watch",
+    ],
+)
+def test_a_garbled_request_is_refused_without_a_logged_error(channel, method, caplog):
+    """The code is the one in gRPC's table."""
+    with pytest.raises(grpc.RpcError) as caught:
+        next(channel.unary_stream(f"/{method}")(b"\xff\xff\xff", timeout=60))
+    assert caught.value.code() == grpc.StatusCode.INTERNAL
+    assert "is not a valid" in caught.value.details()
+    assert not [each for each in caplog.records if each.levelname == "ERROR"]
+
+
+def test_only_a_check_fails_for_an_unknown_service(channel):
+    """A watch stays open, as the health protocol demands."""
+    health, request = HealthStub(channel), HealthCheckRequest(service="other.Service")
+    watch = health.Watch(request, timeout=60)
+    assert next(watch).status == HealthCheckResponse.SERVICE_UNKNOWN
+    with pytest.raises(grpc.RpcError) as caught:
+        health.Check(request, timeout=60)
+    assert caught.value.code() == grpc.StatusCode.NOT_FOUND
+    assert watch.cancel()
+    assert health.Check(HealthCheckRequest(), timeout=60).status == HealthCheckResponse.SERVING
+
+
+@pytest.mark.long
+def test_a_caller_may_ping_every_second(node):
+    """By default, grpcio disconnects it at the fourth ping."""
+    host, _, port = node.node.grpc_address.rpartition(":")
+    http = H2Connection()
+    http.initiate_connection()
+    with socket.create_connection((host, int(port)), timeout=60) as connection:
+        for number in range(6):
+            http.ping(number.to_bytes(8))
+            seen = set()
+            while PingAckReceived not in seen:
+                connection.sendall(http.data_to_send())
+                data = connection.recv(65_536)
+                seen |= {*map(type, http.receive_data(data))}
+                assert data
+                assert ConnectionTerminated not in seen
+            time.sleep(1)
