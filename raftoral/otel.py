@@ -1,7 +1,7 @@
 """OpenTelemetry tracing: a run and its children form a trace, and steps and attempts are spans.
 
-Needs the extra ``otel``. All ids are derived from the run's id and the step's path. Any node can therefore write
-a span without coordination, and an activity's own spans can refer to their parent before it is written.
+Needs the extra ``otel``. All ids are derived from the cluster's id, the run's id and the step's path. Any node can
+therefore write a span without coordination, and an activity's own spans can refer to their parent before it is written.
 
 A run's spans are written from its committed history when it ends, so another member writes them if the owner is
 killed. These spans bypass the SDK's tracer, so this module applies its settings itself: ``OTEL_SDK_DISABLED``,
@@ -18,7 +18,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from raftoral.errors import UsageError, WorkflowFailed
-from raftoral.registry.interceptors import Interceptor
+from raftoral.registry.interceptors import BufferingInterceptor, cluster_id
 from raftoral.replay import child_ids
 from raftoral.replay import history as h
 from raftoral.replay.activity.questions import is_wait
@@ -50,6 +50,8 @@ _NANOS_PER_MILLI: Final = 1_000_000
 ATTEMPTS_MAX: Final = 1_000
 UNFINISHED_RUNS_MAX: Final = 10_000
 """For how many runs `Tracing` remembers the attempts that have not returned."""
+FLUSH_EVERY: Final = 512
+"""After how many spans `Tracing` waits for their export. `BatchSpanProcessor` drops those beyond 2,048 by default."""
 
 _Unfinished: TypeAlias = "dict[str, tuple[Attempting, int]]"
 """By step, its latest attempt if that has not returned, and the attempt's start time."""
@@ -58,8 +60,8 @@ _STILL_OPEN: Final = (h.AttemptState, h.Remembered, h.CallbackOpened, h.Branches
 """The events after which a step is still open."""
 
 
-class Tracing(Interceptor):
-    """An interceptor that exports runs as traces. The caller must shut down the processor.
+class Tracing(BufferingInterceptor):
+    """An interceptor that exports runs as traces. A node flushes the processor when it stops.
 
     Example: ``Registry.of(..., interceptors=[Tracing(BatchSpanProcessor(OTLPSpanExporter()))])``
     """
@@ -71,16 +73,19 @@ class Tracing(Interceptor):
         self._tracer = provider.get_tracer(_SCOPE.name)
         self._disabled = isinstance(self._tracer, trace.NoOpTracer)
         self._sampler, self._limits = provider.sampler, SpanLimits()
-        self._unfinished: dict[tuple[str, int], _Unfinished] = {}
-        """By run and generation. The history of a terminated run lacks the attempts that were in flight."""
+        self._unfinished: dict[tuple[str, str, int], _Unfinished] = {}
+        """By cluster, run and generation. The history of a terminated run lacks the attempts that were in flight."""
         self._lock = threading.Lock()
+        self._unflushed = 0
+        self._writing = threading.Lock()
+        """Held while a span is handed over or flushed, so that no other call fills the queue meanwhile."""
 
     def _apply_sampler(self, ids: trace.SpanContext) -> trace.SpanContext:
         """Return ``ids`` with the sampler's decision, which depends only on the trace id, so all nodes agree."""
         result = self._sampler.should_sample(Context(), ids.trace_id, _SCOPE.name)
         if result.decision is Decision.RECORD_AND_SAMPLE:
             return ids
-        return trace.SpanContext(ids.trace_id, ids.span_id, is_remote=True)
+        return trace.SpanContext(ids.trace_id, ids.span_id, ids.is_remote)
 
     @contextmanager
     def send(self, message: Sending) -> Iterator[None]:
@@ -92,12 +97,11 @@ class Tracing(Interceptor):
         if self._disabled or not trace.get_current_span(context).get_span_context().is_valid:
             yield
             return
-        name, run = f"{message.kind} {message.name}", self._apply_sampler(context_of(message.run))
+        name = f"{message.kind} {message.name}"
         with self._tracer.start_as_current_span(
             name,
             context,
             trace.SpanKind.PRODUCER,
-            links=[trace.Link(run)],
             record_exception=False,
             set_status_on_exception=False,
         ) as sent:
@@ -109,6 +113,10 @@ class Tracing(Interceptor):
                 sent.set_status(trace.StatusCode.ERROR, kind)
                 sent.add_event("exception", {"exception.type": kind})
                 raise
+            finally:
+                # Only now: a node that starts with its first call did not know its cluster before.
+                run = self._apply_sampler(context_of(message.run, is_remote=True))
+                sent.add_link(run)
         in_run = trace.set_span_in_context(trace.NonRecordingSpan(run))
         self._tracer.start_span(
             name, in_run, trace.SpanKind.CONSUMER, links=[trace.Link(sent.get_span_context())]
@@ -122,7 +130,7 @@ class Tracing(Interceptor):
             return
         ids = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
         key, entry = (
-            (attempt.run, attempt.generation),
+            (cluster_id.get()(), attempt.run, attempt.generation),
             (attempt, time.time_ns() // _NANOS_PER_MILLI),
         )
         with self._lock:
@@ -141,29 +149,41 @@ class Tracing(Interceptor):
     def ended(self, history: HistoryView) -> None:
         """Write the spans of the run, its steps and their attempts."""
         started: Any = h.decode(history.events[0])
+        key = cluster_id.get()(), history.run_id, started.generation
         with self._lock:
-            unfinished = dict(self._unfinished.pop((history.run_id, started.generation), {}))
+            unfinished = dict(self._unfinished.pop(key, {}))
         if (
             self._disabled
             or not self._apply_sampler(context_of(history.run_id)).trace_flags.sampled
         ):
             return
         for span in _Spans(history, self._resource, self._limits).all(unfinished):
-            self._processor.on_end(span)
+            with self._writing:
+                self._processor.on_end(span)
+                self._unflushed += 1
+                if self._unflushed >= FLUSH_EVERY:
+                    self.flush()
+
+    def flush(self) -> None:
+        """Wait until the processor has exported the spans that it has."""
+        self._unflushed = 0
+        self._processor.force_flush()
 
 
 def context_of(
-    run: str, generation: int = 0, step: str = "", attempt: int = 0
+    run: str, generation: int = 0, step: str = "", attempt: int = 0, *, is_remote: bool = False
 ) -> trace.SpanContext:
-    """Return the span context of a run, step or attempt.
+    """Return the span context of a run, step or attempt, in the cluster for which the current hook runs.
 
     A child's run id starts with that of its root, so they share a trace id.
     """
-    trace_id = blake2b(run.partition("/")[0].encode(), digest_size=16).digest()
-    span_id = blake2b(f"{run}\0{generation}\0{step}\0{attempt}".encode(), digest_size=8).digest()
+    cluster, root = cluster_id.get()(), run.partition("/")[0]
+    trace_id = blake2b(f"{cluster}\0{root}".encode(), digest_size=16).digest()
+    span = f"{cluster}\0{run}\0{generation}\0{step}\0{attempt}"
+    span_id = blake2b(span.encode(), digest_size=8).digest()
     sampled = trace.TraceFlags(trace.TraceFlags.SAMPLED)
     return trace.SpanContext(
-        int.from_bytes(trace_id), int.from_bytes(span_id), is_remote=True, trace_flags=sampled
+        int.from_bytes(trace_id), int.from_bytes(span_id), is_remote, trace_flags=sampled
     )
 
 
@@ -249,16 +269,19 @@ class _Spans:
             )
 
     def _parent_span(self) -> trace.SpanContext | None:
-        """Return the parent span: this run's first generation, or else the step that started the run."""
+        """Return the parent span: this run's first generation, or else the step that started the run.
+
+        It is remote, since it is written from another history, which another node may own.
+        """
         run, parent = self._history.run_id, self._started.parent
         if not self._is_first:
-            return context_of(run)
+            return context_of(run, is_remote=True)
         if run.count("/") == 2 and child_ids.is_shortened(run):
-            return context_of(parent)  # A shortened id does not name its step.
+            return context_of(parent, is_remote=True)  # A shortened id does not name its step.
         generation, _, step = run.removeprefix(f"{parent}/").partition("/")
-        return (
-            context_of(parent, int(generation), step) if step and generation.isdecimal() else None
-        )
+        if not (step and generation.isdecimal()):
+            return None
+        return context_of(parent, int(generation), step, is_remote=True)
 
     def _steps(self) -> dict[str, tuple[str, int, list[tuple[int, Any]]]]:
         """Return, by path, each step's enclosing group of branches, start time and timestamped events.

@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 incoming: ContextVar[Mapping[str, str]] = ContextVar("incoming")
 """The trace headers of the request being handled."""
 
+cluster_id: ContextVar[Callable[[], str]] = ContextVar("cluster_id", default=str)
+"""While a hook runs, returns the id of the cluster that it runs for. A process may have nodes of several."""
+
 INTERCEPTED: Final = "raftoral-intercepted"
 """Header that a web process sets after running the interceptors, so that the node does not run them again."""
 
@@ -77,6 +80,23 @@ class Interceptor:
         Runs in a thread on the node that owns the run. If that node is lost within a minute, another member of its
         Raft group repeats the call. Exceptions are logged. After 30 seconds, the next call starts beside this one.
         """
+
+
+class BufferingInterceptor(Interceptor):
+    """An interceptor that exports later than its hooks return, and so is flushed when its node stops."""
+
+    def flush(self) -> None:
+        """Export what is buffered. Runs in a thread, for which the stop waits only a limited time."""
+
+
+@contextmanager
+def in_cluster(find_id: Callable[[], str]) -> Iterator[None]:
+    """Set `cluster_id` during the block."""
+    token = cluster_id.set(find_id)
+    try:
+        yield
+    finally:
+        cluster_id.reset(token)
 
 
 @contextmanager

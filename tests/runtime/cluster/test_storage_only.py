@@ -4,6 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 from copy import copy
 from datetime import timedelta
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -262,8 +263,9 @@ async def test_an_application_node_reports_the_ended_runs_of_a_lost_owner(tmp_pa
     async with cluster_of(tmp_path, "asa", groups=1) as pods:
         reporter = pods.engines[THIRD].services.ended_run_reporter
         ended = _EndedRun(asyncio.get_running_loop().time(), 1, 1, "a", 0)
+        reporter._outlets = [outlet := Mock(task=None)]
         reporter._assign(ended, lost=1)
-        assert [*reporter._pending] == [ended]
+        outlet.add.assert_called_once_with(ended)
 
 
 @in_virtual_time

@@ -1,0 +1,46 @@
+"""Lets interceptors export what they have buffered, at the end of an orderly stop."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from raftoral.registry.interceptors import BufferingInterceptor, Interceptor
+from raftoral.runtime.execution.threads import DaemonPool
+from raftoral.system.loggers import OwnLogger
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+log = OwnLogger("raftoral.interceptors")
+
+WAIT_MIN_S: Final = 2.0
+WAIT_MAX_S: Final = 30.0
+
+
+def stop_wait_s(grace_left_s: float) -> float:
+    """Return how long a stop waits for interceptors. They get a moment even if activities have used up its grace."""
+    return min(max(grace_left_s, WAIT_MIN_S), WAIT_MAX_S)
+
+
+async def flush_buffers(interceptors: Iterable[Interceptor], grace_left_s: float) -> None:
+    """Flush all that buffer, each in a thread of its own, which may outlast the wait."""
+    buffering = [each for each in interceptors if isinstance(each, BufferingInterceptor)]
+    if not buffering:
+        return
+    threads = DaemonPool(len(buffering), "raftoral-interceptor")
+
+    async def flush(interceptor: BufferingInterceptor) -> None:
+        name = type(interceptor).__name__
+        try:
+            async with asyncio.timeout(stop_wait_s(grace_left_s)):
+                await asyncio.get_running_loop().run_in_executor(threads, interceptor.flush)
+        except TimeoutError:
+            log.warning("%s did not finish its export before the node stopped", name)
+        except Exception:
+            log.exception("%s.flush failed", name)
+
+    try:
+        await asyncio.gather(*map(flush, buffering))
+    finally:
+        threads.shutdown(wait=False)
