@@ -8,7 +8,7 @@ from raftoral.interface.operations.arguments import Kind, Name, Timeout
 from raftoral.interface.operations.base import Operation
 from raftoral.interface.worker_views import WorkersView
 
-_ROUTINE: Final = ("nodes", "declare", "wait", "exchange", "outbox")
+_ROUTINE: Final = ("nodes", "cluster", "declare", "wait", "exchange", "outbox")
 _KINDS: Final = ("offer", "open", *_ROUTINE)
 
 
