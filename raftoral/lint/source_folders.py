@@ -6,6 +6,8 @@ import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftoral.system.textfiles import read_text
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -13,7 +15,7 @@ if TYPE_CHECKING:
 def source_folders(project: Path) -> list[Path]:
     """Return the declared folders. A missing or invalid file, which builds no wheel either, declares none."""
     try:
-        tools = tomllib.loads((project / "pyproject.toml").read_text("utf-8-sig")).get("tool", {})
+        tools = tomllib.loads(read_text(project / "pyproject.toml")).get("tool", {})
         return [(project / each).resolve() for each in _declared(tools)]
     except (OSError, ValueError, TypeError, AttributeError):
         return []

@@ -46,20 +46,20 @@ def find_application(start: Path | None = None) -> Application | None:
 
 
 def _read_table(file: Path) -> object:
-    """Return the table, or None. An invalid file that lacks the table is left to the tools that it is for."""
+    """Return the table, or None. Invalid TOML that lacks the table is left to the tools that it is for."""
     import tomllib
 
-    text = ""
     try:
-        text = read_text(file, "replace")
-        document = tomllib.loads(read_text(file))
+        text = read_text(file)
+        document = tomllib.loads(text)
     except OSError as error:
         raise UsageError(f"cannot read {file}: {error.strerror}") from None
+    except NotText as error:
+        raise UsageError(f"{file} {error}") from None
     except (ValueError, RecursionError) as error:
         if not _HEADER.search(text):
             return None
-        cause = error if isinstance(error, NotText) else f"is not valid TOML: {error}"
-        raise UsageError(f"{file} {cause}") from None
+        raise UsageError(f"{file} is not valid TOML: {error}") from None
     tables = dict(document)
     for name, table in document.items():
         if isinstance(table, dict):
