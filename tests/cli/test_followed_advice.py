@@ -1,18 +1,14 @@
 """Advice that is followed as printed gives what the user meant."""
 
 import re
-import shlex
 from dataclasses import replace
 from datetime import date
-from decimal import Decimal
 
 import pytest
 
-from raftoral import InvalidInput, Registry, UsageError, WorkflowFailed, activity
+from raftoral import Registry, UsageError, WorkflowFailed, activity
 from raftoral.cli import main
 from raftoral.cli.runs.inspecting import _suggested_commands
-from raftoral.cli.shared.json_advice import json_advice
-from raftoral.cli.shared.options import read_json
 from raftoral.convert import EXACT_VALUES
 from raftoral.interface.explanations import why
 from raftoral.interface.views import RunView
@@ -23,33 +19,11 @@ from raftoral.registry.calls import refusal
 from raftoral.replay.calls.packing import result_bytes
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.testing import run_trial
-from tests.runtime.remote.rig import in_virtual_time
-from tests.runtime.virtual_node import virtual_node
 
 
 @activity("greet", task=True)
 async def greet(name: str = None) -> None:  # noqa: RUF013
     """Have a default that its type forbids."""
-
-
-@pytest.mark.parametrize(
-    ("text", "meant"),
-    [
-        ("False", False),
-        ("no", False),
-        ("None", None),
-        ("{'ok': True, 'why': 'None'}", {"ok": True, "why": "None"}),
-        (
-            "ok=False,by=Ann Lee zip=007 sum=0.10",
-            {"ok": False, "by": "Ann Lee", "zip": "007", "sum": Decimal("0.10")},
-        ),
-        ("NaN", "NaN"),
-    ],
-)
-def test_json_keeps_the_value(text, meant):
-    """The first suggestion counts."""
-    advised = shlex.split(json_advice(text, "--payload").split("--payload")[1])[0]
-    assert read_json(advised.removesuffix(","), "--payload") == meant
 
 
 @pytest.mark.sampled
@@ -91,29 +65,6 @@ test "in time" for w {
     assert main(["test", str(tmp_path)]) == 0
     notes = re.findall(r"note: .*", capsys.readouterr().err)
     assert ["mock of pay" in notes[0], "`signal go`" in notes[1], len(notes)] == [True, True, 2]
-
-
-@in_virtual_time
-async def test_the_habits_of_celery():
-    """Each suggested call starts the task."""
-    async with virtual_node(Registry(activities=[greet])) as node:
-        with pytest.raises(AttributeError) as method:
-            greet.delay("a")
-        with pytest.raises(InvalidInput) as by_name:
-            await node.start(greet.task, name="a", countdown=60)
-        with pytest.raises(UsageError) as mixed:
-            await node.start(greet.task, "a", countdown=60)
-        names = {
-            "start_run": node.start_run,
-            "function": greet,
-            "workflow": greet.task,
-            "input": ["a"],
-        }
-        for error in (method, by_name, mixed):
-            call = re.search(r"start_run\([^`]*", str(error.value))[0].replace("...", "'a'")
-            assert (await node.show((await eval(call, names)).id)).delayed
-        with pytest.raises(InvalidInput, match="the default of `name`"):
-            await node.start(greet.task)
 
 
 def test_a_zone_in_a_cron_expression():

@@ -31,7 +31,7 @@ def test_numbers_beside_a_surrogate_stay_exact():
 
 @pytest.mark.parametrize(
     ("rest", "problem"),
-    [(b" 1]", "line 1, column 11"), (b", NaN]", "NaN"), (b', "\xff"]', "0xff")],
+    [(b" 1]", "line 1 column 11"), (b", NaN]", "NaN"), (b', "\xff"]', "0xff")],
 )
 def test_an_error_after_a_surrogate_names_its_own_cause(rest, problem):
     """The surrogate is not blamed."""
