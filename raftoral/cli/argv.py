@@ -25,10 +25,6 @@ class Line:
         self.given: dict[str, list[str]] = {}
         self.pending: Any = None
         self.options_ended = False
-        self.extra: list[tuple[int, str]] = []
-        """The arguments that no parameter takes, each after its position."""
-        self._has_unknown_option = False
-        self._count = 0
 
     def options(self) -> dict[str, Any]:
         """Return a mapping from each flag of the command to its option."""
@@ -51,14 +47,11 @@ class Line:
 
     def add(self, word: str) -> None:
         """Consume the next word. Unknown words are skipped; the real parser reports them."""
-        self._count += 1
         if self.pending or self.options_ended or word == "-" or not word.startswith("-"):
             if word in getattr(self.command, "commands", ()) and not self.pending:
                 self.command, self.name = self.command.commands[word], f"{self.name} {word}".strip()
             elif param := self.expected():
                 self._assign(param, word)
-            elif not self._has_unknown_option:  # Otherwise it may be the value of that option.
-                self.extra.append((self._count - 1, word))
         elif word == "--":
             self.options_ended = True
         elif word in ("-h", "--help"):
@@ -75,7 +68,6 @@ class Line:
         """Consume an option. Return False if it is a known boolean flag, which takes no value."""
         param = self.options().get(flag)
         if param is None:
-            self._has_unknown_option = True
             return True
         if param.is_flag:
             self._assign(param, flag if flag in param.secondary_opts else param.opts[0])

@@ -1,14 +1,9 @@
-"""Advice for what users of Django guess. It never imports Django."""
+"""Warns of a schedule that ignores a Django project's time zone. It never imports Django."""
 
 from __future__ import annotations
 
 import sys
 from typing import Final
-
-ENQUEUE_ADVICE: Final = (
-    "a Django task is not an activity. To run it as a step, call `task.call(...)` in a function with @activity; "
-    "to enqueue it, call `task.enqueue(...)` there, and return the result's `id`"
-)
 
 
 class _Default(str):
@@ -17,12 +12,6 @@ class _Default(str):
 
 DEFAULT_ZONE: Final[str] = _Default("UTC")
 """The zone of a schedule whose creator has named none."""
-
-
-def is_django_task(value: object) -> bool:
-    """Return whether a value is a task of Django's Tasks API."""
-    names = ((each.__module__, each.__name__) for each in type(value).__mro__)
-    return not {("django.tasks.base", "Task"), ("django_tasks.base", "Task")}.isdisjoint(names)
 
 
 def zone_advice(when: str, zone: str) -> str:

@@ -1,0 +1,30 @@
+"""Parts of messages: a count with its noun, and the known name that is nearest to a misspelt one."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+def plural(number: int, noun: str) -> str:
+    """Return ``1 run``, ``1,200 runs`` or ``2 crashes``."""
+    if number == 1:
+        return f"1 {noun}"
+    return f"{number:,} {noun}es" if noun.endswith("sh") else f"{number:,} {noun}s"
+
+
+def similar_names(
+    word: str, known: Iterable[str], cutoff: float = 0.6, limit: int = 1
+) -> list[str]:
+    """Return the known names that are nearest to ``word``. ``cutoff`` is the least similarity, from 0 to 1."""
+    from difflib import get_close_matches  # Lazy: every process imports this module.
+
+    return get_close_matches(word, known, limit, cutoff)
+
+
+def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6, quote: str = "") -> str:
+    """Return ``; did you mean NAME?``, or "" if no known name is similar."""
+    names = similar_names(word, known, cutoff)
+    return f"; did you mean {quote}{names[0]}{quote}?" if names else ""
