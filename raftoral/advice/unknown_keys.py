@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from raftoral.advice.wording import similar_names
+
 SIMILARITY_MIN: Final = 0.75
 """Two swapped letters in a word of four reach this, and `updated_at` beside `created_at` does not."""
 
@@ -25,10 +27,9 @@ def describe_key(problem: str, key: object, omitted: tuple[str, ...]) -> Unknown
 
 @lru_cache(maxsize=1024)  # Each item of a long list has the same keys.
 def _closest(key: str, names: tuple[str, ...]) -> str:
-    from difflib import get_close_matches
 
     by_letters = {_letters(name): name for name in names}
-    close = get_close_matches(_letters(key), by_letters, 1, SIMILARITY_MIN)
+    close = similar_names(_letters(key), by_letters, SIMILARITY_MIN)
     return by_letters[close[0]] if close else ""
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
+from raftoral.advice.wording import similar_names
 from raftoral.lang.node import copy_with, node
 from raftoral.lang.source import Span
 
@@ -230,9 +231,8 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
             return name
     size = len(word)
     candidates = [name for name in pool if abs(len(name) - size) <= 1 + size // 3][:CANDIDATES_MAX]
-    from difflib import get_close_matches
 
-    similar = get_close_matches(word[:80], candidates, 5, 0.5)
+    similar = similar_names(word[:80], candidates, 0.5, limit=5)
     best = max(similar, key=lambda name: similarity(word, name), default="")
     return best if similarity(word, best) >= 0.7 else None
 

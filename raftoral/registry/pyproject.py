@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from raftoral.advice.wording import did_you_mean, similar_names
 from raftoral.errors import UsageError
 from raftoral.system.textfiles import NotText, read_text
 
@@ -67,7 +67,7 @@ def _read_table(file: Path) -> object:
     if "tool.raftoral" in tables:
         return tables["tool.raftoral"]
     for name, table in tables.items():
-        is_similar = get_close_matches(name.lower(), ["tool.raftoral", "raftoral"], cutoff=0.9)
+        is_similar = similar_names(name.lower(), ["tool.raftoral", "raftoral"], cutoff=0.9)
         if is_similar and isinstance(table, dict) and table.keys() & _KEYS:
             raise UsageError(f"{file} has the table {name!r}; did you mean [tool.raftoral]?")
     return None
@@ -78,9 +78,8 @@ def _validate(table: Any, file: Path) -> Application:
     if not isinstance(table, dict):
         raise UsageError(f"{where} must be one table, not a {type(table).__name__}")
     for key in sorted(table.keys() - _KEYS):
-        similar = get_close_matches(key.lower(), _KEYS, 1)
-        hint = f"did you mean {similar[0]}?" if similar else f"its keys are {', '.join(_KEYS)}"
-        raise UsageError(f"{where} has an unknown key {key!r:.60}; {hint}")
+        hint = did_you_mean(key.lower(), _KEYS) or f"; its keys are {', '.join(_KEYS)}"
+        raise UsageError(f"{where} has an unknown key {key!r:.60}{hint}")
     app = _app(table["app"], file.parent, f"`app` of {where}") if "app" in table else ""
     listed = table.get("workflows", [])
     workflows = tuple(

@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
-from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, get_args
 from weakref import WeakKeyDictionary
 
+from raftoral.advice import wording
 from raftoral.errors import UsageError
 from raftoral.replay.history import Event
 from raftoral_repl.languages.base import NO_NAMES
@@ -147,9 +147,7 @@ def known_locations(trace: Trace) -> list[str]:
 
 def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
     """Return ``; did you mean ...?`` with the closest known word, or an empty string if none is similar."""
-    return "".join(
-        f"; did you mean `{each}`?" for each in get_close_matches(word, [*known], 1, cutoff)
-    )
+    return wording.did_you_mean(word, known, cutoff, quote="`")
 
 
 def _event_locations(trace: Trace, event: Event) -> tuple[str, ...]:

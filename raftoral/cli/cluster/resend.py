@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from raftoral.advice.wording import plural
 from raftoral.cli.shared.options import Yes, refuse
 
 
@@ -39,7 +40,6 @@ def resend(
     import asyncio
 
     from raftoral.cli.shared import render
-    from raftoral.interface.explanations import plural
     from raftoral.registry.apps import load_app
     from raftoral.registry.pyproject import find_application
     from raftoral.replay.transactional import outboxes_of

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from raftoral.advice.wording import plural
 from raftoral.cli.shared.options import DEFAULT_URL, AsJson, Url, client, refuse
 
 if TYPE_CHECKING:
@@ -110,7 +111,7 @@ def compare(
 def delayed_on_retired(http: Client, name: str = "") -> list[str]:
     """Return a warning for each retired version of a workflow, or of any, on which delayed runs will start."""
     from raftoral.errors import RaftoralError
-    from raftoral.interface.explanations import cause_line, plural
+    from raftoral.interface.explanations import cause_line
 
     try:
         causes = http.attention().causes
@@ -148,7 +149,6 @@ def _failure_lines(view: ComparisonView) -> Iterator[str]:
     """Yield up to ten kinds of failure that occur only in the canary, each with a command to debug an example."""
     from shlex import quote
 
-    from raftoral.interface.explanations import plural
     from raftoral.machines.retry.refused_children import START_REFUSED
 
     for failure_group in view.only_in_canary[:10]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftoral.advice.wording import plural
 from raftoral.cli.shared.options import refuse
 
 if TYPE_CHECKING:
@@ -127,16 +128,12 @@ def _print_text(checked: Checked) -> None:
             "is not meant, declare `idempotent=True`, or `retry=True` for a single request; else `retry=False`",
             file=sys.stderr,
         )
-    summary = f"{_plural(count, 'workflow')} checked"
+    summary = f"{plural(count, 'workflow')} checked"
     if not severities:
         print(f"{summary}: no problems found")
     else:
-        print(f"{summary}: {_plural(errors, 'error')}, {_plural(warnings, 'warning')}")
+        print(f"{summary}: {plural(errors, 'error')}, {plural(warnings, 'warning')}")
         print("for details on a code: raftoral explain CODE", file=sys.stderr)
-
-
-def _plural(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _print_json(checked: Checked) -> None:

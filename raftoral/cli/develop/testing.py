@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftoral.advice.wording import plural
 from raftoral.cli.shared.sources import expand_folders, read_sources
 
 if TYPE_CHECKING:
@@ -243,7 +244,7 @@ def _print_text(results: Iterator[FileResult]) -> list[FileResult]:
 
 def _case_lines(case: CaseResult) -> Iterator[str]:
     runs = [(case.crashes, "crash"), (case.faults, "fault")]
-    counts = ", ".join(_plural(count, noun) for count, noun in runs if count)
+    counts = ", ".join(plural(count, noun) for count, noun in runs if count)
     suffix = f" ({counts})" if counts else ""
     yield f"  {'FAILED' if case.failures else 'ok    '}  {case.title}{suffix}"
     for place, actual in case.failures:
@@ -257,22 +258,16 @@ def format_summary(files: Sequence[FileResult]) -> str:
     """Return how many tests passed and failed, and how many runs had a crash or a fault."""
     cases = [each for file in files for each in file.cases]
     failed = sum(1 for each in cases if each.failures)
-    words = [f"{_plural(len(cases) - failed, 'test')} passed"]
+    words = [f"{plural(len(cases) - failed, 'test')} passed"]
     if failed:
         words.append(f"{failed} failed")
     broken = sum(1 for file in files if file.errors)
     if broken:
-        words.append(f"{_plural(broken, 'file')} with errors")
+        words.append(f"{plural(broken, 'file')} with errors")
     crashes = sum(each.crashes for each in cases)
     if crashes:
-        words.append(f"{_plural(crashes, 'run')} with a crash")
+        words.append(f"{plural(crashes, 'run')} with a crash")
     faults = sum(each.faults for each in cases)
     if faults:
-        words.append(f"{_plural(faults, 'run')} with a fault")
-    return f"{_plural(len(files), 'file')}: {', '.join(words)}"
-
-
-def _plural(count: int, noun: str) -> str:
-    if count == 1:
-        return f"1 {noun}"
-    return f"{count} {noun}es" if noun.endswith("sh") else f"{count} {noun}s"
+        words.append(f"{plural(faults, 'run')} with a fault")
+    return f"{plural(len(files), 'file')}: {', '.join(words)}"

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
+from raftoral.advice.wording import plural
 from raftoral.cli.shared.options import (
     DEFAULT_URL,
     AsJson,
@@ -64,12 +65,7 @@ def delete(
 
 
 def _family(run_id: str, runs: int) -> str:
-    return f"the family of run {run_id}: {count_of(runs, 'run')}"
-
-
-def count_of(number: int, noun: str) -> str:
-    """Return a number with its noun, such as ``1,200 runs``."""
-    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
+    return f"the family of run {run_id}: {plural(runs, 'run')}"
 
 
 def compact(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
@@ -147,12 +143,12 @@ def select_families(http: Client, ended: Iterable[RunView], where: str) -> Selec
     notes = []
     if kept:
         notes.append(
-            f"kept: {count_of(sum(kept.values()), 'matching child run')}, such as of {next(iter(kept))}; "
+            f"kept: {plural(sum(kept.values()), 'matching child run')}, such as of {next(iter(kept))}; "
             "a child is deleted only with its top-level run"
         )
     counts = http.count("status", where=where)
     if live := sum(each.runs for each in counts if each.status in LIVE_STATUSES):
-        notes.append(f"kept: {count_of(live, 'matching live run')}; `bulk cancel` ends them")
+        notes.append(f"kept: {plural(live, 'matching live run')}; `bulk cancel` ends them")
     notes += [
         f"{each.name}@{each.version} has a failure limit, which counts only the runs that remain"
         for each in http.definitions()

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from raftoral.advice.wording import did_you_mean
 from raftoral.cli.runs.backlog import note_backlog
 from raftoral.cli.shared.options import (
     DEFAULT_URL,
@@ -124,9 +125,7 @@ def set_(
         names = [view.name for view in http.queues()]
         http.set_queue(name, **changes, request=request)
     if name not in names:
-        from difflib import get_close_matches
-
-        advice = "".join(f"; did you mean {each}?" for each in get_close_matches(name, names, 1))
+        advice = did_you_mean(name, names)
         print_error(f"this has created the queue {name}, which nothing has used so far{advice}")
     report_success(f"queue {name} has new limits", as_json)
 

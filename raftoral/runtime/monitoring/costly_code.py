@@ -8,7 +8,8 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.interface.explanations import literal, plural
+from raftoral.advice.wording import plural
+from raftoral.interface.explanations import literal
 from raftoral.interface.peer_records import read_response
 from raftoral.interface.views import WarningView
 from raftoral.runtime.execution.driver.cache_budget import MB, MemoryUse

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftoral.interface.explanations import plural
+from raftoral.advice.wording import plural
 from raftoral.interface.views import SpecView
 from raftoral.values import format_span, instant_of, span_of
 from raftoral.values.labels import encode_labels

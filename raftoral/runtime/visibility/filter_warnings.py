@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.advice.wording import did_you_mean
 from raftoral.registry import catalog
 from raftoral.runtime.visibility.listing import parse_where
 
@@ -26,11 +27,7 @@ async def filter_warnings(routing: Routing, where: str, workflow: str | None = N
                 'this filter compares `id` with "", which no run has; check for an empty variable'
             )
         elif field == "workflow" and value not in (names := catalog.names(routing.topology)):
-            from difflib import get_close_matches  # Every node imports this module.
-
-            advice = "".join(
-                f"; did you mean {each}?" for each in get_close_matches(value, names, 1)
-            )
+            advice = did_you_mean(value, names)
             warnings.append(
                 f"this filter names the workflow {value!r:.60}, which is not deployed{advice}"
             )
