@@ -9,13 +9,14 @@ from __future__ import annotations
 import hmac
 import json
 import os
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from itertools import repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.errors import CodecFailed, UsageError
+from raftoral.system.atomic import replacing
 from raftoral.system.platforms import lock_folder, sync_file, sync_folder, working_folder
 from raftoral.system.textfiles import read_text
 
@@ -218,20 +219,15 @@ def _locked(path: Path) -> Iterator[Path]:
 
 def _replace(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
     """Rewrite a key file atomically. It keeps its owner and mode: the node may run as another user."""
-    draft = path.with_name(f"{path.name}.{os.urandom(4).hex()}.new")
     try:
-        _write(draft, digest_key, keys)
-        old, new = path.stat(), draft.stat()
-        if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
-            os.chown(draft, old.st_uid, old.st_gid)
-        draft.chmod(old.st_mode & 0o777)
-        draft.replace(path)
+        old = path.stat()
+        with replacing(path, old.st_mode & 0o777) as file:
+            file.write(_encode(digest_key, keys))
+            new = os.fstat(file.fileno())
+            if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
+                os.fchown(file.fileno(), old.st_uid, old.st_gid)
     except OSError as error:
         raise UsageError(f"cannot replace {path}: {error.strerror}") from None
-    finally:
-        with suppress(OSError):
-            draft.unlink()
-    sync_folder(path.parent)
 
 
 def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
@@ -249,12 +245,16 @@ def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
     return digest_key, keys
 
 
+def _encode(digest_key: bytes, keys: dict[bytes, bytes]) -> bytes:
+    pairs = [[key_id.hex(), key.hex()] for key_id, key in keys.items()]
+    return json.dumps({"digest": digest_key.hex(), "keys": pairs}, indent=2).encode()
+
+
 def _write(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
     """Create and sync a key file with mode 0600. Raises `UsageError` if it exists or cannot be written."""
-    pairs = [[key_id.hex(), key.hex()] for key_id, key in keys.items()]
     try:
-        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-            json.dump({"digest": digest_key.hex(), "keys": pairs}, file, indent=2)
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(_encode(digest_key, keys))
             file.flush()
             sync_file(file.fileno())
     except OSError as error:
