@@ -13,7 +13,7 @@ import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import ROUND_HALF_EVEN, Context, Decimal, DivisionByZero, InvalidOperation, Overflow
-from math import isfinite
+from math import inf, isfinite
 from operator import countOf
 from typing import Any, Final, TypeAlias
 
@@ -105,6 +105,25 @@ def parse_span(text: str) -> timedelta:
     if millis > 10_000 * 365 * _UNITS["d"]:
         raise ValueError(f"the duration {text!r:.40} is longer than ten thousand years")
     return span_of(millis)
+
+
+def to_seconds(given: object, least: float = -inf, *, reads_digits: bool = False) -> float:
+    """Convert a duration or a number to seconds, ``least`` or more. Raises `ValueError` for anything else.
+
+    ``reads_digits`` also takes a number as text, for sources that have only text.
+    """
+    value = given
+    if isinstance(value, str):
+        value = float(value) if reads_digits and not _SPAN.match(value) else parse_span(value)
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    # NaN fails the comparison.
+    if isinstance(value, int | float) and not isinstance(value, bool) and value >= least:
+        return value
+    bound = "" if least == -inf else f", {least:g} or more,"
+    raise ValueError(
+        f"expected a number of seconds{bound} or a duration such as 10s, not {given!r:.40}"
+    )
 
 
 def format_span(span: timedelta) -> str:

@@ -165,5 +165,5 @@ def test_the_election_timeout_reaches_the_configuration_or_is_refused() -> None:
     found = find({}, {"RAFTORAL_ELECTION_TIMEOUT": "1.5"})
     assert Node(**arguments(found)).config.election_timeout_s == 1.5
     for wrong in (0.1, 1_000, "1m", True, float("nan")):
-        with pytest.raises(UsageError, match=r"from 0\.5 to 5 seconds"):
+        with pytest.raises(UsageError, match=r"from 0\.5 to 5 seconds|a number of seconds"):
             Node(election_timeout=wrong)

@@ -29,7 +29,15 @@ from raftoral.convert import (
 from raftoral.errors import CorruptionError, InvalidInput, UsageError
 from raftoral.ids import ID_LENGTH_MAX, fit_id
 from raftoral.replay.effects import Queue, as_span
-from raftoral.values import EPOCH, INT_MAX, format_span, member_names, millis_of, span_of
+from raftoral.values import (
+    EPOCH,
+    INT_MAX,
+    format_span,
+    member_names,
+    millis_of,
+    span_of,
+    to_seconds,
+)
 from raftoral.values.limits import VALUE_BYTES_MAX, without_large
 
 NAME_LENGTH_MAX: Final = 1_000
@@ -234,11 +242,11 @@ def seconds(value: object) -> float:
     """Check a timeout, and return its seconds. None means no limit; an expired timeout still allows one poll."""
     if value is None:
         return math.inf
-    if isinstance(value, str | timedelta):
-        value = as_span(value).total_seconds()
-    if not isinstance(value, int | float) or value != value:
-        raise expected('a number of seconds, a duration such as "10s", or None', value)
-    return math.inf if value > INT_MAX else float(max(value, 0.001))
+    try:
+        number = to_seconds(value)
+    except ValueError:
+        raise expected('a number of seconds, a duration such as "10s", or None', value) from None
+    return math.inf if number > INT_MAX else float(max(number, 0.001))
 
 
 def check_time(value: object) -> datetime:
