@@ -124,3 +124,56 @@ def test_a_scan_goes_on_after_its_writes_were_handed_over() -> None:
     next(scan)
     overlay.clear()
     assert [*scan] == [(b"b", b"2")]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_queue_in_overlays_agrees_with_a_dictionary(seed: int) -> None:
+    """Scans that start after earlier deletions miss no key, also not one that is put among them later."""
+    chance = Random(seed)
+    base = MemoryKeyValue({b"q/%03d" % each: b"base" for each in range(0, 600, 2)})
+    plain, lower = base.items(), Overlay(base)
+    upper = Overlay(lower)
+    for _ in range(700):
+        prefix = chance.choice([b"q/", b"q/", b"q/0", b"q/1", b""])
+        start = chance.choice([b"", b"", b"q/%03d" % chance.randrange(600)])
+        pairs = expected(plain, prefix, start, reverse=False)
+        assert [*upper.scan(prefix, start)] == pairs
+        for key, _ in pairs[chance.randrange(10) == 0 :][: chance.choice([1, 1, 1, 12])]:
+            upper.delete(key)
+            del plain[key]
+        for _ in range(chance.choice([0, 0, 1, 6])):
+            key = b"q/%03d" % chance.randrange(600)
+            upper.put(key, b"new")
+            plain[key] = b"new"
+        if (move := chance.randrange(30)) == 0:
+            lower.absorb(upper)
+        elif move == 1:
+            upper.copy_to(lower)
+            upper.clear()
+
+
+class Counting(MemoryKeyValue):
+    """Counts the pairs that scans take."""
+
+    taken = 0
+
+    def scan(self, prefix: bytes, start: bytes = b"", *, reverse: bool = False):
+        """Scan and count."""
+        for pair in super().scan(prefix, start, reverse=reverse):
+            self.taken += 1
+            yield pair
+
+
+@pytest.mark.parametrize("per_transaction", [1, 30, 1_000])
+def test_taking_the_first_key_does_not_pass_all_earlier_deletions(per_transaction: int) -> None:
+    """Emptying a queue from its head reads each stored pair a few times, in one transaction or in many."""
+    base = Counting({b"q/%04d" % each: b"" for each in range(1_000)})
+    staged = Overlay(base)
+    txn = Overlay(staged)
+    for number in range(1_000):
+        key, _ = next(txn.scan(b"q/"))
+        assert key == b"q/%04d" % number
+        txn.delete(key)
+        if (number + 1) % per_transaction == 0:
+            staged.absorb(txn)
+    assert base.taken < 20 * 1_000
