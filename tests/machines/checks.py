@@ -11,7 +11,7 @@ from raftoral.ids import RunId
 from raftoral.machines import keyspace, outbox
 from raftoral.machines.children import children
 from raftoral.machines.queues import queues
-from raftoral.machines.records import runs, search
+from raftoral.machines.records import parent_index, runs, search
 from raftoral.machines.runs import listing, retention
 from raftoral.machines.starts.transitions import SECTIONS
 
@@ -49,6 +49,10 @@ def check_indexes(state: MemoryKeyValue) -> None:
         run = runs.find(state, each)
         assert run is not None
         expected |= set(runs._indexes(run))
+        if run.parent:
+            key = parent_index._key(run)
+            if parent_index.is_complete(state) or state.get(key) is not None:
+                expected.add(key)
         earlier = [n for n in generations(state, each) if n != run.generation]
         past |= {(n, each) for n in earlier if keyspace.history_prefix(each, n) != left_over}
         for path, data in search.cells(state, run).items():

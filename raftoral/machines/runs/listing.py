@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.codec import normalize_packed
 from raftoral.ids import Millis, RunId
 from raftoral.machines import keyspace, outbox
-from raftoral.machines.records import counters, runs, search
+from raftoral.machines.records import counters, parent_index, runs, search
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftoral.kv import Reader
+    from raftoral.kv import Reader, Transaction
     from raftoral.machines.base import Result
     from raftoral.machines.commands import CountRuns
     from raftoral.machines.context import CommandContext
@@ -147,15 +147,25 @@ def counts(reader: Reader) -> Counts:
 
 
 def count_runs(context: CommandContext, command: CountRuns) -> Result:
-    """Count the next batch of runs after the cursor; see `raftoral.machines.records.counters`."""
-    txn, prefix = context.txn, keyspace.LISTS + keyspace.EVERYTHING
-    cursor = txn.get(counters.CURSOR) or prefix
-    if cursor != counters.ALL:
-        limit = max(1, min(command.limit, 10_000))
-        keys = [key for key, _ in islice(txn.scan(prefix, cursor + b"\0"), limit)]
-        txn.put(counters.CURSOR, keys[-1] if len(keys) == limit else counters.ALL)
-        for key in keys:
-            run = runs.find(txn, RunId(key[len(prefix) + 8 :].decode()))
-            assert run is not None, "an index refers to a missing run"
-            counters.add(txn, run, 1)
+    """Backfill the next batch of runs; see `counters` and `parent_index` in `raftoral.machines.records`."""
+    txn, limit = context.txn, max(1, min(command.limit, 10_000))
+    for run in _next_batch(txn, counters.CURSOR, limit):
+        counters.add(txn, run, 1)
+    if context.supports("parent_index"):
+        for run in _next_batch(txn, parent_index.CURSOR, limit):
+            parent_index.update(txn, run, None)
     return ["ok"]
+
+
+def _next_batch(txn: Transaction, cursor_key: bytes, limit: int) -> Iterator[Run]:
+    """Move the cursor of a backfill, and yield the runs that it has passed."""
+    prefix = keyspace.LISTS + keyspace.EVERYTHING
+    cursor = txn.get(cursor_key) or prefix
+    if cursor == counters.ALL:
+        return
+    keys = [key for key, _ in islice(txn.scan(prefix, cursor + b"\0"), limit)]
+    txn.put(cursor_key, keys[-1] if len(keys) == limit else counters.ALL)
+    for key in keys:
+        run = runs.find(txn, RunId(key[len(prefix) + 8 :].decode()))
+        assert run is not None, "an index refers to a missing run"
+        yield run

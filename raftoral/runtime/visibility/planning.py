@@ -1,7 +1,8 @@
 """Chooses the index ranges to scan for a filter.
 
 A plan may include runs that do not match, because every candidate is tested afterwards. It must never omit a
-matching run. A *facet* is one index of runs by start time: those with one status, workflow, label or checkpoint value.
+matching run. A *facet* is one index of runs by start time: those with one status, workflow, label, parent or checkpoint
+value.
 
 A *checkpoint* (a *cell* in the code) is a replicated workflow variable. In an encrypted cluster, its index holds
 keyed digests of the values, which ``sealer`` computes.
@@ -17,7 +18,7 @@ from raftoral.codec import pack
 from raftoral.errors import InvalidInput, RaftoralError
 from raftoral.ids import RunId
 from raftoral.machines import keyspace
-from raftoral.machines.records import runs, search
+from raftoral.machines.records import parent_index, runs, search
 from raftoral.machines.runs.listing import Range
 from raftoral.runtime.visibility.attributes import with_trailing_zeros
 from raftoral.runtime.visibility.filters import CELL, LABEL, Condition, parse_instant
@@ -39,9 +40,12 @@ _WITH_STEP: Final = frozenset((*runs.LIVE, runs.FAILED))
 
 
 def sources(
-    run_filter: Filter, where: Where, now: int, sealer: Sealer | None
+    run_filter: Filter, where: Where, now: int, sealer: Sealer | None, *, by_parent: bool = False
 ) -> list[Range | RunId]:
-    """Return index ranges and run ids that cover all matching runs. Pass ``sealer`` in an encrypted cluster."""
+    """Return index ranges and run ids that cover all matching runs. Pass ``sealer`` in an encrypted cluster.
+
+    ``by_parent`` is whether the index by parent is complete.
+    """
     base = [
         Condition(field, op, [value])
         for field, op, value in (
@@ -54,14 +58,14 @@ def sources(
     ]
     chosen: dict[Range | RunId, None] = {}
     for conditions in where.alternatives:
-        chosen |= dict.fromkeys(_narrowest(base + conditions, now, sealer))
+        chosen |= dict.fromkeys(_narrowest(base + conditions, now, sealer, by_parent))
         if Range(keyspace.EVERYTHING) in chosen or len(chosen) > FACETS_MAX:
             return [run_filter.range()]
     return [*chosen]
 
 
 def _narrowest(
-    conditions: list[Condition], now: int, sealer: Sealer | None
+    conditions: list[Condition], now: int, sealer: Sealer | None, by_parent: bool
 ) -> list[Range] | list[RunId]:
     """Return the narrowest sources that cover the runs that meet all ``conditions``."""
     if (ids := _allowed_values(conditions, "id")) is not None:
@@ -70,7 +74,7 @@ def _narrowest(
     if start >= end:
         return []
     period = start or None, None if end == _NEVER else end
-    return [Range(facet, *period) for facet in _facets(conditions, sealer)]
+    return [Range(facet, *period) for facet in _facets(conditions, sealer, by_parent)]
 
 
 def _allowed_values(conditions: list[Condition], field: str) -> set[str] | None:
@@ -93,12 +97,15 @@ def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
     return start, end
 
 
-def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
-    """Return the facets to scan. Prefers a checkpoint, then a label, then rare statuses, then workflows."""
+def _facets(conditions: list[Condition], sealer: Sealer | None, by_parent: bool) -> list[bytes]:
+    """Return the facets to scan. Prefers a checkpoint, then a parent, a label, rare statuses, and workflows."""
     if (of_cell := _fewest_cell_facets(conditions, sealer)) is not None:
         return of_cell
     if Condition("held", "in", [True]) in conditions:
         return [keyspace.facet("held", "")]
+    parents = _allowed_values(conditions, "parent")
+    if by_parent and parents is not None and "" not in parents:  # Top-level runs are not indexed.
+        return [parent_index.facet(each) for each in sorted(parents)]
     for field, op, values in conditions:
         if op == "in" and field.startswith(LABEL):
             return [runs.label_facet(field.removeprefix(LABEL), each) for each in values]

@@ -1,0 +1,46 @@
+"""The index of runs by their parent, which is a run or a schedule.
+
+A group keeps it from its first `CountRuns` of format 9 on. Each such command also indexes a batch of the existing
+runs, in order of start time. Lists use the index once that is complete.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import unpack_record
+from raftoral.machines import keyspace
+from raftoral.machines.records.counters import ALL
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.records.runs import Run
+
+CURSOR: Final = keyspace.count_key("parents")
+"""The list key of the last run that the backfill has indexed, or `ALL`. Without it, the group has no such index."""
+
+
+def facet(parent_id: str) -> bytes:
+    """Return the hash that indexes the runs with this parent."""
+    return keyspace.facet("parent", parent_id)
+
+
+def is_complete(reader: Reader) -> bool:
+    """Return whether every run of the group that has a parent is in the index."""
+    return reader.get(CURSOR) == ALL
+
+
+def update(txn: Transaction, new: Run | None, old: Run | None) -> None:
+    """Index ``new`` in place of ``old``."""
+    if new and old and (new.parent, new.started_at) == (old.parent, old.started_at):
+        return
+    if txn.get(CURSOR) is None:
+        return
+    if old is not None and old.parent:
+        txn.delete(_key(old))
+    if new is not None and new.parent:
+        txn.put(_key(new), b"")
+
+
+def _key(run: Run) -> bytes:
+    return keyspace.list_key(facet(unpack_record(run.parent)[0]), run.started_at, run.id)
