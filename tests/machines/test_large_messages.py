@@ -11,8 +11,16 @@ from raftoral.formats import NEWEST
 from raftoral.machines import commands
 from raftoral.machines.records import runs
 from raftoral.machines.runs import callbacks
-from raftoral.replay.history import CallbackEnded, SignalReceived, encode
-from raftoral.replay.rules import CURRENT
+from raftoral.replay.history import (
+    CallbackEnded,
+    CellSet,
+    SignalReceived,
+    UpdateAccepted,
+    UpdateAnswered,
+    UpdateResponded,
+    encode,
+)
+from raftoral.replay.rules import CURRENT, RELEASE_1_2
 from raftoral.values.tagged import TaggedMap
 from tests.machines.group import Group, R
 
@@ -52,6 +60,41 @@ def test_a_callback_stores_the_event_and_the_digest_of_its_value(group):
 
 
 @pytest.mark.parametrize("sent", [b"", b"digest"])
-def test_an_update_must_be_canonical(group, sent):
-    assert group.apply(commands.Update(R, "add", "u", UNSORTED, sent=sent))[1] == "usage"
+@pytest.mark.parametrize(
+    ("cluster_format", "invalid"), [(8, UNSORTED), (9, UNSORTED[:-1])], ids=["8", "9"]
+)
+def test_an_update_is_checked_as_far_as_its_format_says(group, sent, cluster_format, invalid):
+    group.cluster_format = cluster_format
+    assert group.apply(commands.Update(R, "add", "u", invalid, sent=sent))[1] == "usage"
     assert group.apply(commands.Update(R, "add", "u", pack(PLAIN), sent=sent))[1] == "delivered"
+
+
+@pytest.mark.parametrize("value", [TAGGED, TaggedMap(text="x" * 600, count=1), [0.5] * 100])
+def test_messages_that_stay_packed_give_the_state_of_decoded_ones(value):
+    states = []
+    for cluster_format in (8, 9):
+        group = Group(cluster_format=cluster_format)
+        group.apply(
+            commands.StartRun(
+                R, "w", 1, "m", pack({}), 0, search=["found"], rules=RELEASE_1_2.number
+            )
+        )
+        data = pack(value, floats=True)
+        group.apply(commands.Signal(R, "go", "s", data))
+        for update_id in "abc":
+            group.apply(commands.Update(R, "add", update_id, data, sent=b"digest"))
+        events = [
+            SignalReceived("go#0", "s", value),
+            CellSet("found", value),
+            UpdateAnswered("add#0", "a", value, True, value),
+            UpdateAnswered("add#1", "b", value, False, ["Refused", "no", {}]),
+            UpdateAccepted("add#1", "c", value),
+            UpdateResponded("respond#0", "c", "add#1", True, value),
+        ]
+        for event in events:
+            run, packed = group.run(), [encode(event, floats=True)]
+            assert (
+                group.apply(commands.Settle(R, run.epoch, run.length, run.chain, packed))[0] == "ok"
+            )
+        states.append(group.state.items())
+    assert states[0] == states[1]

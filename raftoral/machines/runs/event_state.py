@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.codec import pack_record, unpack_record
+from raftoral.codec import Encoded, pack_record, unpack_record
 from raftoral.machines import keyspace
-from raftoral.machines.context import Refused
+from raftoral.machines.context import Refused, unpack_value
 from raftoral.machines.records import search
 from raftoral.machines.runs import callbacks
 from raftoral.replay.history import AttemptFailed, encode, is_beside, is_kind
@@ -24,15 +24,22 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.runs import Run
     from raftoral.replay.history import ActivityEnded, CellSet, HeartbeatNoted, TimerStarted
+    from raftoral.values import Value
 
 
 def index_checkpoint(context: CommandContext, run: Run, event: CellSet) -> Run:
     """Update the search index if the checkpoint is searchable, or the inbox if it is the request of an approval."""
     if event.path.endswith(REQUEST):
-        callbacks.record_request(context, run, event)
+        callbacks.record_request(context, run, event._replace(value=_value_of(event)))
     if event.path in run.search:
-        search.put(context, run, event.path, event.value)
+        search.put(context, run, event.path, _value_of(event))
     return run
+
+
+def _value_of(event: CellSet) -> Value:
+    """Return the value of a checkpoint, which `history.decode_keeping_values` may have left packed."""
+    value: object = event.value
+    return unpack_value(value.data) if type(value) is Encoded else event.value
 
 
 def start_timer(context: CommandContext, run: Run, event: TimerStarted) -> Run:

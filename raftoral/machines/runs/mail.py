@@ -39,6 +39,7 @@ from raftoral.machines.context import (
     check_sealed,
     check_size_for,
     get_run,
+    kept_packed,
     unpack_canonical,
 )
 from raftoral.machines.events import Answered, Signalled, Warned
@@ -201,10 +202,12 @@ def update(context: CommandContext, command: commands.Update) -> Result:
     if seen is None:
         seen = _MessageRecord(command.name, 0)
         if command.sent:
-            seen = seen._replace(log_index=context.index, digests=_payload_digests(command))
+            seen = seen._replace(
+                log_index=context.index, digests=_payload_digests(context, command)
+            )
         _deliver(context, run, UPDATE, seen, command.update_id, command.payload)
         return ["ok", "delivered"]
-    _check_same_update(run, seen, command)
+    _check_same_update(context, run, seen, command)
     if seen.outlived:
         raise Refused("run_ended", outlived_message(run.id, command.update_id))
     response = _stored_response(context.txn, run, command.update_id)
@@ -221,13 +224,13 @@ def update(context: CommandContext, command: commands.Update) -> Result:
 
 
 def is_duplicate_update_with_start(
-    reader: Reader, run: Run, command: commands.UpdateWithStart
+    context: CommandContext, run: Run, command: commands.UpdateWithStart
 ) -> bool:
     """Like `is_duplicate_with_start`, for an update."""
-    seen = UPDATE.find(reader, run.id, command.update_id)
+    seen = UPDATE.find(context.txn, run.id, command.update_id)
     if seen is None:
         return False
-    _check_same_update(run, seen, command)
+    _check_same_update(context, run, seen, command)
     return seen.with_start or seen.ok is not None or bool(seen.accepted)
 
 
@@ -241,17 +244,24 @@ def deliver_update_with_start(
         UPDATE.put(context.txn, run.id, update_id, seen._replace(with_start=True))
         return
     seen = _MessageRecord(
-        command.name, 0, log_index=context.index, digests=_payload_digests(command), with_start=True
+        command.name,
+        0,
+        log_index=context.index,
+        digests=_payload_digests(context, command),
+        with_start=True,
     )
     _deliver(context, run, UPDATE, seen, update_id, command.payload, bounded=bounded)
 
 
 def _check_same_update(
-    run: Run, seen: _MessageRecord, command: commands.Update | commands.UpdateWithStart
+    context: CommandContext,
+    run: Run,
+    seen: _MessageRecord,
+    command: commands.Update | commands.UpdateWithStart,
 ) -> None:
     """Raise `Refused` if an update's id was already used with another name or payload."""
     _check_name(run, UPDATE, command.update_id, seen, command.name)
-    if seen.digests and set(seen.digests).isdisjoint(_payload_digests(command)):
+    if seen.digests and set(seen.digests).isdisjoint(_payload_digests(context, command)):
         raise Refused(
             "run_conflict",
             f"run {run.id} already has an update {seen.name} with the id {command.update_id} and another "
@@ -269,12 +279,15 @@ def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _MessageRecord, name:
         )
 
 
-def _payload_digests(command: commands.Update | commands.UpdateWithStart) -> list[bytes]:
+def _payload_digests(
+    context: CommandContext, command: commands.Update | commands.UpdateWithStart
+) -> list[bytes]:
     """Return two digests of an update's payload. A duplicate has at least one of them.
 
     Validation may fill in a random default, and two clients may spell one value differently.
     """
-    unpack_canonical(command.payload, f"the payload of a {UPDATE.noun}")
+    if kept_packed(context, command.payload) is None:
+        unpack_canonical(command.payload, f"the payload of a {UPDATE.noun}")
     return [command.sent, payload_digest(command.payload)]
 
 
@@ -302,7 +315,8 @@ def _deliver(
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
     # `_payload_digests` has checked the form already.
     if not seen.digests or run.encrypted or may_be_sealed(payload):
-        check_sealed(run, unpack_canonical(payload, f"the payload of a {kind.noun}"))
+        packed = kept_packed(context, payload)
+        check_sealed(run, packed or unpack_canonical(payload, f"the payload of a {kind.noun}"))
     check_size_for(context.txn, run, payload, f"the payload of a {kind.noun}")
     count_key = kind.count_key(run.id, name)
     number = keyspace.number_of(context.txn.get(count_key))
@@ -366,7 +380,12 @@ def store_response(
     context: CommandContext, run: Run, update_id: str, seen: _MessageRecord, ok: bool, value: Value
 ) -> None:
     """Store a response or a refusal, unless the update was accepted and got one before a retry."""
-    data = pack(value, floats=True, bytes_max=EVENT_BYTES_MAX)
+    packed: object = value
+    data = (
+        packed.data
+        if type(packed) is Encoded
+        else pack(value, floats=True, bytes_max=EVENT_BYTES_MAX)
+    )
     if not seen.accepted or seen.response is None:
         conclude_update(context, run, update_id, seen._replace(ok=ok, response=data, unanswered=""))
     elif ok != seen.ok or (ok and payload_digest(data) != payload_digest(seen.response)):

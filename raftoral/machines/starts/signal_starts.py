@@ -73,7 +73,7 @@ def send(context: CommandContext, command: _Message) -> Result:
                 f"run {run.id} belongs to workflow {run.name}, not {start.name}; use another id",
             )
         stored = _next_start(txn, run.id)
-        if _is_duplicate(txn, run, command):
+        if _is_duplicate(context, run, command):
             return ["ok", "seen", 0 if stored is None else stored.marked_at]
         marked_at = context.index if stored is None else stored.marked_at
         if start.restored and not run.restored and context.supports(commands.AskRun.tag):
@@ -106,10 +106,10 @@ def _mark_restored(context: CommandContext, run: Run) -> Run:
     return marked
 
 
-def _is_duplicate(reader: Reader, run: Run, command: _Message) -> bool:
+def _is_duplicate(context: CommandContext, run: Run, command: _Message) -> bool:
     if isinstance(command, commands.SignalWithStart):
-        return mail.is_duplicate_with_start(reader, run, command)
-    return mail.is_duplicate_update_with_start(reader, run, command)
+        return mail.is_duplicate_with_start(context.txn, run, command)
+    return mail.is_duplicate_update_with_start(context, run, command)
 
 
 def _decode_start(command: _Message) -> commands.StartRun:
