@@ -1,4 +1,4 @@
-"""A command adds to the application's logging, and each record reaches the console once."""
+"""A command keeps the application's logging, and adds a handler only if the root logger has none."""
 
 import json
 import re
@@ -13,15 +13,17 @@ pytestmark = pytest.mark.long
 PROGRAM = """
 import logging, logging.config, logging.handlers, queue, sys
 from raftoral.cli.shared import logs
+from raftoral.system.loggers import OwnLogger
 
-audit = logging.getLogger("raftoral.audit")
+audit, shop = logging.getLogger("raftoral.audit"), logging.getLogger("shop")
 logs.set_up("info")
 exec(sys.argv[1])
 logs.on_imported()
-audit.info("own-info %s", "a\\x1bb")
-audit.error("own-error")
+OwnLogger(audit.name).info("own-info %s", "a\\x1bb")
+OwnLogger(audit.name).error("own-error")
 for level in ("info", "warning", "error"):
     getattr(logging.getLogger("shop"), level)(f"shop-{level}")
+logs.tear_down()
 if "listener" in globals():
     listener.stop()
 """
@@ -52,8 +54,8 @@ def writers(lines):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_each_record_reaches_the_console_once(tmp_path, case):
-    """Ours have their time and are escaped, unless a console handler of the application takes them."""
+def test_the_applications_handlers_and_levels_decide(tmp_path, case):
+    """The lines of our handler have their time, and are escaped."""
     code, expected = CASES[case]
     assert writers(console_of(tmp_path, code)) == expected
 
@@ -63,14 +65,11 @@ def test_only_the_variable_overrides_the_level_of_our_logger(tmp_path):
     assert writers(console_of(tmp_path, CASES["our level"][0], RAFTORAL_LOG="info")) == "ww-ww"
 
 
-@pytest.mark.parametrize("case", ["a file", "a console", "a warning at import", "its own logger"])
-def test_json_replaces_the_console_handlers_and_no_others(tmp_path, case):
-    """Also for what the import itself logs."""
-    lines = console_of(tmp_path, CASES[case][0], RAFTORAL_LOG_FORMAT="json")
-    messages = [json.loads(line)["message"].split()[0] for line in lines]
-    assert len(messages) == len({*messages})
-    assert {*RECORDS} - {"shop-info"} <= {*messages}
-    assert case != "a file" or "shop-info" in (tmp_path / "app.log").read_text()
+def test_json_formats_only_our_handler(tmp_path):
+    """The application's handler keeps its format."""
+    lines = console_of(tmp_path, CASES["its own logger"][0], RAFTORAL_LOG_FORMAT="json")
+    assert [json.loads(line)["level"] for line in lines[:2]] == ["info", "error"]
+    assert lines[2:] == ["APP shop-warning", "APP shop-error"]
 
 
 def test_a_command_in_a_program_leaves_its_logging_as_it_was(tmp_path):

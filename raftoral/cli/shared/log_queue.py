@@ -1,0 +1,235 @@
+"""Passes the records of Raftoral and of workflows to the application's handlers through a queue.
+
+A handler that sends mail or writes to a database would stall the node's event loop, and Django refuses queries there.
+So each record goes to a *stand-in* for its logger, which has a `_Deferred` in the place of each handler. Levels and
+filters apply at once, since they may redact by what is true only now. The listener's thread does the writing.
+
+The application's loggers and handlers are not changed, except by `LogQueue.abandon` at the exit.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+import threading
+import time
+from contextlib import suppress
+from contextvars import Context, copy_context
+from copy import copy
+from dataclasses import dataclass, field
+from logging.handlers import QueueHandler, QueueListener
+from queue import SimpleQueue
+from typing import Any, Final, cast
+
+from raftoral.replay.muting import current_log_fields
+from raftoral.runtime.base.console_log import ConsoleHandler
+from raftoral.system.loggers import OwnLogger, report_failure
+
+RECORDS_MAX: Final = 10_000
+"""How many records may wait. Beyond that, the caller waits for the listener to take `ROOM` of them."""
+
+ROOM: Final = 50
+
+STUCK_S: Final = 0.25
+"""The limit of that wait, well below any election timeout. After it, no caller waits until the queue has been empty."""
+
+POLL_INTERVAL_S: Final = 0.001
+
+LAG_S: Final = 0.5
+"""While the listener lags by more, an exception waits as text, since its frames hold the application's objects."""
+
+EXIT_S: Final = 5.0
+
+_CONSTANTS: Final = (str, bytes, int, float, bool, type(None))
+
+
+class TracebackText(Exception):
+    """Takes the place of a waiting record's exception. Its message is the text of that exception's traceback."""
+
+
+@dataclass(slots=True)
+class _Delivery:
+    """A record for one handler. It is None once it is delivered, since the listener keeps its last item."""
+
+    handler: logging.Handler
+    record: logging.LogRecord | None
+    context: Context
+    queued_at: float = field(default_factory=time.monotonic)
+
+
+class _Listener(QueueListener):
+    """Calls the handler of each `_Delivery`. It sets an event that is in the queue when it gets there."""
+
+    current: _Delivery | None = None
+    is_abandoned = False
+
+    def handle(self, item: Any) -> None:
+        if isinstance(item, threading.Event):
+            item.set()
+            return
+        record, item.record = item.record, None
+        self.current = item
+        try:
+            if not self.is_abandoned:
+                item.context.run(_write, item.handler, record)
+        except Exception as error:
+            # A call that outlasts `abandon` releases a lock that it does not hold.
+            if not self.is_abandoned:
+                report_failure(error, f"{record.levelname} {record.name}")
+        self.current = None
+        item.context = Context()
+
+
+class LogQueue(QueueHandler):
+    """Passes records to their handlers in order, from its creation until `stop` or the exit."""
+
+    queue: SimpleQueue[Any]  # type: ignore[assignment]
+
+    def __init__(self) -> None:
+        super().__init__(SimpleQueue())  # It is reentrant: a signal handler or a finalizer may log.
+        self._listener = _Listener(self.queue)
+        self._is_stuck = False
+        self._is_stopped = False
+        self._dropped = 0
+        self._process = os.getpid()
+        self._listener.start()
+        OwnLogger.find_handlers = self._find_handlers
+        atexit.register(self.abandon)
+
+    def _find_handlers(self, logger: logging.Logger) -> list[logging.Handler]:
+        handlers = [*logger.handlers]
+        while logger.propagate and logger.parent is not None:
+            logger = logger.parent
+            handlers += logger.handlers
+        if self._process != os.getpid():  # A fork has no listener.
+            return handlers
+        # Our own handler writes at once, so that a crash loses none of its lines.
+        return [
+            each if type(each) is ConsoleHandler else cast("logging.Handler", _Deferred(each, self))
+            for each in handlers
+        ]
+
+    def put(self, handler: logging.Handler, record: logging.LogRecord) -> None:
+        """Queue a copy of a record for a handler. If there is no room, count it as dropped."""
+        if not self._wait_for_room():
+            self._dropped += 1
+            return
+        # Not `prepare`: it merges the traceback into the message, where no formatter could leave it out.
+        record = copy(record)
+        if _has_standard_steps(handler):
+            _freeze_message(record, handler)
+        current = self._listener.current
+        if current is not None and time.monotonic() - current.queued_at > LAG_S:
+            _release_frames(record)
+        # In a workflow's context, whatever the handler calls would count as workflow code.
+        context = copy_context() if current_log_fields.get() is None else Context()
+        self.enqueue(cast("Any", _Delivery(handler, record, context)))
+
+    def _wait_for_room(self) -> bool:
+        """Return whether the queue has room. A burst waits for a quick handler, but not for a slow one."""
+        if self.queue.empty():
+            self._is_stuck = False
+        if self.queue.qsize() < RECORDS_MAX:
+            return True
+        deadline = time.monotonic() + STUCK_S
+        while not self._is_stuck and self.queue.qsize() > RECORDS_MAX - ROOM:
+            time.sleep(POLL_INTERVAL_S)
+            self._is_stuck = time.monotonic() > deadline
+        return not self._is_stuck
+
+    def stop(self) -> None:
+        """Take no more records, and wait up to `EXIT_S` for the remaining ones."""
+        if self._is_stopped or self._process != os.getpid():
+            return
+        self._is_stopped = True
+        OwnLogger.find_handlers = None
+        # `QueueListener.stop` would wait without a limit.
+        is_drained = threading.Event()
+        self.queue.put(is_drained)
+        if is_drained.wait(EXIT_S):
+            self._listener.stop()
+            atexit.unregister(self.abandon)
+        # The event counts for the record that is in a call.
+        if count := self._dropped + self.queue.qsize():
+            print(f"raftoral: a slow log handler has held back {count} records", file=sys.stderr)
+        self._listener.enqueue_sentinel()
+
+    def abandon(self) -> None:
+        """Stop, and give up the records that still wait, because the process is about to end."""
+        self.stop()
+        self._listener.is_abandoned = True
+        if current := self._listener.current:
+            # `logging.shutdown` would wait for the lock that this call holds.
+            current.handler.createLock()
+
+
+class _Deferred:
+    """Has the two members of a handler that `logging.Logger.callHandlers` uses.
+
+    It is no `logging.Handler`, since each of those registers itself for `logging.shutdown` and for forks.
+    """
+
+    def __init__(self, handler: logging.Handler, queue: LogQueue) -> None:
+        self.level = handler.level
+        self._handler = handler
+        self._queue = queue
+
+    def handle(self, record: logging.LogRecord) -> None:
+        passed: object = (
+            self._handler.filter(record) if _has_standard_steps(self._handler) else True
+        )
+        if passed:
+            # From Python 3.12 on, a filter may return another record.
+            self._queue.put(
+                self._handler, passed if isinstance(passed, logging.LogRecord) else record
+            )
+
+
+def _has_standard_steps(handler: logging.Handler) -> bool:
+    """Return whether a handler's `handle` only filters and emits. Any other gets its record unchanged, in one call."""
+    return getattr(handler.handle, "__func__", None) is logging.Handler.handle
+
+
+def _write(handler: logging.Handler, record: logging.LogRecord) -> None:
+    """Do what `_Deferred.handle` has left of the handler's `handle`."""
+    if not _has_standard_steps(handler):
+        handler.handle(record)
+        return
+    handler.acquire()
+    try:
+        handler.emit(record)
+    finally:
+        handler.release()
+
+
+def _freeze_message(record: logging.LogRecord, handler: logging.Handler) -> None:
+    """Replace a message whose objects may change by its text, as the handler's formatter makes it.
+
+    A formatter may redact arguments, so `getMessage` is not enough. One that sets no ``message`` reads the objects.
+    """
+    arguments = record.args if isinstance(record.args, tuple) else (record.args,)
+    if all(type(each) in _CONSTANTS for each in (record.msg, *arguments)):
+        return
+    if type(record.msg) is dict:
+        record.msg = record.msg.copy()  # In case it stays a dict.
+    if isinstance(record.msg, dict) and not isinstance(handler, logging.StreamHandler):
+        return  # Its `emit` may read the fields.
+    sample = copy(record)
+    sample.message, sample.exc_info = "", None
+    with suppress(Exception):  # The handler reports a wrong format.
+        handler.format(sample)
+        if sample.message:
+            record.msg, record.args = sample.message, ()
+
+
+def _release_frames(record: logging.LogRecord) -> None:
+    """Replace a record's exception by its text.
+
+    The text stays in ``exc_info``: Django's mails leave ``exc_text`` out, and a formatter that omits tracebacks would
+    miss any other place.
+    """
+    if record.exc_info and record.exc_info[1] is not None:
+        text = record.exc_text or logging.Formatter().formatException(record.exc_info)
+        record.exc_info = TracebackText, TracebackText(text), None
