@@ -17,7 +17,4 @@ def serve(name: str) -> list:
     found = [os.getpid(), tenant.get(), decimal.getcontext().prec]
     tenant.set(name)
     decimal.getcontext().prec = 3
-    from tests.runtime.execution.currencies import currency
-
-    context = decimal.getcontext()
-    return [*found, currency.get(), context.rounding, context.traps[decimal.Inexact]]
+    return found
