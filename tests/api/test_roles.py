@@ -1,4 +1,4 @@
-"""A client only uses the node of its data folder, and a command takes over only from its own kind."""
+"""A client only uses the node of its data folder."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ import pytest
 
 from raftoral import Flow, Node, ReceiveSignal, Registry, Unavailable, UsageError, durable
 from raftoral.api import workers
-from raftoral.storage.folder import Claim, last_command
+from raftoral.storage.folder import Claim
 
 
 @durable
@@ -15,11 +15,9 @@ def echo() -> Flow[str]:
     return (yield from ReceiveSignal("go", str))
 
 
-def member(data, command="", **options):
+def member(data, **options):
     """Return the node of one process."""
-    node = Node(Registry(workflows=[echo]), data=data, listen="127.0.0.1:0", groups=1, **options)
-    node.command = command
-    return node
+    return Node(Registry(workflows=[echo]), data=data, listen="127.0.0.1:0", groups=1, **options)
 
 
 @pytest.fixture(autouse=True)
@@ -57,25 +55,3 @@ def test_a_client_needs_a_folder_and_a_known_role():
         asyncio.run(member(None, role="client").start())
     with pytest.raises(UsageError, match="not 'worker'"):
         member(None, role="worker")
-
-
-@pytest.mark.long
-def test_a_command_takes_over_only_from_the_same_command(tmp_path, caplog):
-    """A shell that outlives the server leaves its runs alone; a second worker replaces the first."""
-    data = tmp_path / "data"
-
-    async def run():
-        server = await member(data).start()
-        async with member(data, "shell") as shell:
-            await server.stop()
-            await asyncio.sleep(0.1)  # Ten chances to take over.
-            first = await member(data, "work").start()
-            assert last_command(str(data)) == "work"
-            async with member(data, "work"):
-                await first.stop()
-                assert (await shell.start(echo, id="e")).id == "e"
-                assert last_command(str(data)) == "work"
-
-    asyncio.run(run())
-    assert caplog.text.count("the command `work` becomes the node") == 2
-    assert "`shell`" not in caplog.text

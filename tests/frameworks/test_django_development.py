@@ -88,13 +88,14 @@ def test_so_does_a_node_under_a_runner_that_sets_up_the_databases_itself(tmp_pat
     check_discovery(site, "test-db")
 
 
-def test_so_does_a_node_of_app_config_that_a_test_module_uses(tmp_path):
-    """Its start is deferred until that first call."""
-    test_orders = DISCOVERED.replace("node.start()", "node.definitions()")
-    site = new_site(tmp_path, settings=SETTINGS, test_orders=test_orders)
-    enqueue_for_real(site)
+@pytest.mark.parametrize("role", [None, "client"])
+def test_a_start_in_app_config_needs_a_role(tmp_path, role):
+    """Otherwise `migrate` would execute runs. A client does not need its server yet."""
+    site = new_site(tmp_path, settings=f"{SETTINGS}RAFTORAL['role'] = {role!r}")
     (tmp_path / "shop/apps.py").write_text(STARTS_WHEN_READY)
-    check_discovery(site, "test-db")
+    program = "import django, raftoral\ntry: django.setup()\nexcept raftoral.UsageError as error: print(error)"
+    assert ("Start it in wsgi.py" in site.run("-c", program).stdout) == (role is None)
+    assert not (tmp_path / "data").exists()
 
 
 POOL_STAYS_CLOSED = """

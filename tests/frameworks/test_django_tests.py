@@ -23,7 +23,7 @@ FILES = {
         from django.apps import AppConfig
         from raftoral import BlockingNode
 
-        own = BlockingNode(data="data", listen="127.0.0.1:0", groups=1, backups="missing")
+        own = BlockingNode(data="data", listen="127.0.0.1:0", groups=1, backups="missing", role="client")
 
         class Shop(AppConfig):
             name, default_auto_field = "shop", "django.db.models.AutoField"
@@ -97,7 +97,7 @@ FILES = {
 
         class WithNode(TransactionTestCase):
             def test_a_node_of_the_setup_is_alone(self):
-                self.assertEqual(own.list(), [])
+                self.assertRaises(Unavailable, own.list)
 
             def test_a_worker_process_has_the_settings_and_the_node_of_the_test(self):
                 node.start()
