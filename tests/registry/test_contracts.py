@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from decimal import Decimal
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import pytest
+from pydantic import SecretStr
 
 from raftoral import Registry, activity
 from raftoral.lang.compile import compile_source
@@ -16,6 +18,8 @@ from raftoral.registry.contracts import breaches, is_mismatch, mismatch
 
 if TYPE_CHECKING:
     from raftoral.lang.ir import Unit
+
+DIFFERS = "`fraud.score` does not match its function: "
 
 
 @dataclass
@@ -68,6 +72,7 @@ def declared(kind: str, function: Any, form="converted") -> tuple[Unit, Registry
         record Claim {{ id: string }}
         record Thin {{ note: string }}
         record Numbered {{ id: int }}
+        record Noted {{ id: Grade, note: string }}
         enum Grade {{ Low High }}
         enum Verdict {{ Low(why: string) }}
         activity fraud.score(claim: {kind}) -> int timeout 5s
@@ -97,25 +102,28 @@ def test_a_case_without_a_member_deploys_only_for_plain_arguments(form, codes):
             "Thin",
             one,
             "RWF0704",
-            "`fraud.score` receives `claim` as `Thin`, but the record lacks `Claim.id`, which has no default",
+            DIFFERS
+            + "`claim` is `Thin` in the contract, and `Claim`, which needs `id`, in the function",
         ),
         (
             "list<Numbered>",
             many,
             "RWF0704",
-            "`fraud.score` receives `claim` as `list<Numbered>`, but `Claim.id` is `str`, not `int`",
+            DIFFERS + "`claim[].id` is `int` in the contract, and `str` in the function",
         ),
         (
             "Grade",
             graded,
             "RWF0704",
-            '`fraud.score` receives `claim` as `Grade`, but `Grade` has no member with the value "High"',
+            DIFFERS
+            + "`claim` is `Grade` in the contract, and `Grade`, which cannot hold the case `High`, in the function",
         ),
         (
             "Verdict",
             graded,
             "RWF0704",
-            "`fraud.score` receives `claim` as `Verdict`, but the case `Low` has fields, which `Grade` cannot hold",
+            DIFFERS
+            + "`claim` is `Verdict` in the contract, and `Grade`, which cannot hold the case `Low`, in the function",
         ),
         (
             "string",
@@ -133,7 +141,8 @@ def test_a_case_without_a_member_deploys_only_for_plain_arguments(form, codes):
             "string",
             optional,
             "RWF0703",
-            "`fraud.score` is declared to return `int`, but its function returns `int | None`, which may be None",
+            DIFFERS
+            + "`result` is `int` in the contract, and `int | None`, which may be None, in the function",
         ),
     ],
 )
@@ -152,6 +161,37 @@ def test_a_breach_names_both_sides(kind: str, function: Any, code: str, message:
 def test_a_class_that_the_argument_converts_to_is_no_breach(kind: str, function: Any) -> None:
     """Records and strings are converted before the call."""
     assert breaches(*declared(kind, function)) == []
+
+
+@dataclass
+class Graded:
+    """Its first field only may not arrive, and its second cannot."""
+
+    id: Literal["Low"]
+    note: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "annotation", "codes"),
+    [
+        ("Grade", Literal["Low"], []),
+        ("Claim", dict[str, int], []),
+        ("bool", int, []),
+        ("Thin", Claim | Graded, []),
+        ("Noted", Graded, ["RWF0704"]),
+        ("decimal", float, ["RWF0702"]),
+        ("int", Decimal, ["RWF0702"]),
+        ("string", SecretStr, ["RWF0702"]),
+    ],
+)
+def test_only_a_certain_difference_keeps_a_node_from_running_a_version(kind, annotation, codes):
+    """An uncertain one before it does not hide it."""
+
+    def score(claim):
+        return 1
+
+    score.__annotations__ = {"claim": annotation}
+    assert [each.code for each in breaches(*declared(kind, score))] == codes
 
 
 def test_a_mismatch_from_release_0_4_is_recognized() -> None:

@@ -44,10 +44,10 @@ def _declarations(definition: Definition, names: Container[str]) -> bytes:
 
 def mismatch(declarations: bytes, registry: Registry) -> str | None:
     """On a worker, describe how its functions conflict with some declarations. None if the comparison fails."""
-    from raftoral.registry import contracts, matching
+    from raftoral.registry import contracts
 
     try:
-        found = contracts.mismatch(matching.Declarations(*unpack_record(declarations)), registry)
+        found = contracts.mismatch(contracts.Declarations(*unpack_record(declarations)), registry)
     except Exception:  # Annotations are the application's code, and must not end a session.
         log.exception("this worker cannot compare its functions with a workflow's declarations")
         return None
