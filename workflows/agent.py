@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-import httpx
+import httpx2
 from pydantic_ai import Agent, RunContext
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.function import FunctionModel
@@ -22,7 +22,7 @@ async def call(service: str) -> None:
     """Stand for a service that costs money or time; the demo counts the calls outside of the nodes."""
     url = os.environ.get("DESK_SERVICES")
     if url:
-        async with httpx.AsyncClient(timeout=60) as client:
+        async with httpx2.AsyncClient(timeout=60) as client:
             await client.post(url, content=service)
 
 

@@ -26,11 +26,12 @@ def requirements() -> list[str]:
     """Return the dependencies under Pyodide. pip would evaluate their markers for this machine."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     environment = {"sys_platform": "emscripten", "python_version": PYTHON}
-    return [
+    own = [
         f"{each.name}{each.specifier}"
         for each in map(Requirement, project["dependencies"])
         if each.marker is None or each.marker.evaluate(environment)
     ]
+    return [*own, "httpx2-jsfetch"]  # httpx2 imports it there.
 
 
 def _run(*command: str | Path, folder: Path = WORK) -> None:

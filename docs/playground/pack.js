@@ -3,7 +3,7 @@ import fs from "node:fs";
 import { loadPyodide } from "pyodide";
 
 // The other dependencies are for servers and terminals.
-const USED = ["raftoral", "lark", "msgpack", "msgspec", "pygments", "httpx", "idna"];
+const USED = ["raftoral", "lark", "msgpack", "msgspec", "pygments", "httpx2", "httpx2_jsfetch", "idna"];
 
 const python = await loadPyodide();
 for (const wheel of fs.readdirSync("wheels").filter((name) => USED.includes(name.split("-")[0]))) {

@@ -14,7 +14,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-import httpx
+import httpx2
 
 from raftoral import __version__
 from raftoral.advice import slips
@@ -87,7 +87,7 @@ def _names_other_node(variable: str) -> bool:
     return bool(variable) and url != DEFAULT_URL
 
 
-def async_wire(transport: httpx.AsyncBaseTransport | None) -> Wire:
+def async_wire(transport: httpx2.AsyncBaseTransport | None) -> Wire:
     """Return the wire for ``transport``, or else this platform's. That is imported late: the CLI does not need it."""
     if transport is not None:
         return TransportWire(transport)
@@ -139,9 +139,9 @@ def _resolve_proxy(explicit: str | None, headers: dict[str, str]) -> Proxy | Non
         return None
     require_sockets(f"`{label}`")
     try:
-        url = httpx.URL(text)
-    except (httpx.InvalidURL, TypeError, ValueError):
-        url = httpx.URL()
+        url = httpx2.URL(text)
+    except (httpx2.InvalidURL, TypeError, ValueError):
+        url = httpx2.URL()
     if url.scheme != "http" or not url.host or url.raw_path != b"/" or url.fragment:
         raise UsageError(
             f"{label} must look like http://proxy:3128 or http://USER:PASSWORD@proxy:3128, with special "
@@ -173,7 +173,7 @@ def _resolve_tls(folder: str | Path | None, nodes: Sequence[Address]) -> ClientT
 
 def _context_with(directory: str | None, file: str | None = None) -> SSLContext:
     """Return a context that trusts the public CAs, and those in ``SSL_CERT_DIR`` and ``SSL_CERT_FILE``."""
-    context = httpx.create_ssl_context(trust_env=False)
+    context = httpx2.create_ssl_context(trust_env=False)
     try:
         context.load_verify_locations(file, directory or None)
     except OSError as error:
@@ -186,4 +186,4 @@ def _context_with(directory: str | None, file: str | None = None) -> SSLContext:
 
 @cache
 def _public_context() -> SSLContext:
-    return httpx.create_ssl_context(trust_env=False)
+    return httpx2.create_ssl_context(trust_env=False)

@@ -7,7 +7,7 @@ import gc
 import socket
 import threading
 
-import httpx
+import httpx2
 import pytest
 
 from raftoral import AsyncClient, BlockingNode, Client, Flow, Registry, RunParked, durable
@@ -25,7 +25,7 @@ LINES = ["data: a\u2028b\u2029c\x85d\x0be\x0cf\x1cü", "", "id: 1", "", ""]
 
 def client_of(respond, **options):
     """Return a client whose requests this function handles."""
-    return Client("http://127.0.0.1:1", transport=httpx.MockTransport(respond), **options)
+    return Client("http://127.0.0.1:1", transport=httpx2.MockTransport(respond), **options)
 
 
 @pytest.mark.parametrize("end", ["\n", "\r", "\r\n"])
@@ -45,17 +45,17 @@ def test_only_cr_and_lf_end_a_line_of_a_stream(end, size):
 @pytest.mark.parametrize(
     "refusal",
     [
-        httpx.Response(502, html="<h1>Bad Gateway</h1>"),
-        httpx.Response(503),
-        httpx.Response(504, json={"message": "Endpoint request timed out"}),
-        httpx.Response(503, json={"error": {"code": 503, "message": "no healthy upstream"}}),
-        httpx.Response(503, json={"error": {"code": "UpstreamDown", "message": "down"}}),
-        httpx.Response(429, text="slow down"),
+        httpx2.Response(502, html="<h1>Bad Gateway</h1>"),
+        httpx2.Response(503),
+        httpx2.Response(504, json={"message": "Endpoint request timed out"}),
+        httpx2.Response(503, json={"error": {"code": 503, "message": "no healthy upstream"}}),
+        httpx2.Response(503, json={"error": {"code": "UpstreamDown", "message": "down"}}),
+        httpx2.Response(429, text="slow down"),
     ],
 )
 def test_a_client_retries_after_a_refusal_of_a_gateway(refusal):
     """Whatever its body is."""
-    empty = httpx.Response(200, json={"schedules": []})
+    empty = httpx2.Response(200, json={"schedules": []})
     responses = [empty, refusal, empty]
     with client_of(lambda _: responses.pop(0)) as client:
         assert client.schedules() == client.schedules() == []
@@ -66,7 +66,7 @@ def test_a_client_retries_after_a_refusal_of_a_gateway(refusal):
 def test_another_refusal_names_its_status(status, kind):
     """And is not retried."""
     with (
-        client_of(lambda _: httpx.Response(status, html="no")) as client,
+        client_of(lambda _: httpx2.Response(status, html="no")) as client,
         pytest.raises(kind, match=f"HTTP {status}"),
     ):
         client.schedules()
@@ -76,17 +76,17 @@ def test_a_backup_that_ends_early_is_an_error():
     """A proxy that speaks HTTP/1.0 to the node ends such a response as if it were whole."""
     writer = BackupWriter()
     whole = writer.head(Head("c", 1, 1)) + writer.chunk(b"x" * 100) + writer.end()
-    with client_of(lambda _: httpx.Response(200, content=whole)) as client:
+    with client_of(lambda _: httpx2.Response(200, content=whole)) as client:
         assert b"".join(client.backup()) == whole
     for size in (0, 60, len(whole) - 37, len(whole) - 1):
         with (
-            client_of(lambda _, size=size: httpx.Response(200, content=whole[:size])) as client,
+            client_of(lambda _, size=size: httpx2.Response(200, content=whole[:size])) as client,
             pytest.raises(Unavailable, match="before the end of the backup"),
         ):
             b"".join(client.backup())
 
 
-class _Recording(httpx.HTTPTransport):
+class _Recording(httpx2.HTTPTransport):
     """Notes the requests."""
 
     def __init__(self):
@@ -208,7 +208,7 @@ def test_an_async_client_names_what_a_server_did_wrong(response, message):
 
 def test_an_async_client_takes_a_transport_of_httpx():
     """For the tests of applications."""
-    transport = httpx.MockTransport(lambda _: httpx.Response(200, json={"schedules": []}))
+    transport = httpx2.MockTransport(lambda _: httpx2.Response(200, json={"schedules": []}))
     assert asyncio.run(AsyncClient(transport=transport).schedules()) == []
 
 
@@ -239,9 +239,9 @@ def test_a_wait_leaves_a_node_that_is_cut_off():
         view = RunView(
             "r", "n", 1, status, 1, 1, 1, 1, 1, None, None, None, "", "", unconfirmed=is_cut_off
         )
-        return httpx.Response(200, content=to_json(view))
+        return httpx2.Response(200, content=to_json(view))
 
     urls = ["http://127.0.0.1:1", "http://127.0.0.1:2"]
-    with Client(urls, transport=httpx.MockTransport(respond)) as client:
+    with Client(urls, transport=httpx2.MockTransport(respond)) as client:
         assert client.wait("r", 30).status == "completed"
     assert ports == [1, 2]

@@ -11,7 +11,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
-import httpx
+import httpx2
 import pytest
 import uvicorn
 from fastapi import FastAPI
@@ -86,8 +86,8 @@ def test_commands_reach_a_node_in_a_service(
     service: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """They do at the address of its own, and where the service has mounted the API."""
-    assert httpx.post(f"{service}/welcome/Ann").json() == "sent to Ann"
-    for url in (httpx.get(f"{service}/own").json(), f"{service}/raftoral"):
+    assert httpx2.post(f"{service}/welcome/Ann").json() == "sent to Ann"
+    for url in (httpx2.get(f"{service}/own").json(), f"{service}/raftoral"):
         capsys.readouterr()
         assert main(["show", "welcome-Ann", "--node", url]) == 0
         assert "welcome version 1" in capsys.readouterr().out
@@ -113,7 +113,7 @@ def test_a_stream_of_a_mounted_api_goes_on_though_it_is_cut(
 
     async def run() -> None:
         await node.start_run("slow", {}, id="s")
-        transport = httpx.ASGITransport(application(node, None, mounted=True, trust="all"))
+        transport = httpx2.ASGITransport(application(node, None, mounted=True, trust="all"))
         async with AsyncClient(transport=transport, token="") as client:
             # Each connection shows "running" and then "paused", unless it is cut between the two.
             views, statuses = client.watch("s"), []
@@ -130,7 +130,7 @@ def test_a_stream_of_a_mounted_api_goes_on_though_it_is_cut(
 @pytest.mark.long
 def test_a_mounted_api_always_needs_a_token(service: str) -> None:
     """A proxy makes every request look near, so not even this user is trusted there."""
-    assert problem(httpx.get(f"{service}/raftoral/v1/nodes"))[:2] == (401, "unauthenticated")
+    assert problem(httpx2.get(f"{service}/raftoral/v1/nodes"))[:2] == (401, "unauthenticated")
 
 
 # ------------------------------------------------------------------ Unix sockets

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from types import MappingProxyType
 
-import httpx
+import httpx2
 import pytest
 
 from raftoral import Client, Interceptor, Money, Queue, errors
@@ -214,7 +214,7 @@ def test_what_only_a_node_can_check_is_named_too(api):
 def test_nothing_is_sent_with_a_bad_argument():
     """Not even a request that only reads."""
     with Client(
-        transport=httpx.MockTransport(lambda request: pytest.fail(request.url.path))
+        transport=httpx2.MockTransport(lambda request: pytest.fail(request.url.path))
     ) as api:
         for _, call in BAD:
             with pytest.raises(errors.InvalidInput):
@@ -227,9 +227,9 @@ def test_a_request_has_no_field_that_is_at_its_default():
 
     def respond(request):
         sent.append((request.url.path, unpack(request.content)))
-        return httpx.Response(200, json={"ok": True})
+        return httpx2.Response(200, json={"ok": True})
 
-    with Client(transport=httpx.MockTransport(respond)) as api:
+    with Client(transport=httpx2.MockTransport(respond)) as api:
         api.pause("r", request="q")
         api.set_queue(
             "q", concurrency=0, rate=None, per="1s", per_key=None, fair=False, request="q"
@@ -292,6 +292,6 @@ def test_interceptors_see_each_call_once(tmp_path):
             "authorization": f"Bearer {node.create_token('act')}",
             "raftoral-intercepted": "1",
         }
-        with httpx.Client(trust_env=False, headers=headers) as http:
+        with httpx2.Client(trust_env=False, headers=headers) as http:
             outside = http.post(f"{node.url}/v1/runs", json={"name": "mirror", "input": [1]})
     assert (here.seen, there.seen) == ([outside.json()["id"]], [own])

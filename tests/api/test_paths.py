@@ -6,7 +6,7 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast
 
-import httpx
+import httpx2
 import pytest
 
 from raftoral import errors
@@ -211,13 +211,13 @@ def test_a_change_that_is_repeated_carries_the_same_request() -> None:
     """A client that got no answer asks with the same id, so that the change is made once."""
     asked: list[str] = []
 
-    def handler(request: httpx.Request) -> httpx.Response:
+    def handler(request: httpx2.Request) -> httpx2.Response:
         asked.append(cast("dict[str, str]", unpack(request.content))["request"])
         if len(asked) % 2:
-            raise httpx.ReadError("gone")
-        return httpx.Response(200, json={"ok": True})
+            raise httpx2.ReadError("gone")
+        return httpx2.Response(200, json={"ok": True})
 
-    with Client(transport=httpx.MockTransport(handler)) as client:
+    with Client(transport=httpx2.MockTransport(handler)) as client:
         client.pause("r")
         client.pause("r")
     assert asked[0] == asked[1] != asked[2] == asked[3]
@@ -506,14 +506,14 @@ def test_a_broken_answer_is_asked_for_again() -> None:
     """A connection that breaks before the answer is tried again within the client's patience."""
     tries = 0
 
-    def handler(_request: httpx.Request) -> httpx.Response:
+    def handler(_request: httpx2.Request) -> httpx2.Response:
         nonlocal tries
         tries += 1
         if tries == 1:
-            raise httpx.ReadError("gone")
-        return httpx.Response(200, json={"ok": True})
+            raise httpx2.ReadError("gone")
+        return httpx2.Response(200, json={"ok": True})
 
-    with Client(transport=httpx.MockTransport(handler)) as client:
+    with Client(transport=httpx2.MockTransport(handler)) as client:
         client.cancel("r")
     assert tries == 2
 
@@ -526,14 +526,14 @@ def test_a_server_that_stops_ends_its_streams() -> None:
         lines: list[str] = []
         paused = asyncio.Event()
 
-        async def read(url: str, http: httpx.AsyncClient) -> None:
+        async def read(url: str, http: httpx2.AsyncClient) -> None:
             async with http.stream("GET", f"{url}/v1/runs/s/watch") as answer:
                 async for line in answer.aiter_lines():
                     lines.append(line)
                     if "paused" in line:
                         paused.set()
 
-        async with httpx.AsyncClient(trust_env=False) as http:
+        async with httpx2.AsyncClient(trust_env=False) as http:
             async with serve(node, port=0, trust="user") as url:
                 await node.start_run("slow", {}, id="s")
                 reading = asyncio.create_task(read(url, http))

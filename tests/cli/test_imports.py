@@ -14,7 +14,7 @@ import sys
 from raftoral.cli import main
 print(main(sys.argv[1:]), *sys.modules, file=sys.stderr)
 """
-NETWORK = ("httpx", "ssl", "cryptography")
+NETWORK = ("httpx2", "ssl", "cryptography")
 SERVER = ("starlette", "uvicorn", "rocksdict", "raftoral.runtime.node", "raftoral.runtime.engine")
 STATE_MACHINES = ("raftoral.machines.execution", "raftoral.machines.cluster.management")
 

@@ -3,9 +3,10 @@
 import asyncio
 
 import httpx
+import httpx2
 import pytest
 
-from raftoral import AsyncClient, Unavailable, UnknownRun, UsageError, __version__
+from raftoral import AsyncClient, Client, Unavailable, UnknownRun, UsageError, __version__
 from raftoral.client.wire import TransportWire, parse_address
 from raftoral.client.work_calls import WorkCalls
 
@@ -28,9 +29,9 @@ def servers(requests, *responses):
 
     def respond(request):
         requests.append(request)
-        return httpx.Response(**responses[request.url.port - 1])
+        return httpx2.Response(**responses[request.url.port - 1])
 
-    return httpx.MockTransport(respond)
+    return httpx2.MockTransport(respond)
 
 
 def requests_until(error, call, *responses):
@@ -77,9 +78,9 @@ def test_a_worker_leaves_a_server_that_accepts_everything():
     [
         (500, UsageError, "HTTP 500", 1),
         (504, Unavailable, "may have had its effect", 1),
-        (httpx.ReadError("reset"), Unavailable, "may have had its effect", 1),
-        (httpx.ReadTimeout("late"), Unavailable, "may have had its effect", 1),
-        (httpx.ConnectError("refused"), UnknownRun, "no run", 2),
+        (httpx2.ReadError("reset"), Unavailable, "may have had its effect", 1),
+        (httpx2.ReadTimeout("late"), Unavailable, "may have had its effect", 1),
+        (httpx2.ConnectError("refused"), UnknownRun, "no run", 2),
     ],
 )
 def test_a_retry_without_a_generation_is_resent_only_if_it_was_not_sent(
@@ -90,15 +91,22 @@ def test_a_retry_without_a_generation_is_resent_only_if_it_was_not_sent(
 
     def respond(request):
         if request.method == "GET":
-            return httpx.Response(403, json={"error": {"code": "forbidden", "message": "no read"}})
+            return httpx2.Response(403, json={"error": {"code": "forbidden", "message": "no read"}})
         posts.append(request)
         if len(posts) > 1:
-            return httpx.Response(**OF_NODE)
+            return httpx2.Response(**OF_NODE)
         if isinstance(outcome, Exception):
             raise outcome
-        return httpx.Response(outcome)
+        return httpx2.Response(outcome)
 
-    client = AsyncClient(URLS, transport=httpx.MockTransport(respond))
+    client = AsyncClient(URLS, transport=httpx2.MockTransport(respond))
     with pytest.raises(error, match=text):
         asyncio.run(client.retry("r"))
     assert len(posts) == count
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_a_transport_of_httpx_is_refused(kind):
+    """It would fail on the requests of httpx2, without saying why."""
+    with pytest.raises(UsageError, match=r"of httpx2, not httpx\.MockTransport"):
+        kind(URLS, transport=httpx.MockTransport(print))

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler
 from types import SimpleNamespace
 
-import httpx
+import httpx2
 import pytest
 
 from raftoral import AsyncClient, Client
@@ -177,7 +177,7 @@ def test_an_error_names_the_proxy_but_not_its_password(net, call, scheme):
 )
 def test_bad_options_are_refused_without_quoting_secrets(options, text):
     """Neither the message nor the traceback has them."""
-    denying = httpx.MockTransport(lambda _: httpx.Response(401))
+    denying = httpx2.MockTransport(lambda _: httpx2.Response(401))
     with pytest.raises(UsageError, match=text) as raised:
         Client(**{"transport": denying, **options}).schedules()
     assert SECRET not in "".join(traceback.format_exception(raised.value))

@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-import httpx
+import httpx2
 import pytest
 
 from raftoral import AsyncClient, Client, UsageError
@@ -118,7 +118,7 @@ def test_forked_processes_generate_different_request_ids():
 @forks
 def test_a_supplied_transport_is_refused_after_a_fork_only_if_it_was_used(server):
     """The client cannot create another one."""
-    with Client(server.url, transport=httpx.HTTPTransport()) as client:
+    with Client(server.url, transport=httpx2.HTTPTransport()) as client:
         assert isinstance(in_child(lambda: run_blocking(port(client.node.http))), int)
         run_blocking(port(client.node.http))
         assert "before a fork" in in_child(lambda: run_blocking(port(client.node.http)))

@@ -23,7 +23,7 @@ _RESERVED: Final = frozenset(
     {
         *("build", "dist", "histories", "src", "test", "tests"),
         *("anyio", "click", "fastapi", "mypy", "packaging", "pip", "pydantic", "pytest", "ruff"),
-        *("aiohttp", "cronsim", "cryptography", "httpx", "jinja2", "lark", "msgpack", "msgspec"),
+        *("aiohttp", "cronsim", "cryptography", "httpx2", "jinja2", "lark", "msgpack", "msgspec"),
         *("pygments", "raftoral", "rich", "rocksdict", "starlette", "typer", "uvicorn", "yarl"),
     }
 )
