@@ -4,6 +4,7 @@ import asyncio
 import gc
 import sys
 import time
+from functools import partial
 
 import pytest
 
@@ -93,9 +94,43 @@ async def test_a_collection_is_charged_to_no_workflow(is_collection, monkeypatch
     """The same pause in the code itself starts a rest."""
     monkeypatch.setattr(gc_pauses, "seconds_since", lambda since: is_collection and since == 7)
     made, times = guard.Guard(Watchdog(10, uses_threads=True)), [7]
-    made.clock = lambda: times[-1]
+    made.clock = made.cpu_clock = lambda: times[-1]
     made.run(KEY, lambda: times.append(8), is_final=True)
     assert made.is_resting(KEY) != is_collection
+
+
+@pytest.mark.parametrize(("cpu_s", "rests"), [(0.001, False), (0.5, True)])
+@run
+async def test_only_cpu_time_is_charged(cpu_s, rests):
+    """A call that has waited for a processor is not slow code."""
+    made, times = guard.Guard(Watchdog(10, uses_threads=True)), [(time.monotonic(), 0)]
+    made.clock, made.cpu_clock = lambda: times[-1][0], lambda: times[-1][1]
+    made.run(KEY, lambda: times.append((times[0][0] + 1, cpu_s)), is_final=True)
+    assert made.is_resting(KEY) == rests
+
+
+@run
+async def test_a_long_call_does_not_queue_the_whole_backlog_again():
+    """A call is queued a few times, however many others wait."""
+    loop = asyncio.get_running_loop()
+    account, queued, made = Account(loop.time, alternates=True), [], []
+
+    def call(number):
+        if account.is_resting:
+            queued.append(number)
+            later = partial(loop.call_soon, call, number)
+            account.enqueue(number, later, later)
+        else:
+            made.append(number)
+            if len(made) % 10 == 0:
+                account.rest(0.001)
+
+    for number in range(1_000):
+        call(number)
+    await asyncio.sleep(10)
+    assert sorted(made) == [*range(1_000)]
+    assert len(queued) < 10 * 1_000
+    assert not account.is_needed
 
 
 def test_collections_are_timed_without_running_python_code(monkeypatch):
