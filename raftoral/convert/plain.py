@@ -24,6 +24,7 @@ from raftoral.convert.json import coerce_strings
 from raftoral.convert.layouts import is_default, layout_of
 from raftoral.convert.plain_decode import copy_value, find_mismatch, from_plain
 from raftoral.convert.plain_encode import check_declared, to_plain
+from raftoral.convert.sizes import check_size
 from raftoral.errors import InvalidInput
 from raftoral.values.tagged import IMPLIED, flatten, is_equivalent, tagged
 
@@ -46,10 +47,10 @@ class PlainValues(Values):
 
     def encode(self, value: object, at: str = "") -> Value:
         """Return a value as plain data, without checking it against a type."""
-        plain: Any = (
-            value if type(value) in PRIMITIVE_TYPES else flatten(to_plain(value), dump=to_plain)
-        )
-        return plain  # type: ignore[no-any-return]
+        if type(value) in PRIMITIVE_TYPES:
+            return value  # type: ignore[return-value]
+        check_size(value, with_hidden=False)
+        return flatten(to_plain(value), dump=to_plain)  # type: ignore[no-any-return]
 
     def fields(self, record: Any) -> Value:
         """Return the fields of a stored object as plain data, for use as a workflow's arguments."""
