@@ -3,13 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import threading
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
 import pytest
 
-from raftoral import Checkpoint, Flow, Money, Node, Registry, WorkflowFailed, durable
+from raftoral import (
+    BlockingNode,
+    CallWorkflow,
+    Checkpoint,
+    Flow,
+    Money,
+    Node,
+    Registry,
+    WorkflowFailed,
+    durable,
+)
 from raftoral.runtime.visibility import listing
 from raftoral.runtime.visibility.filters import where_of
 from raftoral.security.keys import create_ring
@@ -115,3 +127,64 @@ def test_a_filter_has_a_bounded_number_of_alternatives():
     """Multiplied out, this one would have 2**40."""
     text = " and ".join(['(id == "a" or id == "b")'] * 40)
     assert len(where_of(text).alternatives) <= 256
+
+
+@durable
+def family(children: int) -> Flow[None]:
+    """Starts children."""
+    for number in range(children):
+        yield from CallWorkflow(f"child-{number}", noted, number)
+
+
+def test_a_filter_by_parent_reads_only_the_children(monkeypatch):
+    """Other runs, and the children of others, are not examined."""
+    examined, current_match = [], listing._Scan.current_match
+    monkeypatch.setattr(
+        listing._Scan,
+        "current_match",
+        lambda scan, group, run: examined.append(run.id) or current_match(scan, group, run),
+    )
+
+    async def story():
+        async with Node(Registry.of(family, noted), data=":memory:", listen="127.0.0.1:0") as node:
+            for run_id in "abc":
+                await node.run(family, 3, id=run_id)
+
+            async def reads_only_matches():
+                examined.clear()
+                found = await node.list(where='parent in ["a", "b"]')
+                assert sorted(each.parent for each in found) == [*"aaabbb"]
+                return len(examined) == 6
+
+            # The groups enable the index at their next ticks.
+            while not await reads_only_matches():  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            assert len(await node.list(where="parent == none")) == 3
+
+    asyncio.run(asyncio.wait_for(story(), 60))
+
+
+def test_a_scan_ends_when_its_caller_leaves(monkeypatch):
+    """Nobody would read its response."""
+    has_begun, has_ended = threading.Event(), threading.Event()
+
+    async def endless(*_):
+        has_begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            has_ended.set()
+
+    monkeypatch.setattr(listing.Listing, "_examine", endless)
+    port = free_port()
+    with BlockingNode(
+        Registry.of(noted),
+        data=":memory:",
+        listen="127.0.0.1:0",
+        http=f"127.0.0.1:{port}",
+        trust="all",
+    ):
+        with socket.create_connection(("127.0.0.1", port)) as caller:
+            caller.sendall(b"GET /v1/runs HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert has_begun.wait(60)
+        assert has_ended.wait(60)
