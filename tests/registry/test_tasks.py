@@ -2,7 +2,7 @@
 
 import re
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from threading import Event
@@ -22,9 +22,12 @@ from raftoral import (
     activity,
     durable,
 )
+from raftoral.owner import task_ends
 from raftoral.registry.accepted import identity_of
 from raftoral.registry.apps import load_code
 from raftoral.registry.definition import declared_errors, python_definition
+from raftoral.replay.history import ActivityEnded, RunEnded, decode
+from raftoral.runtime.execution.driver.driver import Driver
 from raftoral.testing import run
 from tests.harness.runs.virtual_stage import VirtualStage
 from tests.runtime.remote.rig import in_virtual_time
@@ -174,7 +177,7 @@ def test_a_task_runs_in_a_test():
 
 
 SOURCE = """
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from raftoral import activity
 
 @dataclass
@@ -271,3 +274,61 @@ def test_a_thread_keeps_its_permit_after_its_run_has_ended(stop):
         finally:
             released.set()
         node.run(hang.task)
+
+
+@activity("echo", idempotent=True, task=True)
+async def echo(value):
+    """Return anything."""
+    return value
+
+
+@activity("notify", task=True)
+async def notify(value) -> None:
+    """Return nothing."""
+
+
+@pytest.mark.parametrize(
+    ("task", "value", "settlements"),
+    [(notify, None, 1), (echo, 7, 1), (echo, "größer", 1), (echo, None, 1), (echo, [7], 2)],
+)
+@in_virtual_time
+async def test_a_simple_result_is_committed_with_the_end(task, value, settlements, monkeypatch):
+    """The history is the one that a replay would have written."""
+    ends, flush = [], Driver.flush
+
+    def counting(driver):
+        lasts = (decode(settle.events[-1]) for _, settle in driver._settlements)
+        ends.extend(each for each in lasts if isinstance(each, ActivityEnded | RunEnded))
+        flush(driver)
+
+    monkeypatch.setattr(Driver, "flush", counting)
+    async with virtual_node(Registry.of(task)) as node:
+        assert await node.run(task.task, value, id="at-once") == value
+        assert len(ends) == settlements
+        monkeypatch.setattr(task_ends, "with_end", lambda _core, settle, _code: settle)
+        await node.run(task.task, value, id="replayed")
+        at_once, replayed = await node.history("at-once"), await node.history("replayed")
+        assert at_once.events[1:] == replayed.events[1:]
+
+
+@in_virtual_time
+async def test_a_task_keeps_its_result_if_its_end_is_overtaken(monkeypatch):
+    """The group refuses the settlement with both events. The activity is not called again."""
+    calls, refused, with_end = [], [], task_ends.with_end
+
+    @activity("once", task=True)
+    async def once() -> int:
+        calls.append(1)
+        return 7
+
+    def overtaken(core, settle, code):
+        extended = with_end(core, settle, code)
+        if extended is not settle and not refused:
+            refused.append(extended)
+            return replace(extended, base=extended.base + 1)
+        return extended
+
+    monkeypatch.setattr(task_ends, "with_end", overtaken)
+    async with virtual_node(Registry.of(once)) as node:
+        assert await node.run(once.task) == 7
+    assert (len(calls), len(refused)) == (1, 1)

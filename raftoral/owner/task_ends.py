@@ -1,0 +1,50 @@
+"""Derives the end of a task from the result of its step, so that one settlement commits both.
+
+A task's workflow is Raftoral's own, and only returns that result (`raftoral.replay.effects.tasks`). So no code runs
+ahead of the history. The owner does not count the end as in flight: if the settlement is refused, it builds the next
+from the result alone.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import NoneType
+from typing import TYPE_CHECKING, Any
+
+from raftoral.codec import SMALL_BYTES_MAX
+from raftoral.convert import PRIMITIVE_TYPES
+from raftoral.machines.records import runs
+from raftoral.replay import history
+from raftoral.replay.effects.tasks import STEP, Task
+from raftoral.replay.rules import CURRENT
+from raftoral.replay.waits import ComputeWait
+
+if TYPE_CHECKING:
+    from raftoral.machines.commands import Settle
+    from raftoral.owner.core import RunOwner
+
+
+def with_end(core: RunOwner, settle: Settle, code: object) -> Settle:
+    """Append `RunEnded` to a settlement that completes the step of a task. ``code`` is the run's workflow.
+
+    Any other settlement is returned as it is, and so is one whose result a replay would have to convert.
+    """
+    run, replay = core.run, core.replay
+    if type(code) is not Task or replay is None or replay.rules.number != CURRENT.number:
+        return settle
+    # These runs may do something else with the result, or wait before they end.
+    if run.status != runs.RUNNING or run.cancel_asked or run.restored or run.retried:
+        return settle
+    wait = replay.waits.get(STEP)
+    if core.obstacles or type(wait) is not ComputeWait or core.is_transactional(wait):
+        return settle
+    if not settle.events or len(settle.events[-1]) > 2 * SMALL_BYTES_MAX:
+        return settle
+    event = history.decode(settle.events[-1])
+    if type(event) is not history.ActivityEnded or not event.ok:
+        return settle
+    own, declared = type(event.value), replay.rules.hints.result_type(code.activity.function)
+    if own not in PRIMITIVE_TYPES or (NoneType if declared is None else declared) not in (own, Any):
+        return settle
+    end = history.encode(history.RunEnded("completed", event.value))
+    return replace(settle, events=[*settle.events, end])
