@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 
 import jinja2
 
+from raftoral.advice.wording import plural
 from raftoral.console import actions, pages
 from raftoral.convert import to_json
 from raftoral.interface import canary_views, explanations
@@ -62,7 +63,7 @@ def _environment() -> jinja2.Environment:
     environment.filters |= {
         "segment": actions.segment,
         "took": explanations.duration_text,
-        "plural": explanations.plural,
+        "plural": plural,
     }
     environment.filters |= {
         "number": "{:,}".format,

@@ -85,7 +85,7 @@ class _Listener(QueueListener):
 class LogQueue(QueueHandler):
     """Passes records to their handlers in order, from its creation until `stop` or the exit."""
 
-    queue: SimpleQueue[Any]  # type: ignore[assignment]
+    queue: SimpleQueue[Any]
 
     def __init__(self) -> None:
         super().__init__(SimpleQueue())  # It is reentrant: a signal handler or a finalizer may log.
