@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.lang import ast
-from raftoral.lang.node import copy_with
 from raftoral.lang.source import STRING_OR_COMMENT, Source, Span
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class Allows:
                 yield each
             else:
                 advice = f"an allow comment needs a code and a reason: `{comment_for(each.code)}`"
-                yield copy_with(each, help=(*each.help, advice))
+                yield replace(each, help=(*each.help, advice))
 
     def _at(self, span: Span) -> Iterator[Allow]:
         return (each for each in self._allows if each.span.start <= span.start < each.span.end)
@@ -70,7 +70,7 @@ def slips_as_errors(diagnostics: Iterable[Diagnostic]) -> tuple[Diagnostic, ...]
 
 def _as_error(slip: Diagnostic) -> Diagnostic:
     advice = f"if the code is right, write `{comment_for(slip.code)}`"
-    return copy_with(slip, severity="error", help=(*slip.help, advice))
+    return replace(slip, severity="error", help=(*slip.help, advice))
 
 
 def without_allows(source: Source) -> Source:

@@ -9,10 +9,10 @@ limits, 05xx warnings.
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from raftoral.advice.wording import similar_names
-from raftoral.lang.node import copy_with, node
 from raftoral.lang.source import Span
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class TooManyErrors(Exception):
     """Raised to stop checking when `DIAGNOSTICS_MAX` errors have been reported."""
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Label:
     """A secondary location of a diagnostic, with an explanation."""
 
@@ -45,7 +45,7 @@ class Label:
     text: str
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Edit:
     """Replaces a span of the source with ``text``."""
 
@@ -53,7 +53,7 @@ class Edit:
     text: str
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Fix:
     """Edits that correct an error. Editors show ``title`` in their menu.
 
@@ -101,7 +101,7 @@ class Suggestion(str):
     word: str
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Diagnostic:
     """An error or a warning.
 
@@ -140,7 +140,7 @@ class Diagnostics:
         Warnings beyond that limit are dropped, except for slips.
         """
         if isinstance(diagnostic.label, Suggestion) and not diagnostic.fixes:
-            diagnostic = copy_with(
+            diagnostic = replace(
                 diagnostic, fixes=replace_fix(diagnostic.span, diagnostic.label.word)
             )
         key = (diagnostic.code, diagnostic.span.start)
@@ -191,7 +191,7 @@ class Diagnostics:
                 each.code.startswith("RWF021") and "?" in each.message
             )
             if is_optional and cause.span.start < each.span.start <= end:
-                self._by_location[key] = copy_with(each, labels=(*each.labels, cause))
+                self._by_location[key] = replace(each, labels=(*each.labels, cause))
                 return
 
     def __len__(self) -> int:

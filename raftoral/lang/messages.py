@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftoral.lang import ast
 from raftoral.lang.definitions import Field
 from raftoral.lang.diagnostics import Label
-from raftoral.lang.node import node
 from raftoral.lang.types import NOTHING, RecordType
 
 if TYPE_CHECKING:
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftoral.lang.types import Type
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Message:
     """A signal or an update, as ``verb`` says. If it ``is_bare``, its payload is its only parameter, not a map."""
 

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
-
-from raftoral.lang.node import node
 
 if TYPE_CHECKING:
     from raftoral.lang.ast.expressions import Expr
     from raftoral.lang.source import Span
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Ident:
     """An identifier. A dotted name, such as ``payments.charge``, is a single identifier."""
 
@@ -19,7 +18,7 @@ class Ident:
     text: str
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class TypeRef:
     """A type annotation, such as ``list<T>``, ``t.Order`` or ``Order?``."""
 
@@ -29,7 +28,7 @@ class TypeRef:
     optional: bool
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Param:
     """``name: type = default``; a field of a record or error has the same form."""
 

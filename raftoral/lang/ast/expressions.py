@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
-
-from raftoral.lang.node import node
 
 if TYPE_CHECKING:
     from raftoral.lang.ast.base import Ident, TypeRef
@@ -12,7 +11,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Literal:
     """A number, a string without interpolation, a duration, a timestamp, an amount of money, true, false or none."""
 
@@ -20,7 +19,7 @@ class Literal:
     value: Value
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Text:
     """An interpolated string: ``"order {order.id}"``."""
 
@@ -28,7 +27,7 @@ class Text:
     parts: tuple[str | Expr, ...]
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Name:
     """A reference to a lowercase name."""
 
@@ -36,7 +35,7 @@ class Name:
     name: str
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class TypeName:
     """A reference to a capitalized name: a constant, a record, an enum or an error."""
 
@@ -44,7 +43,7 @@ class TypeName:
     name: str
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Member:
     """``base.name``, or ``base?.name``, which is `none` if the base is `none`."""
 
@@ -54,7 +53,7 @@ class Member:
     optional: bool
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Subscript:
     """``base[at]``."""
 
@@ -63,7 +62,7 @@ class Subscript:
     at: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Slice:
     """``base[start:end]``. Either bound may be omitted."""
 
@@ -73,7 +72,7 @@ class Slice:
     end: Expr | None
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Arg:
     """An argument. ``name`` is None if it is positional."""
 
@@ -82,7 +81,7 @@ class Arg:
     value: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Call:
     """``callee(args)``: a call of a function or a built-in, or the construction of a record or an error."""
 
@@ -91,7 +90,7 @@ class Call:
     args: tuple[Arg, ...]
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Unary:
     """``not e`` or ``-e``."""
 
@@ -100,7 +99,7 @@ class Unary:
     operand: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Binary:
     """``left operator right``, for all binary operators."""
 
@@ -110,7 +109,7 @@ class Binary:
     right: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class IsNone:
     """``e is none`` or ``e is not none``."""
 
@@ -119,7 +118,7 @@ class IsNone:
     negated: bool
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class IsShape:
     """``e is Outcome.Approved`` or ``e is not t.Outcome.Approved(by: "ann")``."""
 
@@ -129,7 +128,7 @@ class IsShape:
     negated: bool
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Decode:
     """``decode(type, e)``: converts a json value to the type."""
 
@@ -138,7 +137,7 @@ class Decode:
     value: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Choice:
     """``if c then a else b``."""
 
@@ -148,7 +147,7 @@ class Choice:
     otherwise: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class ListOf:
     """``[a, b]``."""
 
@@ -156,7 +155,7 @@ class ListOf:
     items: tuple[Expr, ...]
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Entry:
     """``key: value`` in a map or an update. An interpolated string is a computed key."""
 
@@ -165,7 +164,7 @@ class Entry:
     value: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class MapOf:
     """``{a: 1, "b c": 2}``."""
 
@@ -173,7 +172,7 @@ class MapOf:
     entries: tuple[Entry, ...]
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Update:
     """``{...base, field: value}``."""
 
@@ -182,7 +181,7 @@ class Update:
     entries: tuple[Entry, ...]
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Comprehension:
     """``[item for index, variable in source if condition]``; as a sole argument, the brackets are optional.
 
@@ -203,7 +202,7 @@ Expr: TypeAlias = (
 )
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class LiteralPattern:
     """A pattern that matches one literal value."""
 
@@ -211,7 +210,7 @@ class LiteralPattern:
     literal: Literal
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class BindPattern:
     """A pattern that binds the value to a name. ``_`` matches without binding."""
 
@@ -219,7 +218,7 @@ class BindPattern:
     name: Ident
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class FieldPattern:
     """``name: pattern``. A bare ``name`` binds the field to a variable of that name."""
 
@@ -228,7 +227,7 @@ class FieldPattern:
     pattern: Pattern
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class ShapePattern:
     """``Item(sku: s)`` or ``t.Outcome.Approved(by)``; ``fields`` is None without parentheses."""
 
@@ -237,7 +236,7 @@ class ShapePattern:
     fields: tuple[FieldPattern, ...] | None
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Alternatives:
     """``a | b``."""
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
-
-from raftoral.lang.node import node
 
 if TYPE_CHECKING:
     from raftoral.lang.ast.base import Ident, TypeRef
@@ -14,7 +13,7 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Span
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class RunTarget:
     """``workflow version n (id)``: a run, and the workflow that gives the types of its messages and result."""
 
@@ -24,7 +23,7 @@ class RunTarget:
     id: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class WithStart:
     """``with start (args)``: the input with which a message starts its target, if that is not running."""
 
@@ -32,7 +31,7 @@ class WithStart:
     args: tuple[Arg, ...]
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Send:
     """``send x = workflow(id).message(args) with start (args) timeout e compensate ...``."""
 
@@ -47,7 +46,7 @@ class Send:
     compensate: Compensation | None = None
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Cancel:
     """``cancel id``."""
 
@@ -55,7 +54,7 @@ class Cancel:
     id: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class AwaitRun:
     """``await workflow(id) as v timeout e else { ... }``."""
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
-
-from raftoral.lang.node import node
 
 if TYPE_CHECKING:
     from raftoral.lang.ast.base import Ident, TypeRef
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Span
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Block:
     """``{ ... }``."""
 
@@ -36,7 +35,7 @@ class Block:
     statements: tuple[Stmt, ...]
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Let:
     """``let x = e``, or ``var x = e`` if ``variable`` is set."""
 
@@ -47,7 +46,7 @@ class Let:
     variable: bool
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Assign:
     """``x = e``."""
 
@@ -56,7 +55,7 @@ class Assign:
     value: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Require:
     """``require c else Err(...)``."""
 
@@ -65,7 +64,7 @@ class Require:
     otherwise: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Return:
     """``return e``."""
 
@@ -73,7 +72,7 @@ class Return:
     value: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Fail:
     """``fail e``."""
 
@@ -81,7 +80,7 @@ class Fail:
     error: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Give:
     """``give e``: ends a concurrent branch with a result."""
 
@@ -89,21 +88,21 @@ class Give:
     value: Expr
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Break:
     """``break``."""
 
     span: Span
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Continue:
     """``continue``."""
 
     span: Span
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Arm:
     """A condition and its block."""
 
@@ -111,7 +110,7 @@ class Arm:
     block: Block
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class If:
     """``if c { } else if d { } else { }``."""
 
@@ -120,7 +119,7 @@ class If:
     otherwise: Block | None
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Case:
     """``case pattern if guard { }``."""
 
@@ -130,7 +129,7 @@ class Case:
     block: Block
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Match:
     """``match e { case ... }``."""
 
@@ -139,7 +138,7 @@ class Match:
     cases: tuple[Case, ...]
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class While:
     """``while c max n { }``. A missing ``max`` parses, so that the checker can report it clearly."""
 
@@ -149,7 +148,7 @@ class While:
     block: Block
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Share:
     """A percentage of the branches: ``tolerate 20%``."""
 
@@ -157,7 +156,7 @@ class Share:
     percent: int
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Fan:
     """``parallel limit n min n tolerate n outcomes collect xs``, after the header of a ``for``.
 
@@ -173,7 +172,7 @@ class Fan:
     collect: Ident | None
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class For:
     """``for index, x in e by key { }``. With ``fan``, the iterations run concurrently."""
 
@@ -186,7 +185,7 @@ class For:
     block: Block
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Catch:
     """``catch A, B as e { }``. Without names, it catches every error except `Cancelled`."""
 
@@ -196,7 +195,7 @@ class Catch:
     block: Block
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Try:
     """``try { } catch ... { } finally { }``."""
 
@@ -206,7 +205,7 @@ class Try:
     final: Block | None
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Saga:
     """``saga { }``: a block whose completed steps are compensated, newest first, if it fails."""
 
@@ -214,7 +213,7 @@ class Saga:
     block: Block
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Branch:
     """``branch name { }`` of a ``parallel`` or a ``race``."""
 
@@ -223,7 +222,7 @@ class Branch:
     block: Block
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Parallel:
     """``parallel limit n min n tolerate n outcomes as name { branch ... }``; the options are as in `Fan`."""
 
@@ -236,7 +235,7 @@ class Parallel:
     branches: tuple[Branch, ...]
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class OnArm:
     """``on source as v answer e { }`` of a ``race``; ``source`` is a signal, an update or a callback."""
 
@@ -248,7 +247,7 @@ class OnArm:
     where: Expr | None = None
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class AfterArm:
     """``after e { }`` or ``after until e { }`` of a ``race``."""
 
@@ -258,7 +257,7 @@ class AfterArm:
     until: bool = False
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Race:
     """``race as name { branch ... on ... after ... }``."""
 

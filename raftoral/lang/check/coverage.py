@@ -11,9 +11,9 @@ constructor replaces its first column with that constructor's fields.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raftoral.lang.node import node
 from raftoral.lang.types import (
     BOOL,
     EnumType,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 STEPS_MAX: Final = 200_000
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Constructor:
     """A constructor, with a space for each of its fields."""
 
@@ -40,7 +40,7 @@ class Constructor:
     parts: tuple[Space, ...] = ()
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Wild:
     """The space of all values."""
 

@@ -5,12 +5,12 @@ IR is the intermediate representation, nested lists that the evaluator runs. A f
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lang.check.body import Body
 from raftoral.lang.check.nodes import number_calls
 from raftoral.lang.definitions import find_cycles
-from raftoral.lang.node import node
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import UNKNOWN, Type
 
@@ -25,7 +25,7 @@ STACK_MAX: Final = 250
 """The deepest nesting of expressions and blocks along a call chain, so that no run needs a deep stack."""
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Compiled:
     """A checked function: its IR, the functions that it calls, and its nesting depth.
 

@@ -11,6 +11,7 @@ alternatives. IR is the pattern's compiled form, as nested lists. A shape patter
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lang import ast
@@ -18,7 +19,6 @@ from raftoral.lang.check.coverage import WILD, Constructor, Space
 from raftoral.lang.check.operators import check_json_number
 from raftoral.lang.diagnostics import Suggestion, did_you_mean
 from raftoral.lang.ir import encode_value
-from raftoral.lang.node import copy_with, node
 from raftoral.lang.source import Span
 from raftoral.lang.types import (
     BOOL,
@@ -48,7 +48,7 @@ Bound: TypeAlias = "list[tuple[ast.Ident, Type, Node]]"
 DEPTH_MAX: Final = 16
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class CheckedPattern:
     """A checked pattern: its IR, the values that it matches, and the names that it binds."""
 
@@ -258,10 +258,10 @@ def _check_failed_outcome(
     if error is None or not error_fields:
         return _check_fields(checker, node, case, depth)
     fields, (name, message), bound = _check_fields(
-        checker, copy_with(node, fields=outcome_fields), case, depth
+        checker, replace(node, fields=outcome_fields), case, depth
     )
     inner, spaces, error_bound = _check_fields(
-        checker, copy_with(node, name=error.name, fields=error_fields), error, depth
+        checker, replace(node, name=error.name, fields=error_fields), error, depth
     )
     if any(space != WILD for space in spaces):
         message = Constructor(repr(inner))  # matches only some failures with that name

@@ -9,11 +9,11 @@ to the original source, so that they appear together with the syntax errors. Rep
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from difflib import SequenceMatcher
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.grammar import keywords
-from raftoral.lang.node import copy_with
 from raftoral.lang.recovery.guesses import PLACEHOLDER
 from raftoral.lang.recovery.habits import LINE_MAX
 from raftoral.lang.recovery.scanner import ITEMS
@@ -123,13 +123,13 @@ def _map_to_original(error: Diagnostic, written: Source, repaired: Source) -> It
     start = _original_offset(error.span.start, written, repaired)
     if start is None:
         return
-    labels = tuple(copy_with(label, span=at) for label in error.labels if (at := place(label.span)))
+    labels = tuple(replace(label, span=at) for label in error.labels if (at := place(label.span)))
     fixes = tuple(
-        copy_with(fix, edits=tuple(copy_with(edit, span=place(edit.span)) for edit in fix.edits))
+        replace(fix, edits=tuple(replace(edit, span=place(edit.span)) for edit in fix.edits))
         for fix in error.fixes
         if all(place(edit.span) for edit in fix.edits)
     )
-    yield copy_with(
+    yield replace(
         error, span=place(error.span) or Span(start, start + 1), labels=labels, fixes=fixes
     )
 

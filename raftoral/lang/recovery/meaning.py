@@ -8,12 +8,12 @@ string contents blanked out.
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.diagnostics import Edit, Fix, Label, Suggestion, minimal_edit, similarity
 from raftoral.lang.fixing import apply_fixes
-from raftoral.lang.node import copy_with, node
 from raftoral.lang.recovery.habits import MEANING, Habit, find_habits, mask_strings
 from raftoral.lang.source import Source, Span
 
@@ -52,7 +52,7 @@ def improve_diagnostics(
         diagnostic = pending.pop(0)
         best, resolved = tester.best(diagnostic, masked)
         if diagnostic.code in _UNKNOWN and source.text.endswith("${", 0, diagnostic.span.start):
-            best = copy_with(best, help=(*best.help, "for a literal `${...}`, write `$\\{...\\}`"))
+            best = replace(best, help=(*best.help, "for a literal `${...}`, write `$\\{...\\}`"))
         # One declaration fixes all uses of an undefined name, but each `self` needs its own fix.
         is_undeclared = source.text[diagnostic.span.start : diagnostic.span.end] != "self"
         same = []
@@ -69,7 +69,7 @@ def improve_diagnostics(
             for other in same[:3]
             if other.message == diagnostic.message
         )
-        yield copy_with(best, labels=(*best.labels, *more))
+        yield replace(best, labels=(*best.labels, *more))
 
 
 def _is_blocking(diagnostic: Diagnostic) -> bool:
@@ -77,7 +77,7 @@ def _is_blocking(diagnostic: Diagnostic) -> bool:
     return diagnostic.severity == "error" or diagnostic.code == "RWF0508"
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class _FixTester:
     """Tests fixes on a source. ``known`` holds the keys of its existing errors.
 
@@ -92,7 +92,7 @@ class _FixTester:
     def best(self, diagnostic: Diagnostic, masked: str) -> tuple[Diagnostic, set[object]]:
         """Return the diagnostic with the fix that resolves the most errors and adds none, and the errors resolved."""
         best = (
-            copy_with(diagnostic, label=str(diagnostic.label), fixes=())
+            replace(diagnostic, label=str(diagnostic.label), fixes=())
             if diagnostic.fixes
             else diagnostic
         )
@@ -111,12 +111,12 @@ class _FixTester:
                     break
         for improved, fix in () if resolved else partial[:2]:
             if (whole := self._complete_fix(diagnostic, fix, STEPS_MAX - 1)) is not None:
-                return copy_with(improved, fixes=(whole,)), self.known - (
+                return replace(improved, fixes=(whole,)), self.known - (
                     self._errors_after(whole) or {}
                 ).keys()
         for fix in () if resolved else _conversions(self.source, diagnostic):
             if (after := self._errors_after(fix)) is not None and after.keys() < self.known:
-                return copy_with(best, fixes=(fix,)), self.known - after.keys()
+                return replace(best, fixes=(fix,)), self.known - after.keys()
         return best, resolved
 
     def _errors_after(self, fix: Fix) -> dict[object, Diagnostic] | None:
@@ -273,9 +273,9 @@ def _candidate_fixes(
 ) -> Iterator[tuple[Diagnostic, Fix]]:
     """Yield candidate fixes, each with the diagnostic to report if it works."""
     for fix in _step_before(source, diagnostic):
-        yield copy_with(diagnostic, fixes=(fix,)), fix
+        yield replace(diagnostic, fixes=(fix,)), fix
     for fix in _other_names(diagnostic, symbols):
-        yield copy_with(diagnostic, fixes=(fix,)), fix
+        yield replace(diagnostic, fixes=(fix,)), fix
 
     habits = [*_habit_fixes(source, masked, diagnostic, symbols)]
     yield from (candidate for candidate in habits if candidate[1].safe)
@@ -284,14 +284,14 @@ def _candidate_fixes(
     labels = diagnostic.labels or tuple(
         Label(span, f"`{suggested}` is declared here") for span in declared[:2]
     )
-    yield from ((copy_with(diagnostic, labels=labels), fix) for fix in diagnostic.fixes)
+    yield from ((replace(diagnostic, labels=labels), fix) for fix in diagnostic.fixes)
     yield from (candidate for candidate in habits if not candidate[1].safe)
 
     for label in diagnostic.labels:
         at = label.span.start
         if source.text.endswith("let ", 0, at):
             fix = Fix("declare it with `var`", (Edit(Span(at - 4, at - 1), "var"),))
-            yield copy_with(diagnostic, fixes=(fix,)), fix
+            yield replace(diagnostic, fixes=(fix,)), fix
     yield from _declaration_fixes(source, diagnostic, symbols, suggested)
 
 
@@ -321,7 +321,7 @@ def _habit_fixes(
             continue  # It would round an intermediate result.
         if new is not None and new != source.text[start:end]:
             fix = Fix(message, (minimal_edit(start, source.text[start:end], new),), safe)
-            yield copy_with(diagnostic, label=message, labels=(), help=(), fixes=(fix,)), fix
+            yield replace(diagnostic, label=message, labels=(), help=(), fixes=(fix,)), fix
 
 
 def _declaration_fixes(
@@ -347,8 +347,8 @@ def _declaration_fixes(
         if symbol.kind == "workflow":
             fix = Fix(f"write `{symbol.name}`", (Edit(diagnostic.span, symbol.name),))
             label = Label(symbol.span, "this one is declared")
-            yield copy_with(diagnostic, labels=(label,), fixes=(fix,)), fix
+            yield replace(diagnostic, labels=(label,), fixes=(fix,)), fix
         fix = Fix(f"rename it to `{name}`", (Edit(symbol.span, name),))
         label = Label(symbol.span, f"this is never used; should it be `{name}`?")
         fixes = (fix,) if symbol.name == suggested else ()
-        yield copy_with(diagnostic, label="not declared", labels=(label,), fixes=fixes), fix
+        yield replace(diagnostic, label="not declared", labels=(label,), fixes=fixes), fix

@@ -6,12 +6,12 @@ A reduction is a parser callback that builds the syntax node of one grammar rule
 from __future__ import annotations
 
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from lark import Token
 
 from raftoral.lang.ast import Ident
-from raftoral.lang.node import node
 from raftoral.lang.source import Span
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostics
 
 
-@node
+@dataclass(frozen=True, slots=True)
 class Reading:
     """The context that reductions need besides their tokens.
 
