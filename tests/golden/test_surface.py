@@ -33,6 +33,8 @@ REMOVED = {
     r"raftoral.runtime.services.histories.Steps is gone": "`.services.histories`",
     r".*NodeConfig.(join_timeout_s|retained_runs) is gone": "`join_timeout_s`, `retained_runs`",
     r".*NodeConfig.*backups_from_variable.*": "`RAFTORAL_BACKUPS`",
+    r"raftoral.(Activity|Workflow).(delay|apply_async) is gone": "`delay` and `apply_async`",
+    r"raftoral.Node.command is gone": "`Node.command`",
     r".*pause.timers.*": "`pause_timers`",
     r".*Definition.in_format is gone": "`Definition.in_format`",
     r"raftoral.testing.Tested.cells is gone": "`Tested.cells`",
