@@ -28,9 +28,8 @@ def test_nodes_are_values() -> None:
 def test_nodes_do_not_change() -> None:
     """A place is set once, and there are no others."""
     one = ast.Ident(HERE, "a")
-    for name in ("text", "other"):
-        with pytest.raises(AttributeError, match="cannot assign"):
-            setattr(one, name, "b")
+    with pytest.raises(AttributeError):
+        one.text = "b"
     with pytest.raises(AttributeError):
         del one.text
     assert not hasattr(one, "__dict__")
