@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.convert import json_schema
 from raftoral.interface.operations import responses
+from raftoral.replay import topic_ids
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -91,7 +92,9 @@ def _name_schema(workflow: Schemas) -> dict[str, Any]:
 
 
 def _body_variants(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
-    """Map each body type to its variants: (name, field schemas) for each workflow, signal or update."""
+    """Map each body type to its variants: (name, field schemas) for each workflow, signal, update or topic."""
+    topics = [w for w in workflows if w.name.startswith(topic_ids.PREFIX)]
+    workflows = [w for w in workflows if not w.name.startswith(topic_ids.PREFIX)]
     starts = [(w.name, _name_schema(w) | {"input": w.input}) for w in workflows]
     # The result is null until the run completes, and without the scope `values`.
     results = [
@@ -103,6 +106,7 @@ def _body_variants(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, di
         "PutScheduleRequest": starts,
         "RunView": results,
         "SignalRequest": _message_variants((w.name, w.signals) for w in workflows),
+        "PublishEventRequest": _message_variants((w.name, w.signals) for w in topics),
         "UpdateRequest": _message_variants((w.name, w.updates) for w in workflows),
     }
 

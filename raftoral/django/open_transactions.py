@@ -18,6 +18,7 @@ _OUTBOX_FORMS: Final = {
     "start": "start_in_transaction",
     "start_run": "start_in_transaction",
     "signal": "signal_in_transaction",
+    "publish": "publish_in_transaction",
 }
 
 is_checked: ContextVar[bool] = ContextVar("is_checked", default=False)

@@ -94,6 +94,8 @@ _SIMPLE_STATEMENTS: Final = frozenset(
         "assign_stmt",
         "answer_stmt",
         "cancel_stmt",
+        "subscribe_stmt",
+        "unsubscribe_stmt",
     }
 )
 _PRECEDENCE: Final = {"+": "sum", "-": "sum", "*": "product", "/": "product", "//": "product",

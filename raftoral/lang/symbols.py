@@ -394,6 +394,12 @@ class Index:
                 self._arguments("workflow", target.workflow.text, start.args if start else ())
                 self._declare("result", name_, node, here)
                 self._walk(node.compensate)
+            case ast.Subscribe(_, signal, key, since):
+                self._use(signal.text, signal.span)
+                self._walk((key, since))
+            case ast.Unsubscribe(_, signal, key):
+                self._use(signal.text, signal.span)
+                self._walk(key)
             case ast.AwaitRun(_, target, name_, timeout, otherwise):
                 self._walk((target, timeout, otherwise))
                 self._declare("result", name_, node, here)

@@ -15,9 +15,10 @@ EFFECTS: Final = (
 
 CONTEXTUAL_EFFECTS: Final = (
     r"\b(?:send(?=[ \t]+[a-z_][\w.]*[ \t]*(?:[(:]|=(?!=)|version\b))"
+    r"|(?:un)?subscribe(?=[ \t]+[a-z_]\w*[ \t]*\()"
     r"|answer(?=[ \t]+\w+[ \t]+(?:with|fails)\b))"
 )
-"""Matches `send` and `answer` where they start a statement."""
+"""Matches `send`, `subscribe`, `unsubscribe` and `answer` where they start a statement."""
 
 CONTEXTUAL_TESTING: Final = r"\b(mock)([ \t]+)([\w.]+)([ \t]+)(real)\b"
 """Matches the line in which `real` is a keyword."""

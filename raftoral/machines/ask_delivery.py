@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.codec import pack
-from raftoral.errors import UsageError
+from raftoral.errors import InvalidInput, UsageError
 from raftoral.machines import commands, outbox
 from raftoral.machines.asks import waiters
 from raftoral.machines.asks.waiters import Waiter
@@ -18,6 +18,7 @@ from raftoral.machines.base import is_refused
 from raftoral.machines.context import Refused, check_slot, unpack_value
 from raftoral.machines.records import purged_runs, runs
 from raftoral.machines.runs import mail
+from raftoral.machines.topics import subscriptions
 from raftoral.replay import history
 from raftoral.replay.asks import DELIVERY_ERRORS
 from raftoral.replay.history import AttemptOutcome
@@ -39,6 +40,7 @@ _COMMANDS: Final = {
     "update": (commands.Update, commands.UpdateWithStart),
     "cancel": (commands.Cancel,),
 }
+_OF_TOPICS: Final = (commands.AddSubscriber, commands.RemoveSubscriber)
 
 
 def command_for(
@@ -54,6 +56,19 @@ def command_for(
     if start is None:
         return commands.Update(*message, sent).encode()
     return commands.UpdateWithStart(*message, start.encode(), bool(request.version), sent).encode()
+
+
+def subscription_command(
+    ask: commands.AskRun, since: object, start: commands.StartRun | None
+) -> bytes:
+    """Return the command of a `Subscribe`, given its decrypted payload, or that of an `Unsubscribe` without a start."""
+    if start is None:
+        return commands.RemoveSubscriber(ask.run_id, ask.sender).encode()
+    is_renewal = ask.path == subscriptions.RENEWAL_PATH
+    since_ms = max(0, since) if type(since) is int else 0
+    return commands.AddSubscriber(
+        ask.run_id, ask.sender, since_ms, ask.encrypted, start.encode(), is_renewal
+    ).encode()
 
 
 def cancel_command(ask: commands.AskRun, reason: str) -> bytes:
@@ -86,8 +101,14 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
         waiters.reply(context, waiter, False, ask.failure, AttemptOutcome.NOT_STARTED)
     elif ask.verb == "result":
         _await_end(context, waiter)
-    elif isinstance(commands.decode(ask.command), _COMMANDS[ask.verb]):
+    elif isinstance(command := commands.decode(ask.command), _COMMANDS[ask.verb]):
         _conclude(context, waiter, apply(context, ask.command))
+    elif isinstance(command, _OF_TOPICS) and ask.verb == "signal":
+        result = apply(context, ask.command)
+        if is_refused(result) and result[1] not in _TEMPORARY:
+            # Only this refusal parks the subscriber. Any other would fail it, and undo its saga.
+            result = ["refused", InvalidInput.code, result[2]]
+        _conclude(context, waiter, result)
     else:
         raise UsageError(f"this command delivers no {ask.verb}")
     return ["ok", "asked"]

@@ -100,8 +100,31 @@ class Ask(Say):
     event: bytes = b""
 
 
+@dataclass(frozen=True, slots=True)
+class Forward(Say):
+    """A `DeliverEvent` without its payload of ``size`` bytes, which `share_payload` has stored as number ``shared``.
+
+    ``encrypted`` says whether the receiver is.
+    """
+
+    shared: int = 0
+    size: int = 0
+    encrypted: bool = False
+
+    def command_with(self, payload: bytes) -> bytes:
+        """Return the complete command."""
+        command = commands.decode(self.command)
+        assert isinstance(command, commands.DeliverEvent)
+        return replace(command, payload=payload).encode()
+
+
 Message: TypeAlias = Begin | Say
-_KINDS: Final[dict[str, type[Message]]] = {"begin": Begin, "say": Say, "ask": Ask}
+_KINDS: Final[dict[str, type[Message]]] = {
+    "begin": Begin,
+    "say": Say,
+    "ask": Ask,
+    "forward": Forward,
+}
 
 
 def receiver_of(message: Message) -> str:
@@ -129,6 +152,8 @@ def encode(message: Message) -> bytes:
             return pack_record([*fields, restored] if restored else fields)
         case Ask(to, command, about, event):
             return pack_record(["ask", to, command, about, event])
+        case Forward(to, command, about, shared, size, encrypted):
+            return pack_record(["forward", to, command, about, shared, size, encrypted])
         case Say(to, command, about):
             return pack_record(["say", to, command, about])
 
@@ -157,7 +182,39 @@ def drop(txn: Transaction, number: int) -> Message | None:
         return None
     txn.delete(key)
     keyspace.add(txn, "outbox", -1)
-    return _decode(data)
+    message = _decode(data)
+    if type(message) is Forward:
+        _release_payload(txn, message.shared)
+    return message
+
+
+def _shared_keys(number: int) -> tuple[bytes, bytes]:
+    """Return the keys of a shared payload and of the number of its messages."""
+    key = keyspace.SHARED_PAYLOADS + keyspace.u64(number)
+    return key, key + b"n"
+
+
+def share_payload(txn: Transaction, payload: bytes, users: int) -> int:
+    """Store a payload once for the next ``users`` messages, and return their `Forward.shared`."""
+    number = last_number(txn) + 1
+    payload_key, count_key = _shared_keys(number)
+    txn.put(payload_key, payload)
+    txn.put(count_key, keyspace.u64(users))
+    return number
+
+
+def shared_payload(reader: Reader, message: Forward) -> bytes | None:
+    """Return the payload of a message; None if all messages that share it have been removed."""
+    return reader.get(_shared_keys(message.shared)[0])
+
+
+def _release_payload(txn: Transaction, number: int) -> None:
+    payload_key, count_key = _shared_keys(number)
+    if (users := keyspace.number_of(txn.get(count_key))) > 1:
+        txn.put(count_key, keyspace.u64(users - 1))
+    else:
+        txn.delete(payload_key)
+        txn.delete(count_key)
 
 
 def check_capacity(reader: Reader) -> None:

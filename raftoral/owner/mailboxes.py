@@ -11,6 +11,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines.runs import mail
+from raftoral.machines.topics import subscriptions
 from raftoral.replay.waits import (
     SignalWait,
     UpdateWait,
@@ -76,6 +77,13 @@ def may_lose_to_signal(replay: Replay, fired: Sequence[str]) -> bool:
     """Return whether a signal could beat one of the ``fired`` timers, if an outbox delivered it first."""
     waits = chain(map(replay.waits.get, fired), neighbours(replay, fired))
     return any(isinstance(wait, SignalWait) and wait.effect.outbox for wait in waits)
+
+
+def may_lose_to_event(reader: Reader, run_id: RunId, replay: Replay, fired: Sequence[str]) -> bool:
+    """Return whether the event of a topic that a run subscribes to could beat one of the ``fired`` timers."""
+    waits = chain(map(replay.waits.get, fired), neighbours(replay, fired))
+    names = {wait.effect.name for wait in waits if isinstance(wait, SignalWait)}
+    return any(subscriptions.has_topic(reader, run_id, name) for name in names)
 
 
 class _Backlog(NamedTuple):

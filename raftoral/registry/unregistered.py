@@ -13,6 +13,7 @@ from raftoral.errors import UsageError
 from raftoral.registry.definition import location_of
 from raftoral.registry.named import reached_from
 from raftoral.replay.effects import Activity, Workflow
+from raftoral.replay.effects.topics import Topic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -92,6 +93,8 @@ def refuse_namesake(registry: Registry, workflow: Workflow[Any, Any]) -> None:
     registered = registry.workflows.get((workflow.name, workflow.version))
     if registered is None or registered.function is workflow.function:
         return
+    if type(workflow) is Topic:
+        return  # All topics have the same code.
     at, used = location_of(workflow), location_of(registered)
     modules = [unwrap(each.function).__globals__ for each in (workflow, registered)]
     # A script that is also imported has each of its functions twice.

@@ -10,6 +10,7 @@ from raftoral.codec import pack
 from raftoral.convert import EXACT_VALUES, result_as
 from raftoral.errors import Cancelled, UsageError
 from raftoral.machines import commands
+from raftoral.machines.topics import subscriptions
 from raftoral.replay.asks import mocked_outcome
 from raftoral.replay.errors.failures import failure_of
 from raftoral.runtime.execution.activities import django_support
@@ -92,6 +93,16 @@ class MockRuns:
                 f"step `{request.path}` needs a mock for this {verb} of run {request.target}: MockRun({argument})"
             )
         return to_mock_function(self._turns.take(mock, request.target, verb, name))
+
+
+def without_topics(choose: Choose) -> Choose:
+    """Return ``choose`` with a success for each subscription. The test of one run sends its events as signals."""
+
+    def with_default(sender: str, request: RunAsked) -> Callable[..., Any] | None:
+        mock = choose(sender, request)
+        return (lambda *_: None) if mock is None and subscriptions.step_name(request) else mock
+
+    return with_default
 
 
 def _call(function: Callable[..., Any], request: RunAsked) -> Takes:

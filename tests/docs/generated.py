@@ -8,7 +8,8 @@ from raftoral.machines.cluster import management
 from raftoral.machines.runs import mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import starting
-from raftoral.replay import history, keys
+from raftoral.machines.topics import hubs
+from raftoral.replay import history, keys, topic_ids
 from raftoral.replay.effects import queues
 from raftoral.runtime.config import GROUPS
 from raftoral.runtime.execution.activities import processes
@@ -53,6 +54,14 @@ def limits_page():
         ("characters in a run's id", ids.ID_LENGTH_MAX, "[runs](runs.md)"),
         ("characters in a step's name", keys.KEY_LENGTH_MAX, "[workflows](workflows.md)"),
         ("characters in your own idempotency key", keys.IDEMPOTENCY_KEY_LENGTH_MAX, "[retry](retry.md)"),
+    ])  # fmt: skip
+    yield "## Limits of a topic"
+    topics = "[topics](topics.md#limits)"
+    yield _table(header, [
+        ("an event", _size(topic_ids.EVENT_BYTES_MAX), topics),
+        ("events that a key keeps for later subscribers", hubs.KEPT_EVENTS_MAX, topics),
+        ("bytes of those events", _size(hubs.KEPT_BYTES_MAX), topics),
+        ("subscribers of a key", hubs.SUBSCRIBERS_MAX, topics),
     ])  # fmt: skip
     yield "## Limits of a cluster"
     yield _table(header, [

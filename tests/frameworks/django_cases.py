@@ -353,6 +353,17 @@ def test_a_sync_signal_is_a_row_of_its_transaction(monkeypatch):
     assert rows.count() == 0
 
 
+def test_a_sync_event_is_a_row_of_its_transaction(monkeypatch):
+    """Its row names the run of its key."""
+    monkeypatch.setattr(project, "outbox_aliases", lambda: ["default"])
+    rows = apps.get_model("raftoral", "Message").objects.filter(run_id="topic.paid:7")
+    with transaction.atomic():
+        app.publish_in_transaction("paid", 7, {"cents": 1}, id="evt-1")
+        assert rows.count() == 1
+        transaction.set_rollback(True)
+    assert rows.count() == 0
+
+
 def test_sync_signals_in_time_win_after_a_restart(tmp_path, monkeypatch):
     """Those with one id count once."""
     monkeypatch.setattr(project, "outbox_aliases", lambda: ["default"])

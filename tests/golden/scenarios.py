@@ -48,10 +48,11 @@ def recorded(
     *,
     plan: Callable[[World], None] = lambda _world: None,
     generation: int = -1,
+    of: str = "run",
     definition: Definition | None = None,
     mocks: dict[str, Any] | None = None,
 ) -> HistoryView:
-    """Return the history of one generation of a run (the last one unless another is asked for)."""
+    """Return the history of one generation of the run ``of`` (the last one unless another is asked for)."""
     world = World(
         flows.registry,
         definitions=[] if definition is None else [definition],
@@ -62,7 +63,7 @@ def recorded(
     generations: list[list[tuple[Millis, bytes]]] = []
 
     def settled(run: str, event: Event) -> None:
-        if run != "run":
+        if run != of:
             return
         if isinstance(event, RunStarted):
             generations.append([])
@@ -76,15 +77,15 @@ def recorded(
     plan(world)
     world.run()
     if generation == -1:  # A retry writes events that no settlement had.
-        times, events = world.times("run"), world.history("run")
+        times, events = world.times(of), world.history(of)
     else:
         times, events = map(list, zip(*generations[generation], strict=True))
-    kept = world.definition_of("run")
+    kept = world.definition_of(of)
     world.close()
     digest = sha256(b"".join(events)).hexdigest()
     code = (kept.kind, kept.source, kept.ir)
     return HistoryView(
-        "run", kept.name, kept.version, kept.meaning_hash, 1, events, times, digest, *code
+        of, kept.name, kept.version, kept.meaning_hash, 1, events, times, digest, *code
     )
 
 
@@ -105,6 +106,15 @@ def _paused(world: World) -> None:
     world.at("1h", lambda: world.propose(commands.Resume(run)))
     world.at("2h", lambda: world.propose(commands.Terminate(run, "for good")))
     _waiting(world)
+
+
+def _published(world: World) -> None:
+    world.publish(flows.MOVES, "a/1", 1)
+    world.at("20h", partial(world.publish, flows.MOVES, "a/1", 2))
+
+
+_subscribed = partial(recorded, "golden.subscribing", [], plan=_published)
+_hub = partial(_subscribed, of="topic.golden:a%2F1")
 
 
 def _retried(world: World) -> None:
@@ -209,6 +219,10 @@ SCENARIOS: Final[dict[str, Callable[[], HistoryView]]] = {
     "leaving": partial(recorded, "golden.leaving", ["x"]),
     "remembering": partial(recorded, "golden.remembering", ["x"]),
     "responding": partial(recorded, "golden.responding", [], plan=_updated),
+    "subscribing": _subscribed,
+    "topic-expiring": partial(_hub, generation=0),
+    "topic-waiting": partial(_hub, generation=1),
+    "topic-ending": _hub,
     "rwf-held": _held,
     "rwf-order": partial(
         _file,

@@ -241,7 +241,7 @@ class Maker:
         flat = [
             self.let, self.assign, self.leave, self.jump, self.checkpoint, self.compute, self.child,
             self.callback, self.sleep, self.wait, self.log, self.restart, self.declaration,
-            self.answer, self.send, self.cancel, self.await_run,
+            self.answer, self.send, self.cancel, self.await_run, self.subscribe,
         ]  # fmt: skip
         deep = [
             self.if_, self.match, self.while_, self.for_, self.try_, self.saga, self.parallel,
@@ -331,6 +331,10 @@ class Maker:
 
     def cancel(self):
         return ast.Cancel(HERE, self.expr())
+
+    def subscribe(self):
+        begin = ast.Subscribe(HERE, self.name(), self.expr(), self.maybe(self.expr))
+        return self.one([begin, ast.Unsubscribe(HERE, begin.signal, begin.key)])
 
     def await_run(self):
         wait = self.wait()
@@ -756,6 +760,8 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
         f"send {_bound(n.name, n.type)}{write(n.target)}.{n.message.text}{_args(n.args)}"
         f"{_opt('with', n.start)}{_opt('timeout', n.timeout)}{_opt('compensate', n.compensate)}"
     ),
+    ast.Subscribe: lambda n: f"subscribe {n.signal.text}{_group(n.key)}{_opt('since', n.since)}",
+    ast.Unsubscribe: lambda n: f"unsubscribe {n.signal.text}{_group(n.key)}",
     ast.Cancel: lambda n: f"cancel {write(n.id)}",
     ast.AwaitRun: lambda n: (
         f"await {write(n.target)}{_opt('as', n.name)}{_opt('timeout', n.timeout)}{_opt('else', n.otherwise)}"

@@ -29,6 +29,7 @@ from raftoral.convert import (
 from raftoral.errors import CorruptionError, InvalidInput, UsageError
 from raftoral.ids import ID_LENGTH_MAX, fit_id
 from raftoral.replay.effects import Queue, as_span
+from raftoral.replay.topic_ids import key_text
 from raftoral.values import (
     EPOCH,
     INT_MAX,
@@ -400,6 +401,7 @@ Name: TypeAlias = Annotated[str, Kind(name)]
 RunId: TypeAlias = Annotated[str, Kind(_check_run_id)]
 NewId: TypeAlias = Annotated[str, Kind(_check_new_id)]
 RequestId: TypeAlias = Annotated[str | None, REQUEST]
+EventKey: TypeAlias = Annotated[str, Kind(lambda value: text(key_text(value)))]
 MailId: TypeAlias = Annotated[str | None, MAIL_ID]
 Actor: TypeAlias = Annotated[str, ACTOR]
 Author: TypeAlias = Annotated[str, AUTHOR]

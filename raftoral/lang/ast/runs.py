@@ -55,6 +55,25 @@ class Cancel:
 
 
 @dataclass(frozen=True, slots=True)
+class Subscribe:
+    """``subscribe signal(key) since e``, where the signal has the name of a topic."""
+
+    span: Span
+    signal: Ident
+    key: Expr
+    since: Expr | None
+
+
+@dataclass(frozen=True, slots=True)
+class Unsubscribe:
+    """``unsubscribe signal(key)``."""
+
+    span: Span
+    signal: Ident
+    key: Expr
+
+
+@dataclass(frozen=True, slots=True)
 class AwaitRun:
     """``await workflow(id) as v timeout e else { ... }``."""
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
         UpdateDef,
     )
     from raftoral.lang.ast.expressions import Expr, Pattern
-    from raftoral.lang.ast.runs import AwaitRun, Cancel, Send
+    from raftoral.lang.ast.runs import AwaitRun, Cancel, Send, Subscribe, Unsubscribe
     from raftoral.lang.source import Span
 
 
@@ -268,7 +268,7 @@ class Race:
 
 Stmt: TypeAlias = (
     "Let | Assign | Require | Return | Fail | Give | Break | Continue | CheckpointStmt"
-    " | AnswerStmt | Send | Cancel | AwaitRun"
+    " | AnswerStmt | Send | Cancel | AwaitRun | Subscribe | Unsubscribe"
     " | ComputeStmt | ChildStmt | CallbackStmt | Sleep | Await | Log | Restart | Undo | If | Match"
     " | While | For | Try | Saga | Parallel | Race | SignalDef | QueryDef | UpdateDef"
 )

@@ -23,6 +23,7 @@ _NEVER_FAILING: Final = (
 
 _MAY_RAISE_ANYTHING: Final = (
     ast.Await, ast.AwaitRun, ast.BestEffort, ast.Cancel, ast.ChildStmt, ast.Fail, ast.OnArm, ast.Require, ast.Send,
+    ast.Subscribe, ast.Unsubscribe,
 )  # fmt: skip
 
 _RETRY: Final = "retry 20 backoff 1s..1m"

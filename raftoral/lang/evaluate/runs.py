@@ -1,14 +1,16 @@
-"""Compile `send`, `cancel` and `await workflow(id)`, with their timeouts and compensations."""
+"""Compile `send`, `cancel` and `await workflow(id)`, with their timeouts and compensations, and `subscribe`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftoral.errors import WorkflowFailed
+from raftoral.errors import InvalidInput, WorkflowFailed
 from raftoral.lang.evaluate import effects, requests
 from raftoral.lang.evaluate.expressions import noop
 from raftoral.replay.effects import Race, Sleep
+from raftoral.replay.effects.topics import subscribe_step, unsubscribe_step
 from raftoral.replay.origins import copy_marks
+from raftoral.replay.topic_ids import hub_id
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -51,6 +53,27 @@ def statement(compiler: Compiler, node: Node) -> Flow:
             frame[slot] = None
         jump: int | None = yield from otherwise(frame)
         return jump
+
+    return run
+
+
+def subscription(compiler: Compiler, node: Node) -> Flow:
+    """Return the flow of a `subscribe` or an `unsubscribe`."""
+    verb, topic, key = node[0], node[1], compiler.expr(node[2])
+    since = compiler.maybe(node[3]) if verb == "subscribe" else None
+
+    def run(frame: Frame) -> Steps:
+        try:
+            hub = hub_id(topic, key(frame))
+        except InvalidInput as error:  # The key is data, so the workflow can catch this.
+            raise WorkflowFailed("InvalidInput", str(error)) from None
+        if verb == "subscribe":
+            step = subscribe_step(hub, None if since is None else since(frame))
+        else:
+            step = unsubscribe_step(hub)
+        frame[0].left = frame[0].limit
+        yield step
+        return None
 
     return run
 

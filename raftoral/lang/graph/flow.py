@@ -28,7 +28,7 @@ _COMMA = re.compile(r",? ?([)\]])|(?<=[(\[]) ")
 
 Kind: TypeAlias = Literal[
     "answer", "await", "call", "callback", "cancel", "checkpoint", "compute", "let", "log", "send",
-    "sleep", "start", "undo",
+    "sleep", "start", "subscribe", "undo", "unsubscribe",
 ]  # fmt: skip
 ExitKind: TypeAlias = Literal["return", "fail", "restart", "give", "break", "continue"]
 
@@ -283,6 +283,11 @@ class _Reader:
                 ]
             case ast.Send():
                 return [self._send(stmt)]
+            case ast.Subscribe(_, signal, key, since):
+                limit = () if since is None else (f"since {self.text(since)}",)
+                return [Step("subscribe", f"{signal.text}({self.text(key)})", limit)]
+            case ast.Unsubscribe(_, signal, key):
+                return [Step("unsubscribe", f"{signal.text}({self.text(key)})")]
             case ast.Cancel(_, run_id):
                 return [Step("cancel", self.text(run_id))]
             case ast.Await() | ast.AwaitRun():

@@ -43,6 +43,7 @@ _CLASS_OF: Final = {
     "callback": "wait", "call": "child", "start": "child", "log": "quiet", "let": "quiet",
     "undo": "bad", "return": "good", "give": "good", "fail": "bad", "restart": "checkpoint",
     "break": "quiet", "continue": "quiet", "send": "child", "cancel": "child", "answer": "wait",
+    "subscribe": "child", "unsubscribe": "child",
 }  # fmt: skip
 
 _Exit: TypeAlias = "tuple[str, str]"

@@ -35,6 +35,8 @@ _COLOURS: Final = {
     "start": ("#0f7b83", "#56c8d0"),
     "send": ("#0f7b83", "#56c8d0"),
     "cancel": ("#0f7b83", "#56c8d0"),
+    "subscribe": ("#0f7b83", "#56c8d0"),
+    "unsubscribe": ("#0f7b83", "#56c8d0"),
     "answer": ("#9a6700", "#e3b341"),
     "log": ("#6e7781", "#9aa4ae"),
     "give": ("#1a7f37", "#57c76f"),

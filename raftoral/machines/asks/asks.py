@@ -3,6 +3,8 @@
 `RunAsked` posts the ask to the outbox. The target's group replies through its own, and the reply waits in the step's
 record until the owner settles it as `AskEnded`. A reply names the number of the message that it belongs to, so one
 from before a retry or a recovery is dropped.
+
+The steps of topics are asks too. The group itself replies to a hub's own step, and to a repeated `Subscribe`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from raftoral.machines.context import Refused, is_too_large_for, unpack_value
 from raftoral.machines.events import Signalled
 from raftoral.machines.records import idle_runs, runs
 from raftoral.machines.retry.refused_children import START_ERRORS
-from raftoral.replay import history
+from raftoral.machines.topics import hubs, subscriptions
+from raftoral.replay import history, topic_ids
 from raftoral.replay.history import AttemptOutcome
 from raftoral.replay.stored_failures import failure_name
 from raftoral.values.limits import VALUE_BYTES_MAX
@@ -37,6 +40,9 @@ FITS_LATER: Final = pack(
     ["InvalidInput", "the message fits only a later version of its target", {}]
 )
 """The reply for which a sender parks. It is never encrypted, and the sender's code does not see it."""
+
+LAST_DATE_MS: Final = 253_370_764_800_000
+"""The start of the year 9999. A hub sleeps no longer, since Python has no date after that year."""
 
 PARK_REASON: Final = "the target of a message is on a version that refuses it: "
 
@@ -91,20 +97,83 @@ def request(context: CommandContext, run: Run, event: history.RunAsked) -> Run:
         raise Refused("stale", f"step `{event.path}` was sent already")
     outbox.check_capacity(context.txn)
     _post(context, run, event)
+    if subscriptions.step_name(event) == topic_ids.SUBSCRIBE and context.supports("topics"):
+        return run._replace(subscribes=True)
     return run
 
 
 def _post(context: CommandContext, run: Run, event: history.RunAsked) -> None:
+    if event.target.startswith(topic_ids.PREFIX) and context.supports("topics"):
+        _post_for_topic(context, run, event)
+    else:
+        _send(context, run, event)
+
+
+def _send(context: CommandContext, run: Run, event: history.RunAsked) -> int:
+    """Store the record of an ask and post its message. Return the number of that."""
     ask = OpenAsk(event.verb, event.target, event.id, 0)
     command = _command(run, event.path, ask).encode()
     message = outbox.Ask(event.target, command, event=history.encode(event, floats=True))
-    _put(context.txn, run, event.path, ask._replace(number=outbox.post(context, message)))
+    number = outbox.post(context, message)
+    _put(context.txn, run, event.path, ask._replace(number=number))
+    return number
+
+
+def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) -> None:
+    txn, step = context.txn, subscriptions.step_name(event)
+    unsent = OpenAsk(event.verb, event.target, event.id, 0)
+    if event.target == topic_ids.PREFIX and (keep := topic_ids.keep_in(event.name)):
+        hubs.drop_expired(context, run.id, keep)
+        _put(txn, run, event.path, unsent)
+        _reply_to_hub(context, run, event.path, unsent)
+    elif step == topic_ids.SUBSCRIBE:
+        earlier = subscriptions.find(txn, run.id, event.target)
+        if earlier is not None and earlier.is_confirmed:
+            _reply_here(context, run, event.path, unsent, None)
+        else:
+            token, request = _send(context, run, event), history.encode(event, floats=True)
+            subscriptions.add(txn, run.id, event.target, subscriptions.Subscription(token, request))
+    else:
+        if step == topic_ids.UNSUBSCRIBE:
+            subscriptions.end(txn, run.id, event.target)
+        _send(context, run, event)
+
+
+def wake_hub(context: CommandContext, run: Run) -> None:
+    """Reply to the step in which a hub without events waits, if it now has one or has no subscriber left."""
+    for path, ask in open_asks(context.txn, run.id).items():
+        if (
+            ask.target == topic_ids.PREFIX
+            and not ask.value
+            and _reply_to_hub(context, run, path, ask)
+        ):
+            idle_runs.wake(context.txn, run)
+
+
+def _reply_to_hub(context: CommandContext, run: Run, path: str, ask: OpenAsk) -> bool:
+    """Tell a hub when its next event expires, or that it is unused. Return False if it has only subscribers."""
+    hub = hubs.find(context.txn, run.id)
+    if hub.subscribers and not hub.events:
+        return False
+    due = min(hubs.next_expiry(context.txn, run.id, hub), LAST_DATE_MS) if hub.events else None
+    _reply_here(context, run, path, ask, due)
+    return True
+
+
+def _reply_here(
+    context: CommandContext, run: Run, path: str, ask: OpenAsk, value: int | None
+) -> None:
+    _put(context.txn, run, path, ask._replace(ok=True, value=pack(value)))
+    context.events.append(Signalled(run.id, REPLY + path))
 
 
 def request_again(context: CommandContext, run_id: RunId) -> None:
     """Post each ask without a reply again, after a recovery that may have lost the message or the reply."""
-    lost = {path: ask for path, ask in open_asks(context.txn, run_id).items() if not ask.value}
-    if lost and (run := runs.find(context.txn, run_id)) is not None:
+    if (run := runs.find(context.txn, run_id)) is None:
+        return
+    if run.subscribes:
+        subscriptions.request_again(context, run)
+    if lost := {path: ask for path, ask in open_asks(context.txn, run_id).items() if not ask.value}:
         _post_again(context, run, lost)
 
 
@@ -148,6 +217,8 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
         failure = ["LimitExceeded", waiters.too_large_text(command.value, VALUE_BYTES_MAX), {}]
         replied = ask._replace(ok=False, value=pack(failure), outcome=AttemptOutcome.PARTIAL.value)
     _put(context.txn, run, command.path, replied)
+    if run.subscribes and command.ok:
+        subscriptions.confirm(context.txn, run.id, ask.target, ask.number)
     idle_runs.wake(context.txn, run)
     context.events.append(Signalled(run.id, REPLY + command.path))
     return ["ok", "told"]

@@ -25,6 +25,7 @@ from raftoral.machines.context import Refused, check_slot
 from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.records import generation_counters, notes, purged_runs, runs
 from raftoral.machines.runs import retention
+from raftoral.machines.topics import hubs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -224,6 +225,7 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         run = runs.find(txn, run_id)
         if run is not None and not _is_as_surveyed(run, command.index):
             raise Refused("run_conflict", f"run {run_id} was retried or started again just now")
+        hubs.check_no_subscribers(txn, run_id)
         if budget <= 0:
             return ["ok", UNFINISHED, 0]
         until = retention.age(context) + RECEIPT_MS

@@ -15,9 +15,10 @@ from raftoral.codec import normalize_packed
 from raftoral.ids import Millis, RunId
 from raftoral.machines import keyspace, outbox
 from raftoral.machines.records import counters, parent_index, runs, search
+from raftoral.replay import topic_ids
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.base import Result
@@ -101,8 +102,10 @@ def newest_first(
     return runs_in(reader, wanted.range(), before)
 
 
-def runs_in(reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None) -> Iterator[Run]:
-    """Yield the runs of a range, as `newest_first` does."""
+def runs_in(
+    reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None, hidden: Collection[str] = ()
+) -> Iterator[Run]:
+    """Yield the runs of a range, as `newest_first` does. The hubs of the ``hidden`` workflows are not even read."""
     prefix = keyspace.LISTS + wanted.facet
     start = b""
     if before is not None:
@@ -117,8 +120,10 @@ def runs_in(reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None) 
         started = keyspace.number_of(key[len(prefix) : len(prefix) + 8])
         if wanted.started_from is not None and started < wanted.started_from:
             return
-        run = runs.find(reader, RunId(key[len(prefix) + 8 :].decode()))
-        if run is not None:
+        run_id = RunId(key[len(prefix) + 8 :].decode())
+        if hidden and topic_ids.is_hub_id(run_id) and topic_ids.workflow_of(run_id) in hidden:
+            continue
+        if (run := runs.find(reader, run_id)) is not None:
             yield run
 
 

@@ -44,7 +44,7 @@ from raftoral.machines.context import (
 )
 from raftoral.machines.events import Answered, Signalled, Warned
 from raftoral.machines.records import idle_runs, runs
-from raftoral.replay import history
+from raftoral.replay import history, topic_ids
 from raftoral.replay.effects import check_key
 from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome, SignalReceived, TimerFired
 from raftoral.values.limits import VALUE_BYTES_MAX
@@ -149,6 +149,8 @@ UPDATE: Final = _Kind("update", b"u", b"j")
 def signal(context: CommandContext, command: commands.Signal) -> Result:
     """Add a signal to its mailbox, unless it is a duplicate."""
     run = get_run(context, command.run_id)
+    if run.restartable and context.supports("topics") and topic_ids.is_hub(run.id, run.name):
+        raise hub_error(run.id)
     seen = SIGNAL.find(context.txn, run.id, command.signal_id)
     if seen is not None:
         _check_name(run, SIGNAL, command.signal_id, seen, command.name)
@@ -193,6 +195,34 @@ def deliver_with_start(
         context.txn.delete(_aside_prefix(run.id) + signal_id.encode())
     seen = _MessageRecord(command.name, 0, log_index=context.index, with_start=True)
     _deliver(context, run, SIGNAL, seen, signal_id, command.payload, bounded=bounded)
+
+
+def hub_error(run_id: RunId) -> UsageError:
+    """Return the refusal of a message to a topic's hub, which reads no mailbox."""
+    return UsageError(f"run {run_id} belongs to a topic; send its events with `publish`")
+
+
+def record_event_id(txn: Transaction, hub_id: RunId, event_id: str) -> None:
+    """Record the id of an event at its hub, so that `is_duplicate_with_start` finds it."""
+    if len(event_id) > ID_LENGTH_MAX:
+        raise UsageError(f"the id of an event has at most {ID_LENGTH_MAX} characters")
+    SIGNAL.put(txn, hub_id, event_id, _MessageRecord(topic_ids.EVENT, 0, with_start=True))
+
+
+def deliver_event(
+    context: CommandContext, run: Run, name: str, event_id: str, payload: bytes
+) -> None:
+    """Add a topic's event to a mailbox, beyond its limit, and also after the run's end: a retry receives it."""
+    seen = _MessageRecord(name, 0, log_index=context.index)
+    _deliver(context, run, SIGNAL, seen, event_id, payload, bounded=False, needs_live=False)
+
+
+def forget_events(txn: Transaction, run_id: RunId) -> None:
+    """Delete the events of topics from a run's mailboxes, and free the ids of all that it has had."""
+    for key, data in [*txn.scan(SIGNAL.seen_key(run_id, topic_ids.DELIVERED))]:
+        seen = _MessageRecord(*unpack_record(data))
+        txn.delete(SIGNAL.mail_key(run_id, seen.name, seen.number))
+        txn.delete(key)
 
 
 def update(context: CommandContext, command: commands.Update) -> Result:
@@ -305,10 +335,11 @@ def _deliver(
     payload: bytes,
     *,
     bounded: bool = True,
+    needs_live: bool = True,
 ) -> None:
     """Validate a message, append it to its mailbox, and store ``seen`` as the record of its id."""
     name = seen.name
-    if not run.live:
+    if needs_live and not run.live:
         raise Refused("run_ended", f"run {run.id} has ended; it accepts no more {kind.noun}s")
     check_key(name)
     if len(mail_id) > ID_LENGTH_MAX:
@@ -331,8 +362,9 @@ def _deliver(
     context.txn.put(count_key, keyspace.u64(number + 1))
     kind.put(context.txn, run.id, mail_id, seen._replace(number=number))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
-    idle_runs.wake(context.txn, run)
-    context.events.append(Signalled(run.id, name, len(payload) > VALUE_BYTES_MAX))
+    if needs_live or run.live:
+        idle_runs.wake(context.txn, run)
+        context.events.append(Signalled(run.id, name, len(payload) > VALUE_BYTES_MAX))
 
 
 def _count_large(txn: Transaction, run: Run, message: list[Any], bounded: bool) -> None:
@@ -608,9 +640,9 @@ def has_update_with_start(reader: Reader, run: Run) -> bool:
 
 
 def oldest_with_start(reader: Reader, run_id: RunId) -> int:
-    """Return the log index of a run's oldest unread message with start. It must have one."""
+    """Return the log index of a run's oldest unread message with start; 0 for a topic's hub, which has none."""
     unread = (seen for kind in (SIGNAL, UPDATE) for _, seen in kind.pending(reader, run_id))
-    return min(seen.log_index for seen in unread if seen.with_start)
+    return min((seen.log_index for seen in unread if seen.with_start), default=0)
 
 
 def is_unread_update(reader: Reader, run_id: RunId, seen: _MessageRecord) -> bool:

@@ -24,6 +24,8 @@ from raftoral.machines.records import (
     search,
     staged_forks,
 )
+from raftoral.machines.topics import hubs, subscriptions
+from raftoral.replay import topic_ids
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
@@ -137,6 +139,10 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
             _postpone(context.txn, unanswered, now)
             budget -= 1
             continue
+        if is_valid and (hub := _needed_hub(context, run_id, generation)):
+            _postpone(context.txn, hub, now)
+            budget -= 1
+            continue
         may_be_spared = is_valid and command.spares_children and run_id not in released
         if may_be_spared and (child := _ended_child(context.txn, run_id, generation)):
             if run_id in kept:
@@ -160,6 +166,13 @@ def _with_open_entry(context: CommandContext, run_id: RunId, generation: int) ->
     """Return the run that an expired history ends, if `attention` still asks for a verdict on one of its steps."""
     run = runs.find(context.txn, run_id) if context.supports("kept_entries") else None
     return run if run is not None and run.generation == generation and run.first_hold else None
+
+
+def _needed_hub(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
+    """Return the run that an expired history ends, if it is a topic's hub that was stopped while it was in use."""
+    run = runs.find(context.txn, run_id) if topic_ids.is_hub_id(run_id) else None
+    is_last = run is not None and run.generation == generation
+    return run if is_last and hubs.is_needed(context, run_id) else None
 
 
 def _ended_child(reader: Reader, run_id: RunId, generation: int) -> Run | None:
@@ -232,6 +245,8 @@ def delete_now(context: CommandContext, run: Run, limit: int) -> int:
 
 
 def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool = False) -> int:
+    if run.subscribes:
+        subscriptions.end_all(context, run)
     may_need_bars = deleted and run.status == runs.TERMINATED
     history = (*runs.history(context.txn, run.id),) if may_need_bars else ()
     _remove_record(context.txn, run, deleted=deleted, keeps_sent=context.supports("inputs_as_sent"))

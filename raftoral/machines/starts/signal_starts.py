@@ -8,6 +8,9 @@ The exception is a run that has made no *progress* since it was last started: it
 none with start has arrived. It would only complete again, forever. Each restart thus uses up a receipt or an arrival.
 
 An update with start follows the same rules. Before format 5, only signals are progress.
+
+A topic's hub gets its events and subscribers in the same way. It is restarted however it has ended, and whenever it
+completes while it has either.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import Index
-from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines import commands, keyspace, outbox, topic_delivery
 from raftoral.machines.children import lineage
 from raftoral.machines.context import (
     Refused,
@@ -35,7 +38,8 @@ from raftoral.machines.runs import lifecycle, mail, open_updates, owners
 from raftoral.machines.schedules import scheduled_runs
 from raftoral.machines.starts import generations, starting, transitions
 from raftoral.machines.starts.transitions import Transition
-from raftoral.replay import history
+from raftoral.machines.topics import hubs
+from raftoral.replay import history, topic_ids
 
 if TYPE_CHECKING:
     from raftoral.ids import RunId
@@ -44,7 +48,7 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.runs import Run
 
-_Message: TypeAlias = commands.SignalWithStart | commands.UpdateWithStart
+_Message: TypeAlias = commands.SignalWithStart | commands.UpdateWithStart | commands.AddSubscriber
 
 
 class _NextStart(NamedTuple):
@@ -62,6 +66,7 @@ def send(context: CommandContext, command: _Message) -> Result:
     """Deliver a message with start. The result is ``["ok", what happened, _NextStart.marked_at]``."""
     start, txn = _decode_start(command), context.txn
     check_slot(txn, command.run_id)
+    is_hub = topic_ids.is_hub(start.run_id, start.name) and context.supports("topics")
     run = runs.find(txn, command.run_id)
     if run is None or run.unstarted:
         starting.start(context, start, reuses_id=True)
@@ -82,15 +87,20 @@ def send(context: CommandContext, command: _Message) -> Result:
             outcome = "delivered"
             note_progress(txn, run)
         else:
-            outcome, run = "restarted", _restart_completed(context, run, start, command)
+            outcome, run = "restarted", _restart_ended(context, run, start, command, is_hub=is_hub)
     check_sealed(run, unpack_value(start.input))
     if not run.restartable:
         runs.put(txn, run._replace(restartable=True), run)
         run = get_run(context, run.id)
-    next_start = _NextStart(command.start, command.pinned, marked_at)
+    is_pinned = not isinstance(command, commands.AddSubscriber) and command.pinned
+    next_start = _NextStart(command.start, is_pinned, marked_at)
     txn.put(keyspace.next_start_key(run.id), pack_record(next_start))
+    if is_hub:
+        topic_delivery.receive(context, run, command)
+    elif isinstance(command, commands.AddSubscriber):
+        raise UsageError(f"run {run.id} belongs to no topic")
     # Only a running generation can empty a full mailbox, so the signal that starts one is always accepted.
-    if isinstance(command, commands.SignalWithStart):
+    elif isinstance(command, commands.SignalWithStart):
         mail.deliver_with_start(context, run, command, bounded=outcome == "delivered")
     else:
         mail.deliver_update_with_start(context, run, command, bounded=outcome == "delivered")
@@ -107,6 +117,8 @@ def _mark_restored(context: CommandContext, run: Run) -> Run:
 
 
 def _is_duplicate(context: CommandContext, run: Run, command: _Message) -> bool:
+    if isinstance(command, commands.AddSubscriber):
+        return False
     if isinstance(command, commands.SignalWithStart):
         return mail.is_duplicate_with_start(context.txn, run, command)
     return mail.is_duplicate_update_with_start(context, run, command)
@@ -143,16 +155,18 @@ def note_update_progress(context: CommandContext, run: Run) -> None:
 
 
 def _must_restart(reader: Reader, run: Run) -> bool:
+    if topic_ids.is_hub_id(run.id) and hubs.find(reader, run.id).is_used:
+        return True
     if reader.get(keyspace.progress_key(run.id)) is None:
         return False
     return mail.has_signal_with_start(reader, run) or mail.has_update_with_start(reader, run)
 
 
-def _restart_completed(
-    context: CommandContext, run: Run, start: commands.StartRun, command: _Message
+def _restart_ended(
+    context: CommandContext, run: Run, start: commands.StartRun, command: _Message, *, is_hub: bool
 ) -> Run:
     """Restart a run that callers may have seen as ended. What its end has refused stays refused."""
-    if run.status != runs.COMPLETED:
+    if run.status != runs.COMPLETED and not is_hub:
         is_signal = isinstance(command, commands.SignalWithStart)
         article, noun = ("a", "signal") if is_signal else ("an", "update")
         raise Refused(

@@ -7,7 +7,7 @@ workflow and the message, if any. The asks of one subject share their lines:
     mock NAME takes SPAN           the shortest of their durations, unless that is zero
     expect calls(NAME) == 3        and one more line for each recorded set of arguments that the test sends
 
-An ask that was delivered gets no mock, and a wait for a result gets no expectation.
+An ask that was delivered gets no mock, and a wait for a result gets no expectation. A subscription gets neither.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftoral.lang.inspecting import Typed
 from raftoral.lang.primitives import same
+from raftoral.owner.asks import is_subscription
 from raftoral.replay.errors.failures import as_error
 from raftoral.replay.history import AskEnded
 from raftoral.replay.waits import AskWait
@@ -53,7 +54,11 @@ class AskLines:
             events = (each for each in run.trace.events if isinstance(each, AskEnded))
             ends = {each.path: each for each in events if not each.is_stopped}
             for path, (_, wait) in run.trace.steps.items():
-                if isinstance(wait, AskWait) and isinstance(code, RwfCode):
+                if (
+                    isinstance(wait, AskWait)
+                    and isinstance(code, RwfCode)
+                    and not is_subscription(wait)
+                ):
                     millis = spans[path][1] - spans[path][0] if path in ends else never_ms
                     step = _Asked(run, code, wait, ends.get(path), millis, path in delivered)
                     self._by_subject.setdefault(wait.effect.subject, []).append(step)

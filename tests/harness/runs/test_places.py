@@ -39,6 +39,8 @@ SEEDS = {
 }
 
 UNPRINTED = {
+    "Subscribe": "topics have their own stories, in tests/harness/sim/test_topics.py",
+    "Unsubscribe": "see `Subscribe`",
     "RetryPolicy": "a named policy is resolved to `Retry` at compile time, so it has no behavior of its own",
 }
 """The statements and clauses of the language that no story is printed with, and why."""

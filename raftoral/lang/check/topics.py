@@ -1,0 +1,40 @@
+"""Checks `subscribe` and `unsubscribe`, whose IR is ``["subscribe", topic, key, since]`` and the like."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.lang import ast
+from raftoral.lang.diagnostics import did_you_mean
+from raftoral.lang.types import INT, NOTHING, STRING, TIMESTAMP, is_assignable, show
+
+if TYPE_CHECKING:
+    from raftoral.lang.check.body import Body
+    from raftoral.lang.check.nodes import Node
+
+
+def subscription(checker: Body, node: ast.Subscribe | ast.Unsubscribe) -> Node:
+    """Return the IR of a `subscribe` or an `unsubscribe`."""
+    name = node.signal
+    signals = [
+        each.removeprefix("signal ") for each in checker.shapes if each.startswith("signal ")
+    ]
+    if name.text not in signals:
+        checker.diagnostics.error(
+            "RWF0203",
+            f"cannot find signal `{name.text}`",
+            name.span,
+            did_you_mean(name.text, signals, "not declared"),
+            help=(
+                f"the events of a topic arrive as signals with its name: `signal {name.text}(...)`",
+            ),
+        )
+    kind, key = checker.expr(node.key)
+    if not (is_assignable(kind, STRING) or is_assignable(kind, INT)):
+        checker.error("RWF0210", f"a key is a string or an int, not {show(kind)}", node.key.span)
+    if isinstance(node, ast.Unsubscribe):
+        checker.asked["unsubscribe"] = NOTHING
+        return ["unsubscribe", name.text, key]
+    checker.asked["subscribe"] = NOTHING
+    since = None if node.since is None else checker.value(node.since, TIMESTAMP, "`since`")
+    return ["subscribe", name.text, key, since]

@@ -1,0 +1,60 @@
+"""Applies the commands of topics. `raftoral.machines.starts.signal_starts` first starts the hub if necessary."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.errors import UsageError
+from raftoral.machines import commands
+from raftoral.machines.asks import asks
+from raftoral.machines.context import check_sealed, unpack_canonical
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
+from raftoral.machines.topics import hubs, subscriptions
+from raftoral.replay import topic_ids
+
+if TYPE_CHECKING:
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+
+def receive(
+    context: CommandContext,
+    hub: Run,
+    command: commands.SignalWithStart | commands.UpdateWithStart | commands.AddSubscriber,
+) -> None:
+    """Give a live hub a new event or a subscriber."""
+    if isinstance(command, commands.AddSubscriber):
+        if context.origin is None:
+            raise UsageError("a subscription comes from an outbox")
+        runs.check_known_id(command.subscriber)
+        hubs.add_subscriber(context, command, token=context.origin[1])
+        return
+    if not isinstance(command, commands.SignalWithStart) or command.name != topic_ids.EVENT:
+        raise mail.hub_error(hub.id)
+    check_sealed(hub, unpack_canonical(command.payload, "the payload of an event"))
+    mail.record_event_id(context.txn, hub.id, command.signal_id)
+    if hubs.add_event(context, hub.id, command.signal_id, command.payload).events == 1:
+        asks.wake_hub(context, hub)
+
+
+def remove_subscriber(context: CommandContext, command: commands.RemoveSubscriber) -> Result:
+    """End a subscription at its hub, which completes if that leaves it unused."""
+    if (hub := runs.find(context.txn, command.run_id)) is not None:
+        hubs.remove_subscriber(context.txn, command)
+        asks.wake_hub(context, hub)
+    return ["ok", "unsubscribed"]
+
+
+def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Result:
+    """Put an event into a subscriber's mailbox, even if that is full or the run waits for a retry."""
+    txn, run_id, hub_id = context.txn, command.run_id, runs.check_run_id(command.hub)
+    run = runs.find(txn, run_id)
+    if run is None or not subscriptions.has_token(txn, run_id, hub_id, command.token):
+        subscriptions.tell_hub(context, commands.RemoveSubscriber(hub_id, run_id, command.token))
+        return ["ok", "unsubscribed"]
+    if mail.SIGNAL.find(txn, run_id, command.event_id) is not None:
+        return ["ok", "seen"]
+    mail.deliver_event(context, run, topic_ids.topic_of(hub_id), command.event_id, command.payload)
+    return ["ok", "delivered"]

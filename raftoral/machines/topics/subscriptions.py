@@ -1,0 +1,119 @@
+"""A run's own records of the keys that it subscribes to. Only a run with `Run.subscribes` has any.
+
+A subscription's *token* is the number of the outbox message that has requested it. The hub sends it with each event, so
+a later run with the same id gets nothing that was meant for an earlier one.
+
+A subscription lasts until the run unsubscribes, completes, or is replaced or purged. A run that has failed keeps it,
+since it may be retried. One that `Unsubscribe` has ended is remembered for the rest of its generation, because its
+events may be on their way.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.ids import RunId
+from raftoral.machines import commands, keyspace, outbox
+from raftoral.replay import history, topic_ids
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+OPEN, ENDED = b"T/", b"X/"
+"""The sections of a subscriber's keys."""
+
+RENEWAL_PATH: Final = ""
+"""The path in a request that no step waits for."""
+
+
+class Subscription(NamedTuple):
+    """``request`` is the encoded `RunAsked` of its `Subscribe`. It is *confirmed* once the hub has accepted that."""
+
+    token: int
+    request: bytes
+    is_confirmed: bool = False
+
+
+def step_name(event: history.Event) -> str:
+    """Return `topic_ids.SUBSCRIBE` or `topic_ids.UNSUBSCRIBE` if an event requests that step, or else ""."""
+    if not isinstance(event, history.RunAsked):
+        return ""
+    return event.name if topic_ids.is_subscription(event.verb, event.target, event.name) else ""
+
+
+def _key(run_id: str, section: bytes, hub_id: str) -> bytes:
+    return keyspace.run_prefix(run_id) + section + hub_id.encode()
+
+
+def find(reader: Reader, run_id: str, hub_id: str, section: bytes = OPEN) -> Subscription | None:
+    """Return a run's subscription to a hub, or None."""
+    data = reader.get(_key(run_id, section, hub_id))
+    return None if data is None else Subscription(*unpack_record(data))
+
+
+def of_run(reader: Reader, run_id: str, section: bytes = OPEN) -> dict[RunId, Subscription]:
+    """Return a run's subscriptions, by hub."""
+    prefix = _key(run_id, section, "")
+    return {
+        RunId(key[len(prefix) :].decode()): Subscription(*unpack_record(data))
+        for key, data in reader.scan(prefix)
+    }
+
+
+def has_topic(reader: Reader, run_id: str, name: str) -> bool:
+    """Return whether a run subscribes to any key of the topic with this name."""
+    prefix = _key(run_id, OPEN, f"{topic_ids.PREFIX}{name}:")
+    return next(reader.scan(prefix), None) is not None
+
+
+def has_token(reader: Reader, run_id: str, hub_id: str, token: int) -> bool:
+    """Return whether the events with this token are meant for a run."""
+    found = find(reader, run_id, hub_id) or find(reader, run_id, hub_id, ENDED)
+    return found is not None and found.token == token
+
+
+def add(txn: Transaction, run_id: str, hub_id: str, subscription: Subscription) -> None:
+    """Store a subscription, in place of any earlier one to that hub."""
+    txn.delete(_key(run_id, ENDED, hub_id))
+    txn.put(_key(run_id, OPEN, hub_id), pack_record(subscription))
+
+
+def confirm(txn: Transaction, run_id: str, hub_id: str, token: int) -> None:
+    """Record that a hub has accepted the request with this token."""
+    if (found := find(txn, run_id, hub_id)) is not None and found.token == token:
+        add(txn, run_id, hub_id, found._replace(is_confirmed=True))
+
+
+def end(txn: Transaction, run_id: str, hub_id: str) -> None:
+    """Record that a run has asked a hub to end its subscription."""
+    if (found := find(txn, run_id, hub_id)) is not None:
+        txn.delete(_key(run_id, OPEN, hub_id))
+        txn.put(_key(run_id, ENDED, hub_id), pack_record(found))
+
+
+def end_all(context: CommandContext, run: Run) -> None:
+    """End the subscriptions of a run that can no longer continue, and tell their hubs."""
+    for hub_id, each in of_run(context.txn, run.id).items():
+        tell_hub(context, commands.RemoveSubscriber(hub_id, run.id, each.token))
+    for section in (OPEN, ENDED):
+        keyspace.clear(context.txn, _key(run.id, section, ""))
+
+
+def tell_hub(context: CommandContext, command: commands.RemoveSubscriber) -> None:
+    """Post the end of a subscription."""
+    outbox.post(context, outbox.Say(command.run_id, command.encode()))
+
+
+def request_again(context: CommandContext, run: Run) -> None:
+    """Renew the confirmed subscriptions after a recovery, which may have lost them or their events.
+
+    The mailbox ignores the kept events that it has had.
+    """
+    for hub_id, each in of_run(context.txn, run.id).items():
+        if each.is_confirmed:
+            ask = commands.AskRun(hub_id, "signal", "renewal", run.id, RENEWAL_PATH, run.encrypted)
+            token = outbox.post(context, outbox.Ask(hub_id, ask.encode(), event=each.request))
+            add(context.txn, run.id, hub_id, each._replace(token=token))

@@ -1,0 +1,136 @@
+"""The names and ids that topics store. They are apart from the effects, which the checker of `.rwf` does not import.
+
+The topic ``moved`` is the workflow ``topic.moved``. Each key has one run of it, its *hub*, with an id such as
+``topic.moved:MSCU123``.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from typing import Final
+from urllib.parse import quote, unquote
+
+from raftoral.convert import to_plain
+from raftoral.errors import InvalidInput, UnknownDefinition
+
+PREFIX: Final = "topic."
+
+EVENT: Final = "event"
+"""The signal with start that publishes an event."""
+SUBSCRIBE, UNSUBSCRIBE = "subscribe", "unsubscribe"
+"""The names of a subscriber's steps on a hub."""
+EXPIRE: Final = "expire"
+"""The name of a hub's own step. Its target is `PREFIX`, and ``keep`` follows the name, in milliseconds."""
+
+DELIVERED: Final = "topic:"
+"""The start of an event's id in the mailbox of a subscriber."""
+
+EVENT_BYTES_MAX: Final = 256 * 1024
+KEY_LENGTH_MAX: Final = 128
+"""The id of a hub has the start and a digest of a key that is longer, once escaped."""
+
+_NAME_LENGTH_MAX: Final = 60
+_NAME: Final = r"[\w-]+(?:\.[\w-]+)*"
+
+
+def check_name(name: object) -> str:
+    """Return the name of a topic, or raise `InvalidInput`."""
+    if not (isinstance(name, str) and len(name) <= _NAME_LENGTH_MAX and re.fullmatch(_NAME, name)):
+        raise InvalidInput(
+            f"{name!r:.60} cannot name a topic: use up to {_NAME_LENGTH_MAX} letters, digits, '_', '-' and inner "
+            "dots, as in 'payment.settled'"
+        )
+    return name
+
+
+def key_text(key: object) -> str:
+    """Return a key as a text, or raise `InvalidInput`. The number 7 and the text "7" are one key."""
+    plain = to_plain(key)  # A UUID is a text then, and a member of an enum its value.
+    if isinstance(plain, bool) or not isinstance(plain, str | int) or plain == "":
+        raise InvalidInput(
+            f"the key of an event is a text that is not empty, an integer or a UUID, not {key!r:.60}"
+        )
+    return str(plain)
+
+
+def hub_id(topic: str, key: object) -> str:
+    """Return the id of a key's hub. Different keys have different ids."""
+    text = quote(key_text(key), safe=":@+=, ", errors="surrogatepass")
+    if len(text) > KEY_LENGTH_MAX:
+        digest = sha256(text.encode()).hexdigest()[:32]
+        text = f"{text[: KEY_LENGTH_MAX - len(digest) - 1]}#{digest}"
+    return f"{PREFIX}{check_name(topic)}:{text}"
+
+
+def is_hub_id(run_id: str) -> bool:
+    """Return whether an id has the form that is reserved for hubs."""
+    return run_id.startswith(PREFIX) and ":" in run_id and "/" not in run_id
+
+
+def is_hub(run_id: str, workflow: str) -> bool:
+    """Return whether a run is a hub. Before release 2.0, a user's run could have the id of one."""
+    return is_hub_id(run_id) and workflow == workflow_of(run_id)
+
+
+def is_subscription(verb: str, target: str, name: str) -> bool:
+    """Return whether a step on another run is a `Subscribe` or an `Unsubscribe`."""
+    return name in (SUBSCRIBE, UNSUBSCRIBE) and verb == "signal" and is_hub_id(target)
+
+
+def workflow_of(hub: str) -> str:
+    """Return the workflow of a hub."""
+    return hub.partition(":")[0]
+
+
+def topic_of(hub: str) -> str:
+    """Return the topic of a hub, which is also the name of its events' signal."""
+    return workflow_of(hub).removeprefix(PREFIX)
+
+
+def key_of(hub: str) -> str:
+    """Return the key of a hub, for people. A long one stays shortened."""
+    return unquote(hub.partition(":")[2])
+
+
+def event_id(given: str) -> str:
+    """Return the stored form of a publisher's id. It is that of an outbox's row, so both paths share their ids."""
+    return sha256(given.encode()).hexdigest()[:32]
+
+
+def delivered_id(hub: str, stored_id: str) -> str:
+    """Return the id of an event in a mailbox, which may have the events of several keys."""
+    return DELIVERED + event_id(f"{hub}/{stored_id}")
+
+
+def keep_in(step: str) -> int:
+    """Return the ``keep`` in the name of a hub's own step; 0 for any other name."""
+    found = re.fullmatch(f"{EXPIRE} ([0-9]{{1,17}})", step)
+    return int(found[1]) if found else 0
+
+
+def check_not_reserved(run_id: str, workflow: str) -> None:
+    """Raise `InvalidInput` for a user's start that has the workflow of a topic, or the id of a hub."""
+    if workflow.startswith(PREFIX):
+        raise InvalidInput(
+            f"workflow {workflow} is a topic, whose runs start by themselves; send its events with `publish`"
+        )
+    if is_hub_id(run_id):
+        raise InvalidInput(
+            f"ids of the form {PREFIX}NAME:KEY are reserved for topics; use another id than {run_id}"
+        )
+
+
+def unknown_topic_error(topic: str) -> UnknownDefinition:
+    """Return the error for a topic that no application has declared."""
+    return UnknownDefinition(
+        f'there is no topic {topic}; declare it as `Topic("{topic}", TYPE)`, and pass that or its module to '
+        "`Registry.of`"
+    )
+
+
+def reserved_name_problem(workflow: str) -> str:
+    """Return why a user's workflow cannot have this name, or ""."""
+    if not workflow.startswith(PREFIX):
+        return ""
+    return f"workflow {workflow}: names that start with `{PREFIX}` are reserved for topics; use another name"

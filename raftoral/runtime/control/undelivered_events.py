@@ -1,0 +1,85 @@
+"""Waits until a subscriber's mailbox has the events that its hubs have committed, so that those beat its timers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final
+
+from raftoral.ids import GroupId
+from raftoral.machines import outbox
+from raftoral.machines.runs import mail
+from raftoral.machines.topics import hubs, subscriptions
+
+if TYPE_CHECKING:
+    from raftoral.ids import RunId
+    from raftoral.runtime.base.routing import Routing
+
+HUBS_PER_CALL: Final = 500
+PAUSE_FIRST_S: Final = 0.01
+PAUSE_MAX_S: Final = 1.0
+
+
+class UndeliveredEvents:
+    """One node's service for such questions. Call all methods on the node's loop."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._method = routing.serve_plain("topic.undelivered", self._serve)
+
+    async def wait(self, group: GroupId, run_id: RunId) -> None:
+        """Return once this node's replica of a run has each event that was committed for it before the call.
+
+        Raises `Unavailable` if a group cannot tell.
+        """
+        routing = self._routing
+        routing.check_here([group])
+        own = subscriptions.of_run(routing.state(group), run_id)
+        by_group: defaultdict[GroupId, list[str]] = defaultdict(list)
+        for hub_id, each in own.items():
+            await self._wait_for_request(group, each.token)
+            by_group[await routing.find_group(hub_id)].append(hub_id)
+        for hub_group, ids in by_group.items():
+            for start in range(0, len(ids), HUBS_PER_CALL):
+                await self._wait_for_hubs(
+                    group, run_id, hub_group, ids[start : start + HUBS_PER_CALL]
+                )
+        # Another replica may have applied a delivery, and so ended it, before this one.
+        await routing.barrier(group)
+
+    async def _wait_for_request(self, group: GroupId, number: int) -> None:
+        """Wait until a hub has the request for a subscription. After a recovery, no step waits for that."""
+        pause_s = PAUSE_FIRST_S
+        self._routing.check_here([group])
+        while outbox.is_pending(self._routing.state(group), number):
+            await asyncio.sleep(pause_s := min(2 * pause_s, PAUSE_MAX_S))
+            self._routing.check_here([group])
+
+    async def _wait_for_hubs(
+        self, group: GroupId, run_id: RunId, hub_group: GroupId, hub_ids: list[str]
+    ) -> None:
+        """Wait for the last event that each hub has sent by now, and not for later ones, which may never cease."""
+        awaited = await self._method.on_group(hub_group, hub_group, run_id, hub_ids)
+        pause_s = PAUSE_FIRST_S
+        while awaited := self._without_arrived(group, run_id, awaited):
+            await asyncio.sleep(pause_s := min(2 * pause_s, PAUSE_MAX_S))
+            pending = await self._method.on_group(hub_group, hub_group, run_id, [*awaited])
+            awaited = {hub_id: each for hub_id, each in awaited.items() if hub_id in pending}
+
+    def _without_arrived(
+        self, group: GroupId, run_id: RunId, events: dict[str, str]
+    ) -> dict[str, str]:
+        self._routing.check_here([group])
+        state = self._routing.state(group)
+        return {
+            hub: each for hub, each in events.items() if not mail.SIGNAL.find(state, run_id, each)
+        }
+
+    async def _serve(self, group: int, run_id: str, hub_ids: list[str]) -> dict[str, str]:
+        """Return `hubs.undelivered` for those hubs of a local group that have such an event."""
+        routing, checked = self._routing, GroupId(group)
+        routing.check_here([checked])
+        await routing.barrier(checked)
+        routing.check_here([checked])
+        found = {each: hubs.undelivered(routing.state(checked), each, run_id) for each in hub_ids}
+        return {hub_id: event_id for hub_id, event_id in found.items() if event_id}
