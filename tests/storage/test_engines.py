@@ -214,7 +214,7 @@ import sys
 sys.modules["rocksdict"] = None
 from raftoral import BlockingNode
 
-for data in (None, sys.argv[1]):
+for data in (":memory:", sys.argv[1]):
     with BlockingNode(data=data, listen="127.0.0.1:0", groups=1) as node:
         print(len(node.definitions()))
 """

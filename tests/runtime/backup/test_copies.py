@@ -3,6 +3,7 @@
 import shutil
 import time
 from datetime import UTC, datetime
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -55,6 +56,8 @@ def test_doctor_notes_a_copy_at_every_node_until_its_backups_are_gone(
 ):
     """The copy has the disk of the first node from before the second one joined."""
     monkeypatch.setattr(regular, "REST_FACTOR", 0)
+    # As if the copy had started before the original's next backup, which would make it refuse.
+    monkeypatch.setattr("raftoral.runtime.engine.refuse_older_copy", AsyncMock())
     (backups := tmp_path / "backups").mkdir()
     options, address = {"backups": backups, "backups_every": 2}, f"127.0.0.1:{next_port()}"
     node_of(tmp_path / "data", **options).start().stop()

@@ -427,7 +427,7 @@ async def test_a_generation_that_has_just_begun_says_that_its_cells_are_to_come(
 def test_any_node_shows_how_a_step_stands() -> None:
     """Its attempt, its last failure and the time of the next attempt; while it runs, its progress."""
 
-    @activity("payments.charge")
+    @activity("payments.charge", idempotent=True)
     async def charge() -> None:
         if current().attempt == 1:
             raise ConnectionError("refused")
@@ -441,8 +441,8 @@ def test_any_node_shows_how_a_step_stands() -> None:
     async def main() -> None:
         first = f"127.0.0.1:{free_port()}"
         async with (
-            Node(registry(w), data=":memory:", listen=first) as one,
-            Node(registry(w), listen=f"127.0.0.1:{free_port()}", join=[first]) as two,
+            Node(registry(w), data=":memory:", listen=first, stop_grace=0) as one,
+            Node(registry(w), listen=f"127.0.0.1:{free_port()}", join=[first], stop_grace=0) as two,
         ):
             await one.start_run(w, id="r")
             for node in (one, two):
