@@ -1,4 +1,4 @@
-"""Serve `raftoral.console` over HTTP: access control, sign-in, and the event stream that updates a page.
+"""Serve `raftoral.console` over HTTP: access control, sign-in, and the updates of an open page.
 
 Invariant: pages obtain views only through `Console._read`, which redacts them for the caller.
 """
@@ -10,10 +10,10 @@ import re
 import time
 from contextlib import suppress
 from functools import partial
+from hashlib import sha256
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
-from weakref import WeakSet
 
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
@@ -22,7 +22,6 @@ from raftoral.api.endpoints import path_param
 from raftoral.api.failures import error_response, problem_of, status_of
 from raftoral.api.guard import host_of
 from raftoral.api.privacy import route
-from raftoral.api.streams import Message, stopping, stream_response
 from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
 from raftoral.interface.operations import arguments
 from raftoral.runtime.history.rhx import write_rhx
@@ -30,8 +29,6 @@ from raftoral.security.tokens import digest_of
 from raftoral.transport.addresses import is_loopback
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
     from starlette.requests import Request
     from starlette.routing import Route
 
@@ -55,7 +52,8 @@ PAGES: Final = {
     "/schedules": "schedules",
     "/cluster": "cluster",
 }
-STREAMS_MAX: Final = 100
+KNOWN: Final = "x-raftoral-known"
+"""The header with the digest of an update. It is no ETag, which proxies change when they compress."""
 CACHE_SIZE: Final = 256
 READ_TIMEOUT_S: Final = 90.0
 _MEDIA: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
@@ -66,7 +64,7 @@ def console_routes(node: Served) -> list[Route]:
     console = Console(node)
     return [
         *(route(path, partial(console.page, name)) for path, name in PAGES.items()),
-        route("/runs", _redirect_to_run),
+        route("/runs", console.go_to_run),
         route("/runs/{id}/export", console.export),
         route("/static/{id}", console.asset),
         route("/session", console.sign_in, "POST"),
@@ -79,7 +77,6 @@ class Console:
     def __init__(self, node: Served) -> None:
         self._node = node
         self._cache: dict[object, tuple[float, asyncio.Task[tuple[object, float]]]] = {}
-        self._streams: WeakSet[Any] = WeakSet()
         self._render: Any = None
 
     async def _load_renderer(self) -> Any:
@@ -90,17 +87,14 @@ class Console:
         return self._render
 
     async def page(self, name: str, request: Request) -> Response:
-        """Return a page, or its stream of updates if the request accepts server-sent events."""
-        is_stream = request.headers.get("accept") == "text/event-stream"
+        """Return a page, or an update of an open one. An update has no body if the page has it already."""
         try:
-            if not is_stream:
-                return HTMLResponse(
-                    await self._render_html(name, request, live=False), headers=HEADERS
-                )
-            if sum(each.ag_frame is not None for each in self._streams) >= STREAMS_MAX:
-                return Response(status_code=204)  # The page then polls every ten seconds.
-            self._streams.add(changes := self._stream_changes(name, request))
-            return await stream_response(changes, f"page {name}", stopping(request), None)
+            live = "x-raftoral-live" in request.headers
+            page = HTMLResponse(await self._render_html(name, request, live=live), headers=HEADERS)
+            if live:
+                page.headers[KNOWN] = sha256(page.body).hexdigest()
+                if page.headers[KNOWN] == request.headers.get(KNOWN):
+                    return Response(status_code=204, headers=HEADERS)
         except Exception as error:
             status = status_of(error) if isinstance(error, RaftoralError) else 500
             variables = _common_variables(request, live=False) | {
@@ -115,23 +109,23 @@ class Console:
             if isinstance(error, Unauthenticated) and access.cookie_token(request):
                 _set_cookie(request, response, "")
             return response
+        return page
 
-    async def _stream_changes(self, name: str, request: Request) -> AsyncIterator[Message]:
-        """Yield the dynamic parts of a page when they change, at most once a second, while the token is valid."""
-        last, pause = "", 0.5
-        while True:
-            await asyncio.sleep(pause)
-            started = time.monotonic()
-            text = await self._render_html(name, request, live=True)
-            # A run's page updates every second. The other pages are more expensive, especially with a filter.
-            pause = 1 if name == "run" else max(2, 3 * (time.monotonic() - started))
-            if text != last:
-                yield Message("page", last := text)
+    async def go_to_run(self, request: Request) -> Response:
+        """Redirect to the page of a run. Spaces around its id are dropped, unless a run has just that id."""
+        typed = request.query_params.get("id", "")
+        run_id = typed.strip()
+        if run_id and run_id != typed:
+            with suppress(RaftoralError):
+                (await access.caller_of(self._node, request)).require("read")
+                run_id = (await self._node.show(typed)).id
+        path = f"runs/{quote(run_id, safe='')}" if run_id else ""
+        return RedirectResponse(f"{_base_path(request)}/{path}", 303)
 
     async def _render_html(self, name: str, request: Request, *, live: bool) -> str:
         """Authorize the caller, load the data of the page ``name``, and render it.
 
-        With ``live``, the page is for the update stream, and templates may omit static parts.
+        With ``live``, the page is an update, and templates may omit static parts.
         """
         request.state.caller = await access.caller_of(self._node, request)
         request.state.caller.require("read")
@@ -232,11 +226,6 @@ def _is_stale(
     return (
         task.cancelled() or task.exception() is not None or age_s > max_age_s + 5 * task.result()[1]
     )
-
-
-async def _redirect_to_run(request: Request) -> Response:
-    run_id = quote(request.query_params.get("id", "").strip(), safe="")
-    return RedirectResponse(f"{_base_path(request)}/{run_id and 'runs/'}{run_id}", 303)
 
 
 def _base_path(request: Request) -> str:

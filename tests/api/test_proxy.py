@@ -104,15 +104,13 @@ def test_a_proxy_without_a_node_is_a_node_that_is_not_there(site):
     until(lambda: log.read_text().count(" 502 ") == 2)
 
 
-def test_the_console_streams_and_its_cookie_is_secure(site):
+def test_the_consoles_cookie_is_secure(site):
     """By default nginx hides the browser's Host, and adds no header of its own."""
     url, _ = site.proxy()
     with httpx.Client(base_url=url, trust_env=False, timeout=30) as web:
         for origin, secure in (("https://flows.example", True), (url, False)):
             signed = web.post("/session", json={"token": site.token}, headers={"origin": origin})
             assert ("Secure" in signed.headers["set-cookie"]) == secure
-        with web.stream("GET", "/", headers={"accept": "text/event-stream"}) as page:
-            assert "event: page" in page.iter_lines()
 
 
 def test_limits_of_the_proxy_are_typed_errors(site):

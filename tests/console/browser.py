@@ -188,12 +188,12 @@ def test_a_wide_diagram_fits_and_opens_at_its_failure(page: Page, day: Shop) -> 
         "activity echo(number: int) -> int idempotent\nworkflow wide version 1 () -> int {\n"
         f"parallel {{ {branches} }}\n{steps}let share = 1 // step0\nreturn share\n}}"
     )
-    day.client.wait(day.client.start("wide", id="w-1").id)
+    day.client.wait(day.client.start("wide", id="w-1").id, or_parked=True)
     page.set_viewport_size({"width": 1366, "height": 768})
     for path in ("/workflows/wide", "/runs/w-1"):
         visit(page, path)
         assert page.locator("#picture").evaluate("pane => pane.scrollWidth <= pane.clientWidth")
-    failure, slider = page.locator("#picture .token.b"), page.locator("#replay")
+    failure, slider = page.locator("#picture .token.person"), page.locator("#replay")
     expect(failure).to_be_in_viewport()
     assert failure.bounding_box()["y"] < slider.bounding_box()["y"]
     expect(page.get_by_role("button", name="Retry")).to_have_count(0)
@@ -215,7 +215,7 @@ def test_keyboard_why_it_failed_its_first_failure_and_retry(page: Page, day: Sho
     tab_to(page, "First failure")
     expect(page.locator("#told")).to_contain_text("Attempt 1 of payments.charge failed")
     expect(page.locator("#picture .here")).to_contain_text("payments.charge")
-    expect(page).to_have_url(re.compile(r"\?at=8$"))
+    expect(page).to_have_url(re.compile(r"\?at=8&generation=0&"))
     for _ in range(4):
         page.keyboard.press("ArrowLeft")
     expect(page.locator("#values")).not_to_contain_text("reservation")
@@ -361,15 +361,16 @@ def test_a_stream_is_shown_as_it_arrives(page: Page, day: Shop) -> None:
 
 
 REFUNDS = """
-activity payments.charge(order: string, amount: money, card: string) -> string idempotent
+error Unavailable()
+activity payments.charge(order: string, amount: money, card: string) -> string raises Unavailable idempotent
 workflow refunds version 1 () -> list<int> {
   signal refund(cents: int)
   await refund as first
   await refund as second
   return [first.cents, second.cents]
 }
-workflow payout version 1 () { compute payments.charge("o", 1EUR, "down") }
-workflow payer version 1 () { call payout() }
+workflow payout version 1 () raises Unavailable { compute payments.charge("o", 1EUR, "down") }
+workflow payer version 1 () raises Unavailable { call payout() }
 """
 
 

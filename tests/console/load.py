@@ -88,9 +88,9 @@ def compare(url: str, token: str) -> None:
 
 
 def _person(url: str, chance: Random) -> None:
-    def get(path: str, accept: str = "*/*") -> socket.socket:
+    def get(path: str, extra: str = "accept: */*") -> socket.socket:
         connection = socket.create_connection(("127.0.0.1", urlsplit(url).port))
-        head = f"host: localhost\r\nauthorization: Bearer {os.environ['RAFTORAL_TOKEN']}\r\naccept: {accept}"
+        head = f"host: localhost\r\nauthorization: Bearer {os.environ['RAFTORAL_TOKEN']}\r\n{extra}"
         connection.sendall(f"GET {path} HTTP/1.1\r\n{head}\r\n\r\n".encode())
         if b" 200 " not in connection.recv(1 << 20)[:20]:
             os._exit(1)
@@ -100,12 +100,14 @@ def _person(url: str, chance: Random) -> None:
     for _ in range(10):
         get(path := chance.choice(PATHS)).close()
         top = f"{'&' if '?' in path else '?'}top={time.time_ns() // 10**6}"
-        with get(path + top, "text/event-stream"):
-            for move in range(4):
-                if path == "/runs/long" or (path.startswith("/runs/") and not move):
-                    first = 1 + 50 * chance.randrange(200) * (path == "/runs/long")
-                    get(f"/v1{path}/stops?first={first}&last={first + 49}").close()
-                time.sleep(chance.random() * STAY_S / 2)
+        for move in range(4):
+            if path == "/runs/long" or (path.startswith("/runs/") and not move):
+                first = 1 + 50 * chance.randrange(200) * (path == "/runs/long")
+                get(f"/v1{path}/stops?first={first}&last={first + 49}").close()
+            leaves_at = time.monotonic() + chance.random() * STAY_S / 2
+            while time.monotonic() < leaves_at:
+                time.sleep(1 if path.startswith("/runs/") else 2)
+                get(path + top, "x-raftoral-live: 1").close()
 
 
 if __name__ == "__main__":

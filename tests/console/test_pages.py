@@ -210,7 +210,7 @@ def test_nothing_is_inline_and_nothing_from_a_run_is_markup(day: Shop) -> None:
             "'none'",
             "'self'",
         }
-    assert sum(map(len, render.load_assets().values())) < 60_000
+    assert sum(map(len, render.load_assets().values())) < 70_000
 
 
 @pytest.mark.long
@@ -230,29 +230,19 @@ def test_an_action_is_done_once_and_has_a_name(day: Shop) -> None:
 
 
 @pytest.mark.long
-def test_a_stream_ends_with_its_token_and_streams_are_limited(day: Shop) -> None:
-    """The page that is one too many is told to ask from time to time."""
-    events = {"accept": "text/event-stream"}
+def test_an_update_is_sent_only_if_it_is_new_and_the_token_is_valid(day: Shop) -> None:
+    """The page names the last one that it has."""
     reader = day.signed_in("read")
-    with day.web.stream("GET", "/cluster", headers=events | reader) as stream:
-        day.client.revoke_token(reader["cookie"].partition("=")[2])
-        assert b"unauthenticated" in stream.read()
 
-    async def many() -> list[int]:
-        async with httpx.AsyncClient(headers=events, limits=httpx.Limits(), timeout=30) as web:
-            asked = web.build_request("GET", f"{day.member.url}/cluster")
-            first = await asyncio.gather(
-                *(web.send(asked, stream=True) for _ in range(console.STREAMS_MAX))
-            )
-            return [each.status_code for each in (*first, await web.send(asked, stream=True))]
+    def update(known: str) -> httpx.Response:
+        headers = reader | {"x-raftoral-live": "1", console.KNOWN: known}
+        return day.web.get("/approvals", headers=headers)
 
-    assert asyncio.run(many())[-2:] == [200, 204]
-
-    def is_free() -> bool:
-        with day.web.stream("GET", "/cluster", headers=events) as stream:
-            return stream.status_code == 200
-
-    until(is_free)
+    assert "No approval is open" in update("").text
+    until(lambda: update(update("").headers[console.KNOWN]).status_code == 204)
+    known = update("").headers[console.KNOWN]
+    day.client.revoke_token(reader["cookie"].partition("=")[2])
+    assert update(known).status_code == 401
 
 
 @pytest.mark.long

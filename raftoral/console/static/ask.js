@@ -19,6 +19,7 @@ async function call(url, body) {
 }
 
 (() => {
+  const DOUBLE_CLICK_MS = 900; // The slowest setting of Windows.
   const dialog = $("#ask"), base = document.body.dataset.base;
 
   // JSON input that is sent verbatim, because JavaScript would round large and decimal numbers.
@@ -39,7 +40,9 @@ async function call(url, body) {
       else if (!inner.length || into !== body) into[path] = value;
     }
     for (const field of fields) {
-      if (field.value) put(field.dataset.name, "text" in field.dataset ? field.value : new Raw(field));
+      // Spaces around a pasted id would be invisible on every page.
+      const text = field.dataset.name === "id" ? field.value.trim() : field.value;
+      if (text) put(field.dataset.name, "text" in field.dataset ? text : new Raw(field));
       else if ("null" in field.dataset) put(field.dataset.name, null);
     }
     for (const box of $$("[data-none]:checked", form)) {
@@ -51,13 +54,16 @@ async function call(url, body) {
     return body;
   }
 
-  // Requests that may have arrived but have no result yet, as { id, values, isDelivered }. Repeating one reuses its id.
-  const pending = new Map();
-
-  // A message stays pending when its dialog is closed and opened again.
+  // Returns the key of a form's entry in `pending`, which is { id, typed, body, isDelivered }. It has nothing that an
+  // update of the page changes, such as the run's wait or generation, so a repetition is recognized in a later form too.
   function pendingKey(form) {
-    const { generation, paths } = JSON.parse(form.dataset.wait ?? "{}");
-    return form.dataset.once === "id" ? JSON.stringify([form.action, generation, paths]) : form;
+    const { step, id, to } = JSON.parse(form.dataset.body);
+    return JSON.stringify([form.action, form.dataset.label, step, id, to]);
+  }
+
+  function notePending(form) {
+    if (!pending.has(pendingKey(form))) return;
+    $(".wrong", form).textContent = "Your earlier request may have arrived. It is safe to try again with the same values.";
   }
 
   // A message goes to whichever wait has its name, so check that the run is still at the wait that the form was made for.
@@ -80,18 +86,18 @@ async function call(url, body) {
     throw new Error(`Not sent: the wait that this form is for has been responded to${reason}. Reload the page to see what the run needs now.`);
   }
 
-  // Posts a form with an idempotency key. A key is only ever sent with one set of values.
+  // Posts a form. Until a request has a result, the same values repeat exactly that request, and others are refused.
   async function post(form) {
-    const body = bodyOf(form), values = json(body), once = form.dataset.once;
-    if (!once) return call(form.action, values);
+    const body = bodyOf(form), once = form.dataset.once;
+    const typed = json($$("[data-name], [data-none]", form).map(one => one.type === "checkbox" ? one.checked : one.value.trim()));
     const key = pendingKey(form), earlier = pending.get(key);
-    if (earlier && earlier.values !== values) {
-      throw new Error(`Not sent: your earlier request may have arrived, with ${earlier.values}. Send those values again, or reload the page and check the run.`);
+    if (earlier && earlier.typed !== typed) {
+      throw new Error(`Not sent: your earlier request may have arrived, with ${json(earlier.body)}. Send those values again, or reload the page and check the run.`);
     }
     await checkWait(form, earlier);
-    const request = earlier ?? { values, id: once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-") };
+    const request = earlier ?? { typed, body, id: once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-") };
     pending.set(key, request);
-    const text = await call(form.action, json({ [once]: request.id, ...body })).catch(error => {
+    const text = await call(form.action, json({ ...once && { [once]: request.id }, ...request.body })).catch(error => {
       // A refusal of the caller says nothing about an earlier request.
       const isRefused = error.code && error.status < 500 && error.code !== "update_held";
       if (isRefused && !(earlier && [401, 403, 429].includes(error.status))) pending.delete(key);
@@ -100,6 +106,9 @@ async function call(url, body) {
     request.isDelivered = true;
     if (JSON.parse(text).answered === false) throw new Error("The run has not responded yet. Submit again to keep waiting.");
     pending.delete(key);
+    // After a resume, a pause is a new request, whatever became of the last one; and the other way round.
+    const target = form.action.match(/^(.*\/)(pause|resume)$/)?.[1];
+    for (const other of pending.keys()) if ([`${target}pause`, `${target}resume`].includes(JSON.parse(other)[0])) pending.delete(other);
     form.wasRepeated = Boolean(earlier);
     return text;
   }
@@ -175,8 +184,8 @@ async function call(url, body) {
 
   async function sendOnce(form) {
     const text = await post(form), result = JSON.parse(text);
-    if (result.id) location = `${base}/runs/${encodeURIComponent(result.id)}`;
-    if (form.action.endsWith("/delete")) location = `${base}/`; // The page of the run is gone.
+    if (result.id) live.leave(`${base}/runs/${encodeURIComponent(result.id)}`);
+    if (form.action.endsWith("/delete")) live.leave(`${base}/`); // The page of the run is gone.
     if (result.children?.length) {
       const more = result.children.length > 3 ? `, and ${result.children.length - 3} more` : "";
       return `The run is paused. These children keep running: ${result.children.slice(0, 3).join(", ")}${more}.`;
@@ -186,7 +195,8 @@ async function call(url, body) {
       const more = result.due_count > due.length ? `, and ${result.due_count - due.length} more` : "";
       return `The clock has advanced. Now due: ${due.join(", ")}${more}.`;
     }
-    if (!result.answered) return `${form.dataset.label}: done.${form.wasRepeated ? " This repeated your earlier request, which takes effect once." : ""}`;
+    const done = form.action.endsWith("/resolve") ? `Your verdict is recorded: ${form.dataset.label.toLowerCase()}.` : `${form.dataset.label}: done.`;
+    if (!result.answered) return `${done}${form.wasRepeated ? " This repeated your earlier request, which takes effect once." : ""}`;
     if (result.hidden) return "The run responded. Its response is hidden: it needs the scope values.";
     // The value is cut from the text, because parsing would round its numbers.
     return `The run responded with ${text.slice(text.indexOf('"value":') + 8, text.lastIndexOf(',"hidden":'))}`;
@@ -195,7 +205,7 @@ async function call(url, body) {
   async function send(form) {
     if (!form.dataset.label) {
       if (!isSecureContext) throw new Error("Signing in needs HTTPS, or localhost.");
-      await post(form);
+      await call(form.action, json(bodyOf(form)));
       return location.reload();
     }
     toast(await (form.dataset.each ? sendToEach(form) : sendOnce(form)));
@@ -211,13 +221,25 @@ async function call(url, body) {
     if (form.ariaBusy) return;
     form.ariaBusy = "true";
     $(".wrong", form).textContent = "";
-    await send(form).catch(error => { $(".wrong", form).textContent = error.message; });
+    await send(form).catch(error => {
+      $(".wrong", form).textContent = error.message;
+      if (!form.checkVisibility()) toast(error.message); // Its dialog was closed meanwhile.
+    });
     form.ariaBusy = null;
   });
+  document.addEventListener("live:answer", () => $$("#answer form").forEach(notePending));
+
+  // The second half of a double click must not reach whatever the first half has put under the pointer.
+  function ignorePointer() {
+    document.body.classList.add("settling");
+    clearTimeout(ignorePointer.timer);
+    ignorePointer.timer = setTimeout(() => document.body.classList.remove("settling"), DOUBLE_CLICK_MS);
+  }
 
   addEventListener("click", event => {
     const button = event.target.closest("[data-ask]");
     $$(".menu[open]").forEach(menu => { menu.open = !button && menu.contains(event.target); });
+    if (event.detail && (button || event.target.closest("form[data-label] button"))) ignorePointer();
     if (event.target.closest("[data-close]")) dialog.close();
     if (!button) return;
     dialog.replaceChildren(button.nextElementSibling.content.cloneNode(true));
@@ -227,6 +249,7 @@ async function call(url, body) {
     });
     dialog.showModal();
     const form = $("form", dialog);
+    notePending(form);
     if (form.dataset.each) chooseRuns(form).catch(error => { $(".wrong", form).textContent = error.message; });
   });
 

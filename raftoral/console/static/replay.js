@@ -24,6 +24,8 @@
     element, place: element.dataset.at.split(" ")[0], box: element.firstElementChild.getBBox(),
     is: kind => element.classList.contains(kind),
   }));
+  const stepsAt = new Map();
+  for (const shape of shapes.filter(one => one.is("step") && !one.is("arm"))) stepsAt.set(shape.place, [...stepsAt.get(shape.place) ?? [], shape]);
   const badges = svg.appendChild(make("g")), tokens = svg.appendChild(make("g"));
 
   function badge({ box }, labels) {
@@ -56,14 +58,17 @@
     const here = [];
     for (const shape of shapes) {
       const [done, failed, again] = (shape.is("step") && !shape.is("arm") && stop.steps[shape.place]) || [0, 0, 0];
-      const count = number => number > 1 ? ` ${number.toLocaleString("en")}` : "";
-      badge(shape, [done && [`✓${count(done)}`, ""], failed && [`✕${count(failed)}`, "b"], again && [`↻ ${again}`, "w"]].filter(Boolean));
+      // Python's branches may share a place, and so its counts. Only the first shape shows them.
+      const twins = stepsAt.get(shape.place) ?? [], isShared = twins.length > 1;
+      const count = number => number > 1 || isShared ? ` ${number.toLocaleString("en")}${isShared ? " in all" : ""}` : "";
+      const labels = [done && [`✓${count(done)}`, ""], failed && [`✕${count(failed)}`, "b"], again && [`↻ ${again}`, "w"]];
+      if (shape === twins[0]) badge(shape, labels.filter(Boolean));
       const branches = stop.branches.filter(one => one.place === shape.place.replace("!", ""));
       const isEnd = isOver && shape.is("on") && (shape.place === "end" || (branches.length > 0 && (shape.is("stop") || failed > 0)));
       const waits = branches.some(one => isParked || (shape.is("step") && one.asks));
       const person = isParked || branches.some(one => one.asks.startsWith("signal"));
       const broke = (failed > 0 && !done) || (isEnd && stop.mark === "failed");
-      Object.entries({ done: done > 0, broke, here: waits, person }).forEach(([name, on]) => shape.element.classList.toggle(name, on));
+      Object.entries({ done: done > 0 && !(isShared && waits), broke, here: waits, person }).forEach(([name, on]) => shape.element.classList.toggle(name, on));
       if (waits || isEnd) here.push([shape.box, isEnd ? (broke ? "b" : "g0") : person ? "person" : ""]);
     }
     if (!here.length && (isParked || (isOver && stop.mark === "failed"))) here.push(...placeOfFailure(stop).map(box => [box, isParked ? "person" : "b"]));
@@ -99,7 +104,12 @@
   // ---------------------------------------------------------------- the slider
   const WINDOW = 50, DEBOUNCE_MS = 60;
   const slider = $("#at"), url = $("#replay").dataset.stops;
-  let windows = new Map(), replay, debounceTimer, playing;
+  let windows = new Map(), shownHistory = historyId(), replay, debounceTimer, playing;
+  // A position means something only in one generation of one run. An id can be used again.
+  function historyId() {
+    const { generation, started } = $("#steps").dataset;
+    return `generation=${generation}&started=${started}`;
+  }
   // The diagram ends above the slider, or a failure near its end would be covered.
   const room = innerHeight - $("#replay").offsetHeight - pane.getBoundingClientRect().top - scrollY;
   if (innerWidth > 700) pane.style.maxHeight = `${Math.max(room, 240)}px`;
@@ -152,7 +162,7 @@
     if (!cache.has(first)) cache.set(first, call(`${url}?first=${first}&last=${first + WINDOW - 1}`).then(JSON.parse));
     try {
       const found = await cache.get(first), stop = found.stops.find(one => one.position === +slider.value);
-      if (cache !== windows || !stop) return; // Stale response: the slider or the run has changed.
+      if (cache !== windows || !stop || found.generation !== +$("#steps").dataset.generation) return; // Stale response: the slider or the run has changed.
       replay = found;
       show(stop);
     } catch (error) {
@@ -168,7 +178,7 @@
     if (isCached) load(first);
     clearTimeout(debounceTimer);
     debounceTimer = setTimeout(() => {
-      history.replaceState(null, "", slider.value === slider.max ? location.pathname : `?at=${slider.value}`);
+      history.replaceState(null, "", slider.value === slider.max ? location.pathname : `?at=${slider.value}&${shownHistory}`);
       if (!isCached) load(first);
     }, delayMs);
   }
@@ -196,10 +206,16 @@
     if (by && !event.altKey && !event.target.closest("input, select, dialog, [role=group]")) go(+slider.value + by, DEBOUNCE_MS);
   });
   document.addEventListener("live:steps", () => {
-    const follows = slider.value === slider.max;
+    const follows = slider.value === slider.max, isReplaced = shownHistory !== historyId();
+    if (isReplaced && !follows) {
+      const generation = new URLSearchParams(shownHistory).get("generation");
+      $("#moved").replaceChildren(`You were at event ${slider.value - 1} of generation ${generation}. The run has left that history, so its newest event is shown.`);
+      $("#moved").hidden = false;
+    }
+    shownHistory = historyId();
     windows = new Map();
     slider.max = $("#steps").dataset.events;
-    go(follows ? slider.max : slider.value);
+    go(follows || isReplaced ? slider.max : slider.value);
   });
   go(slider.value);
 })();

@@ -3,7 +3,7 @@
 (() => {
   const card = $("#stream");
   if (!card) return;
-  const SOURCES_MAX = 100, TEXT_MAX = 20_000, RECONNECT_MS = 250, REFUSED_MS = 10_000;
+  const SOURCES_MAX = 100, TEXT_MAX = 20_000, RECONNECT_MS = 250, QUIET_MS = 1000, REFUSED_MS = 10_000;
   const list = $("dl", card), note = $("header span", card), rows = new Map();
   let events, timer, last = "", missed = 0, isCut = false;
 
@@ -59,7 +59,12 @@
   function listen() {
     close();
     if (document.hidden) return;
-    events = new EventSource(`${card.dataset.url}?after=${last}`);
+    // Each request is short, so that many open pages leave the browser a connection for actions.
+    events = new EventSource(`${card.dataset.url}?after=${last}&wait_ms=${card.hidden ? 0 : 1000}`);
+    events.addEventListener("timeout", () => {
+      events.close();
+      timer = setTimeout(listen, card.hidden ? QUIET_MS : 0);
+    });
     events.addEventListener("item", add);
     events.addEventListener("end", close);
     events.onerror = event => {
