@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from base64 import b64encode
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -71,11 +72,15 @@ class Playground:
         }
         return json.dumps(actions[action](*arguments))
 
-    def _open(self) -> dict[str, Any]:
+    def _start_session(self) -> Session:
         from raftoral_repl.opening import Cluster, Sources
         from raftoral_repl.session import Session
 
         self._session = Session(Sources(Cluster("")))
+        return self._session
+
+    def _open(self) -> dict[str, Any]:
+        self._start_session()
         opened = self._execute(f"open {FILE}")
         if self._session.opened is None:
             return opened
@@ -83,18 +88,23 @@ class Playground:
         return at_start | {"lines": [opened["lines"][0], *at_start["lines"]]}
 
     def _reload(self) -> dict[str, Any]:
-        """Keep the run and the position, unless the file no longer has the run's workflow."""
+        """Keep the run and the position, unless the file no longer has the run's workflow or test."""
+        was_test = self._session and self._session.opened and self._session.run.test
         response, session = self._execute("reload"), self._session
         draft = session.sources.draft
-        if session.opened and draft and draft.has_workflow(session.run.view.name):
+        has_workflow = session.opened and draft and draft.has_workflow(session.run.view.name)
+        if has_workflow and (session.run.test or not was_test):
             return response
         return self._open()
 
     def _execute(self, command: str) -> dict[str, Any]:
         from raftoral_repl.commands import execute
+        from raftoral_repl.drafts import Draft
 
         if self._session is None:
-            self._open()
+            # The user has pressed Stop, so no test is opened: it might be the one that never ended.
+            sources = self._start_session().sources
+            sources.draft = Draft(str(FILE), sources.modules)
         session, lines = self._session, []
         try:
             lines.extend(execute(session, command))
@@ -102,7 +112,11 @@ class Playground:
             lines.append((f"error: {error}", "error"))
         except EOFError:
             lines.append(("close the tab to quit", "note"))
+        written, session.written_files = session.written_files, []
+        others = (Path(each) for each in written if Path(each).resolve() != FILE.resolve())
         return {
+            # The user cannot reach the files in the tab's memory.
+            "downloads": [(each.name, b64encode(each.read_bytes()).decode()) for each in others],
             "lines": lines,
             "prompt": session.prompt,
             "position": _position(session) if session.opened else None,

@@ -237,6 +237,33 @@ def test_a_long_computation_is_stopped(page):
     expect(page.locator(".cm-lintRange-error")).to_have_text("greting")
 
 
+def test_the_replay_follows_an_edit_of_a_test(page):
+    """At the same statement."""
+    source = (
+        'workflow w version 1 (n: int) -> int {\n  return n\n}\ntest "t" for w { given (n: 41) }\n'
+    )
+    visit(page, link(source))
+    expect(page.locator("#variables")).to_contain_text("41")
+    type_source(page, source.replace("41", "42"))
+    expect(page.locator("#variables")).to_contain_text("42")
+    with page.expect_download() as download:
+        command(page, "export w.rhx")
+    assert download.value.path().stat().st_size
+
+
+def test_a_mistake_during_a_long_computation_is_shown_after_a_stop(page):
+    """Once it is mended, a command after another stop runs no test."""
+    page.goto(link(SLOW))
+    expect(page.locator("#tests")).to_contain_text("are running")
+    type_source(page, SLOW.replace("sleep 1s", "sleep soon"))
+    page.click("#stop")
+    expect(page.locator("#verdict")).to_have_text("1 error")
+    type_source(page, SLOW)
+    expect(page.locator("#tests")).to_contain_text("are running")
+    page.click("#stop")
+    assert "no run yet" in command(page, "step")
+
+
 def test_loading_shows_progress_and_a_failed_download(context):
     """The first example has its colours and its diagram meanwhile."""
     held = []

@@ -2,6 +2,7 @@
 
 import json
 import runpy
+from base64 import b64decode
 from pathlib import Path
 
 import pytest
@@ -67,3 +68,52 @@ def test_what_needs_sockets_is_refused_under_pyodide(monkeypatch):
     ):
         with pytest.raises(UsageError, match=r"under Pyodide.*AsyncClient"):
             create()
+
+
+COUNTING = """const START = 1
+activity next(n: int) -> int idempotent
+workflow count version 1 (n: int) -> int {
+  compute more = next(n)
+  return more
+}
+test "other" for count { given (n: 50) mock next returns 51 }
+test "counts" for count { given (n: START) mock next returns 2 }
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("old", "new", "values"),
+    [
+        ("n: START", "n: 7", {"n": "7", "more": "2"}),
+        ("returns 2", "returns 8", {"n": "1", "more": "8"}),
+        ("START = 1", "START = 9", {"n": "9", "more": "2"}),
+        ('"counts" for count { given (n: START)', '"sums" for count { given (n: 4)', {"n": "50"}),
+    ],
+)
+def test_the_replay_follows_an_edit_of_its_test(send, old, new, values):
+    """If the test is gone, the first one is opened."""
+    send("open", COUNTING)
+    send("command", COUNTING, 'open "counts"')
+    send("reload", edited := COUNTING.replace(old, new))
+    shown = dict(send("command", edited, "goto :5")["position"]["variables"])
+    assert shown.items() >= values.items()
+
+
+@pytest.mark.long
+def test_a_command_after_a_stop_runs_no_test(send):
+    """It can start a run of its own."""
+    assert send("command", COUNTING, "help")["position"] is None
+    assert send("command", COUNTING, "new count(n: 3)")["position"]["eventCount"] == 1
+
+
+@pytest.mark.long
+def test_other_files_are_downloaded_and_a_title_is_used_once(send):
+    """The editor's own file is not downloaded."""
+    send("open", COUNTING)
+    refused = send("command", COUNTING, 'record-test "counts" main.rwf')
+    assert "already has a test with this title" in refused["lines"][-1][0]
+    added = send("command", COUNTING, 'record-test "again" main.rwf')
+    assert ('test "again"' in added["source"], added["downloads"]) == (True, [])
+    ((name, data),) = send("command", added["source"], "export run.rhx")["downloads"]
+    assert b64decode(data) == Path(name).read_bytes()

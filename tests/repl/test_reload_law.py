@@ -196,5 +196,6 @@ def test_a_result_of_another_type_is_the_first_difference():
     session = opened("race.rwf")
     edited = RACE.replace("int timeout", "string timeout").replace("give fired", "give len(fired)")
     Path("race.rwf").write_text(edited.replace("returns 1", 'returns "a"'))
+    session.run.test = None  # Like a recorded run, which does not follow the edit of the mock.
     assert "which was ActivityEnded" in typed(session, "reload")
     assert not session.run.root.is_parked

@@ -15,6 +15,8 @@ const python = new Python({ onChange: showStatus, onFailure });
 let revision = 0;
 /** Whether the debugger has this file open, so that an edit reloads it at the same position. */
 let isOpen = false;
+/** The revision for which the last check has been shown, or was requested by Stop. */
+let checked = 0;
 let editTimer, slowTimer;
 
 // ---------------------------------------------------------------- status
@@ -45,15 +47,26 @@ function closeRun() {
   $("prompt").textContent = "raftoral> ";
 }
 
-function stop() {
+function endSession() {
   python.stop();
   closeRun();
   views.showNoTests("The tests run again after your next edit.");
   views.print([["stopped; an edit or a command starts a new session", "note"]]);
 }
 
+/** Ends the computation. An edit that has waited behind it is checked, but its tests do not run. */
+async function stop() {
+  clearTimeout(editTimer);
+  endSession();
+  if (checked === revision) return;
+  const started = (checked = revision);
+  saveInAddress();
+  const analysis = await python.request("check", editor.text);
+  if (started === revision) showAnalysis(analysis);
+}
+
 function onFailure(reason) {
-  stop();
+  endSession();
   views.showAlert(`Python has failed: ${reason}. Edit the source or reload the page to try again.`);
 }
 
@@ -69,6 +82,7 @@ async function refresh() {
   const started = revision;
   const analysis = await python.request("check", editor.text);
   if (started !== revision) return;
+  checked = revision;
   showAnalysis(analysis);
   if (analysis.diagnostics.some((each) => each.severity === "error")) {
     views.showTests(null);
@@ -86,8 +100,8 @@ function onEdit() {
   revision++;
   $("examples").value = "";
   views.showAlert("");
-  // Until Python has loaded, the last result would stand beside other code for many seconds.
-  if (python.progress !== null) for (const id of ["problems", "verdict"]) $(id).replaceChildren();
+  // While Python loads or computes, the last result could stand beside other code for many seconds.
+  if (python.isBusy) for (const id of ["problems", "verdict"]) $(id).replaceChildren();
   clearTimeout(editTimer);
   editTimer = setTimeout(() => {
     saveInAddress();
@@ -146,7 +160,8 @@ async function share() {
 // ---------------------------------------------------------------- the debugger
 async function debug(action, ...fields) {
   const started = revision;
-  const { lines, prompt, position, source } = await python.request(action, editor.text, ...fields);
+  const { lines, prompt, position, source, downloads } = await python.request(action, editor.text, ...fields);
+  for (const [name, base64] of downloads) download(name, base64);
   if (started !== revision) return;
   isOpen ||= action === "open" || position !== null;
   views.print(lines);
@@ -154,6 +169,12 @@ async function debug(action, ...fields) {
   editor.markLine(position?.line ?? 0);
   $("prompt").textContent = prompt;
   if (source !== editor.text) editor.text = source;
+}
+
+function download(name, base64) {
+  const href = URL.createObjectURL(new Blob([Uint8Array.from(atob(base64), (each) => each.charCodeAt(0))]));
+  Object.assign(document.createElement("a"), { href, download: name }).click();
+  URL.revokeObjectURL(href);
 }
 
 function execute(command) {
