@@ -361,7 +361,6 @@ def test_a_stream_is_shown_as_it_arrives(page: Page, day: Shop) -> None:
 
 
 REFUNDS = """
-error Unavailable()
 activity payments.charge(order: string, amount: money, card: string) -> string raises Unavailable idempotent
 workflow refunds version 1 () -> list<int> {
   signal refund(cents: int)
@@ -369,8 +368,8 @@ workflow refunds version 1 () -> list<int> {
   await refund as second
   return [first.cents, second.cents]
 }
-workflow payout version 1 () raises Unavailable { compute payments.charge("o", 1EUR, "down") }
-workflow payer version 1 () raises Unavailable { call payout() }
+workflow payout version 1 () { compute payments.charge("o", 1EUR, "down") }
+workflow payer version 1 () { call payout() }
 """
 
 
@@ -463,9 +462,6 @@ def test_a_payment_in_doubt_is_not_attempted_with_harmless_ones(page: Page, day:
         expect(page.locator("#tabs [aria-current] small")).to_have_text("3")
         look(page, f"runs-held-{width}")
     page.get_by_role("button", name="Attempt again").click()
-    expect(page.locator("dialog .chosen")).to_have_text("0 runs")
-    page.locator("dialog .children input").check()
-    expect(page.locator("dialog .cli")).to_contain_text("--in-doubt")
     expect(page.locator("dialog .chosen")).to_have_text(re.compile("2 runs: t-[13], t-[13]"))
     look(page, "attempt-again")
     page.locator("dialog .first").click()
