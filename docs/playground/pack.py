@@ -48,7 +48,7 @@ def main() -> None:
 
 
 def _try_first_example() -> dict[str, Any]:
-    """Import what a session needs, and store the parser tables. Return the examples for the page."""
+    """Import what a session needs. Return the examples for the page."""
     import bridge
 
     playground, sources = bridge.start(), bridge.examples()

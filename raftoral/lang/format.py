@@ -133,7 +133,7 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
 
 @functools.cache
 def _parser() -> Lark:
-    return grammar.build(None, keep_all_tokens=True)
+    return grammar.build(None)
 
 
 @functools.cache

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, cast
 from lark import Lark, TextSlice
 from lark.exceptions import UnexpectedInput
 
-from raftoral.lang import ast, grammar
+from raftoral.lang import ast, grammar, tables
 from raftoral.lang.reductions.definitions import Definitions
 from raftoral.lang.reductions.tokens import Reading, reading
 from raftoral.lang.source import Source, Span, code_only
@@ -84,7 +84,7 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
         )
     if controls:
         return None
-    parser = _parser() if rule == "start" else _expression_parser()
+    parser = _parser()
 
     def parse_interpolation(start: int, end: int) -> ast.Expr:
         try:
@@ -144,10 +144,10 @@ def check_limits(source: Source, diagnostics: Diagnostics) -> bool:
 
 
 @functools.cache
-def _expression_parser() -> Lark:
-    return grammar.build_for_expressions(Definitions(visit_tokens=False))
-
-
-@functools.cache
 def _parser() -> Lark:
     return grammar.build(Definitions(visit_tokens=False))
+
+
+def saved_parsers() -> bytes:
+    """Return the content of `grammar.TABLES_FILE`, for the build of the wheel."""
+    return tables.save(grammar.grammar_text(), [Definitions(visit_tokens=False), None])

@@ -69,8 +69,7 @@ def test_every_advised_command_is_parsed():
     problems = [
         f"{file}: raftoral {command}: {problem}"
         for file, line, is_docstring in sorted(advice)
-        if line not in NO_ADVICE
-        and not re.fullmatch(r"(bundle|parser tables) \d+", line)  # file headers
+        if line not in NO_ADVICE and not re.fullmatch(r"bundle \d+", line)  # file headers
         for command in EXPANSIONS.get(line, [line])
         if (problem := problem_of(command, is_docstring))
     ]

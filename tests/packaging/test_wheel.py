@@ -55,7 +55,7 @@ from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.files import import_loader
 from raftoral.lang import tables
-del tables._build  # The wheel has them.
+del tables.build  # The wheel has them.
 for path in sorted(asset("workflows").glob("*.rwf")):
     compiled = compile_source(Source(path.name, path.read_text()), import_loader(path))
     assert not compiled.diagnostics, (path, compiled.diagnostics)

@@ -17,7 +17,5 @@ def lsp() -> None:
             raise
         fail("the language server needs pygls: pip install 'raftoral[lsp]'")
     from raftoral import __version__
-    from raftoral.cli.shared import cache
 
-    cache.keep_tables()
     make(__version__).start_io()

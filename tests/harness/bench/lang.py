@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
-import tempfile
 import time
 from itertools import product
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftoral.cli.shared.cache import FolderCache
 from raftoral.lang import tables, verify
 from raftoral.lang.compile import compile_source, decode_input, start
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.evaluate.program import Program
-from raftoral.lang.grammar import STARTS, grammar_text
+from raftoral.lang.grammar import build, grammar_text
 from raftoral.lang.parse import parse
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
@@ -89,30 +85,21 @@ def steps() -> Begin:
 
 def built() -> object:
     """Make a parser from the text of the grammar."""
-    found = tables.tables(grammar_text(), STARTS, None)
-    return tables.restore(found, None, keep_all_tokens=False)
+    return tables.build(grammar_text(), None)
 
 
 def at_the_shell() -> tuple[float, float]:
-    """Return the seconds to a parser from kept tables, and those of a whole `raftoral check`."""
-    with tempfile.TemporaryDirectory() as place:
-        folder = FolderCache(Path(place) / "raftoral")
-        tables.tables(grammar_text(), STARTS, folder)
+    """Return the seconds to a saved parser, and those of a whole `raftoral check`."""
 
-        def started() -> object:
-            found = tables.tables(grammar_text(), STARTS, folder)
-            return tables.restore(found, None, keep_all_tokens=False)
+    def checked() -> object:
+        return subprocess.run(
+            [sys.executable, "-m", "raftoral", "check", str(asset("workflows") / "batch.rwf")],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            check=True,
+        )
 
-        def checked() -> object:
-            return subprocess.run(
-                [sys.executable, "-m", "raftoral", "check", str(asset("workflows") / "batch.rwf")],
-                env={**os.environ, "XDG_CACHE_HOME": place},
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                check=True,
-            )
-
-        return best(started), best(checked)
+    return best(lambda: build(None)), best(checked)
 
 
 def slowest_mistake(count: int) -> float:
