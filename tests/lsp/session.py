@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from typing import Any
 
 URI = "file:///home/ann/order.rwf"
 
@@ -17,13 +13,12 @@ URI = "file:///home/ann/order.rwf"
 class Editor:
     """A client of the protocol: sends requests, reads answers, keeps what it is told meanwhile."""
 
-    def __init__(self, cache: Path) -> None:
+    def __init__(self) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "raftoral", "lsp"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
-            env={**os.environ, "XDG_CACHE_HOME": str(cache)},
         )
         self._count = 0
         self._version = 0

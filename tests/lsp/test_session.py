@@ -24,9 +24,9 @@ def place(text: str, words: str) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def editor(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Editor]:
+def editor() -> Iterator[Editor]:
     """One session for all tests; it must end well."""
-    editor = Editor(tmp_path_factory.mktemp("cache"))
+    editor = Editor()
     params = {"processId": None, "rootUri": None, "capabilities": {}}
     found = editor.answer("initialize", params)["result"]["capabilities"]
     assert found["hoverProvider"]
@@ -398,7 +398,7 @@ def test_edits_fit_the_text_of_the_editor_in_its_encoding(tmp_path, encoding):
     good = (
         '# a\u2028b\nworkflow hi version 1 (who: string) -> string {\n  return "für 🙂 {who}"\n}\n'
     )
-    editor = Editor(tmp_path)
+    editor = Editor()
     offered = {"general": {"positionEncodings": [encoding]}}
     found = editor.answer("initialize", {"processId": None, "capabilities": offered})["result"]
     assert found["capabilities"]["positionEncoding"] == encoding

@@ -47,7 +47,7 @@ class Project:
     """A folder with those files, of which the library and the main file are open."""
 
     def __init__(self, root):
-        self.root, self.editor = root, Editor(root / ".cache")
+        self.root, self.editor = root, Editor()
         (root / "sub").mkdir()
         self.editor.answer(
             "initialize", {"processId": None, "rootUri": root.as_uri(), "capabilities": {}}
