@@ -13,12 +13,10 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.cli.shared.cache import FolderCache
 from raftoral.errors import RaftoralError
 from raftoral.lang import ast
 from raftoral.lang.editor.completion import Document
 from raftoral.lang.editor.semantic_tokens import classify_tokens
-from raftoral.lang.grammar import keep_tables
 from raftoral.lang.graph.flow import flow_of, heading
 from raftoral.lang.graph.svg import Canvas, paint_diagram
 from raftoral.registry.files import import_loader
@@ -37,8 +35,7 @@ EVENTS_AROUND: Final = 100
 
 
 def start() -> Playground:
-    """Use the parser tables that the build has stored beside this file."""
-    keep_tables(FolderCache(Path(__file__).with_name("parser_tables")))
+    """Return the object that serves the page."""
     return Playground()
 
 
