@@ -125,7 +125,10 @@ def _map_to_original(error: Diagnostic, written: Source, repaired: Source) -> It
         return
     labels = tuple(replace(label, span=at) for label in error.labels if (at := place(label.span)))
     fixes = tuple(
-        replace(fix, edits=tuple(replace(edit, span=place(edit.span)) for edit in fix.edits))
+        replace(
+            fix,
+            edits=tuple(replace(edit, span=at) for edit in fix.edits if (at := place(edit.span))),
+        )
         for fix in error.fixes
         if all(place(edit.span) for edit in fix.edits)
     )
