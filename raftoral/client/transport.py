@@ -16,9 +16,9 @@ from urllib.parse import quote
 from raftoral.client.traffic import REPEATED
 from raftoral.convert import from_plain
 from raftoral.errors import Unavailable
-from raftoral.interface.operations import arguments, runs
+from raftoral.interface.operations import arguments, history_bytes, runs
 from raftoral.interface.operations.lanes import BRIEF_WAIT_S, LARGE, READ, WAITS_FULL, WORK, lane_of
-from raftoral.interface.operations.responses import ONLY_ID
+from raftoral.interface.operations.responses import ONLY_BYTES, ONLY_ID, HistoryBytes
 from raftoral.registry.screening import INPUT_WARNINGS, warn_caller
 from raftoral.system.platforms import IS_PYODIDE
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from raftoral.client.connection import Connection
     from raftoral.interface.operations.base import Call, Operation, Stream
-    from raftoral.interface.views import RunView
+    from raftoral.interface.views import HistoryView, RunView
 
 R = TypeVar("R")
 
@@ -60,6 +60,8 @@ class HttpTransport:
             # A browser would need each node's permission for the header.
             if isinstance(sent, runs.Start) and not IS_PYODIDE:
                 return cast("R", await self._start(sent))
+            if isinstance(sent, runs.History) and not IS_PYODIDE:
+                return cast("R", await self._history(sent))
             return op.result_of(await self._queued(sent, lane_of(op), SLOW_SECONDS * op.slow))
         deadline, pause, lane = time.monotonic() + timeout, BRIEF_WAIT_S, WORK
         while True:
@@ -80,14 +82,26 @@ class HttpTransport:
 
     async def _start(self, op: runs.Start) -> str:
         """Start a run and return its id. Neither side spends time on the run's view."""
+        body = await self._short_body(op, ONLY_ID)
+        return cast("str", from_plain(body.get("id"), str, "id"))
+
+    async def _history(self, op: runs.History) -> HistoryView:
+        """Fetch a history. The node need not decode and describe its events."""
+        body = await self._short_body(op, ONLY_BYTES)
+        if "joined" not in body:  # The node is of release 1.2, or withholds the values.
+            return op.result_of(from_plain(body, op.spec.response))
+        return history_bytes.result_of(op, from_plain(body, HistoryBytes))
+
+    async def _short_body(self, op: Call, header: str) -> dict[str, Any]:
+        """Like `_queued`, with a header that asks for a shorter response, which is returned as plain values."""
         slots = self.http.traffic().lanes[lane_of(op)]
         await slots.acquire()
         try:
-            body = await HttpTransport(self.http, {**self._headers, ONLY_ID: "1"}).body_of(op)
+            body = await HttpTransport(self.http, {**self._headers, header: "1"}).body_of(op)
         finally:
             slots.release()
         _pass_on_warnings(body)
-        return cast("str", from_plain(body.get("id"), str, "id"))
+        return body
 
     async def start_and_wait(self, op: runs.Start, seconds: float) -> RunView:
         """Start a run and return its view. If a slot is free, the request waits up to ``seconds`` for its end."""
