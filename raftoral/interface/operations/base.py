@@ -261,7 +261,8 @@ class Call:
                 value = next(segments)
             else:
                 value = getattr(request, field.place, {}).get(field.wire, REQUIRED)
-            value = field.read(value)
+            is_omitted = value is REQUIRED is not field.default
+            value = field.default if is_omitted else field.read(value)
             vars(self)[field.name] = self._unwrap(value) if type(value) is Large else value
         return self
 
