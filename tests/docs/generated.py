@@ -70,7 +70,8 @@ def limits_page():
         ("schedules in one group", schedules.SCHEDULES_MAX, "[schedules](schedules.md)"),
         ("missed runs that a schedule catches up", schedules.MISSED_MAX, "[schedules](schedules.md)"),
         ("the `rate` of a queue", queues.RATE_MAX, "[queues](queues.md)"),
-        ("a `.rwf` file", _size(parse.TEXT_BYTES_MAX), "[the language](../../grammar/README.md)"),
+        ("tokens in a `.rwf` program, with its imports", parse.TOKENS_MAX, "[the language](../../grammar/README.md)"),
+        ("its text", _size(parse.TEXT_BYTES_MAX), "[the language](../../grammar/README.md)"),
     ])  # fmt: skip
     yield "## Default timeouts, retention and other settings"
     yield (
