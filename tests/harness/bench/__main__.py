@@ -30,6 +30,8 @@ PARTS = (
 )
 SLOW_PARTS = (
     "stored",
+    "backlog",
+    "calls",
     "growth",
     "sizes",
     "streams",
