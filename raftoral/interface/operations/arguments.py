@@ -17,15 +17,24 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
-from raftoral.codec import check_items, pack_message, pack_value, unpack_message, unpack_trusted
+from raftoral.codec import (
+    SMALL_BYTES_MAX,
+    check_items,
+    pack_message,
+    pack_value,
+    unpack_message,
+    unpack_trusted,
+)
 from raftoral.convert import (
     EXACT_VALUES,
     PLAIN_VALUES,
+    PRIMITIVE_TYPES,
     escape_surrogates,
     from_json,
     to_json,
     to_plain,
 )
+from raftoral.convert.sizes import check_size
 from raftoral.errors import CorruptionError, InvalidInput, UsageError
 from raftoral.ids import ID_LENGTH_MAX, fit_id
 from raftoral.replay.effects import Queue, as_span
@@ -40,6 +49,7 @@ from raftoral.values import (
     to_seconds,
 )
 from raftoral.values.limits import VALUE_BYTES_MAX, without_large
+from raftoral.values.tagged import Tagged
 
 NAME_LENGTH_MAX: Final = 1_000
 """The maximum length of a name in a path. The ids of child runs are the longest."""
@@ -287,20 +297,40 @@ def _check_duration(value: Any) -> timedelta:
 
 
 # ------------------------------------------------------------------ the application's values
-class Large(NamedTuple):
-    """What a check returns for a large value, so that its operation can be admitted as large."""
+class Checked(NamedTuple):
+    """What a check returns for a long value: its stored form, and what its operation keeps beside that."""
 
     stored: object
+    is_large: bool
+    packed_payload: bytes = b""
 
 
 def _check_value(value: object, check: Callable[[bytes], bytes] = check_items) -> object:
     """Validate an application value and return its stored form. Every transport passes values through here."""
     stored = EXACT_VALUES.encode(value)
     data = pack_value(stored)
-    if len(data) <= VALUE_BYTES_MAX:
-        return stored
+    return stored if len(data) <= VALUE_BYTES_MAX else _check_large(stored, data, check)
+
+
+def _check_large(stored: object, data: bytes, check: Callable[[bytes], bytes]) -> object:
     data = member_names.fit(data)
-    return Large(stored) if len(check(data)) > VALUE_BYTES_MAX else unpack_trusted(data)
+    return Checked(stored, True) if len(check(data)) > VALUE_BYTES_MAX else unpack_trusted(data)
+
+
+def _check_payload(value: object) -> object:
+    """Like `_check_value`, but keep the bytes of a long payload, so that the node need not pack it again."""
+    data = None
+    if type(value) not in PRIMITIVE_TYPES and not isinstance(value, Tagged):
+        from raftoral.convert import fast  # Most commands send no payload.
+
+        data = fast.pack_untyped(value)
+    if data is not None and SMALL_BYTES_MAX < len(data) <= VALUE_BYTES_MAX:
+        return Checked(unpack_trusted(data), False, data)
+    stored = EXACT_VALUES.encode(value)
+    data = pack_value(stored)
+    if len(data) > VALUE_BYTES_MAX:
+        return _check_large(stored, data, check_items)
+    return Checked(stored, False, data) if len(data) > SMALL_BYTES_MAX else stored
 
 
 def _check_plain(value: object) -> object:
@@ -316,12 +346,13 @@ def arguments_of(given: object) -> object:
         return given
     if given is None:
         return {}
+    check_argument("input", check_size, given)
     return given if isinstance(check_argument("input", to_plain, given), dict | list) else [given]
 
 
 def _check_input(value: object) -> object:
     checked = _check_value(value, partial(check_items, spare=_PARAMETERS_SPARE))
-    if not isinstance(checked.stored if type(checked) is Large else checked, dict | list):
+    if not isinstance(checked.stored if type(checked) is Checked else checked, dict | list):
         raise expected("an object of the workflow's parameters, or a list in their order", value)
     return checked
 
@@ -417,7 +448,7 @@ Timeout: TypeAlias = Annotated[
     Kind(seconds, int, lambda s: math.ceil(s * 1000), lambda ms: NUMBER.check(ms) / 1000),
     Wire("wait_ms"),
 ]
-Payload: TypeAlias = Annotated[Any, Kind(_check_value, Any)]
+Payload: TypeAlias = Annotated[Any, Kind(_check_payload, Any)]
 Input: TypeAlias = Annotated[Any, Kind(_check_input, Any)]
 Details: TypeAlias = Annotated[Any, Kind(_check_fields, dict[str, Any])]
 Labels: TypeAlias = Annotated[Any, Kind(check_labels, dict[str, str])]

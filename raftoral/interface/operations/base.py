@@ -32,7 +32,7 @@ from typing import (
 
 from raftoral.errors import InvalidInput
 from raftoral.interface.operations import arguments, responses
-from raftoral.interface.operations.arguments import Kind, Large, Wire, check_argument
+from raftoral.interface.operations.arguments import Checked, Kind, Wire, check_argument
 from raftoral.registry.screening import Screening
 
 if TYPE_CHECKING:
@@ -178,6 +178,8 @@ class Call:
     """Whether an operator sends this, by a command or the console. This is no field either."""
     is_large = False
     """Whether an argument is a large value. This is no field."""
+    packed_payload = b""
+    """The bytes of its `arguments.Payload`, if that is long but not large. This is no field."""
     audited: ClassVar[bool] = True
     """Whether a request other than GET is written to the audit log."""
 
@@ -201,12 +203,15 @@ class Call:
             is_default = value is field.default is not REQUIRED
             if not is_default:
                 value = field.validate(field.name, field.kind.check, value)
-            values[field.name] = self._unwrap(value) if type(value) is Large else value
+            values[field.name] = self._unwrap(value) if type(value) is Checked else value
         assert len(args) <= len(values), f"{type(self).__name__} has {len(values)} fields"
         assert not kwargs, f"{type(self).__name__} has no field {[*kwargs]}"
 
-    def _unwrap(self, value: Large) -> object:
-        vars(self)["is_large"] = True
+    def _unwrap(self, value: Checked) -> object:
+        if value.is_large:
+            vars(self)["is_large"] = True
+        if value.packed_payload:
+            vars(self)["packed_payload"] = value.packed_payload
         return value.stored
 
     def __repr__(self) -> str:
@@ -216,6 +221,8 @@ class Call:
         """Return a copy with some values replaced, without validating them."""
         other = object.__new__(type(self))
         vars(other).update(vars(self), **changes)
+        if "payload" in changes:
+            vars(other).pop("packed_payload", None)
         return other
 
     def further_scopes(self) -> str:
@@ -263,7 +270,7 @@ class Call:
                 value = getattr(request, field.place, {}).get(field.wire, REQUIRED)
             is_omitted = value is REQUIRED is not field.default
             value = field.default if is_omitted else field.read(value)
-            vars(self)[field.name] = self._unwrap(value) if type(value) is Large else value
+            vars(self)[field.name] = self._unwrap(value) if type(value) is Checked else value
         return self
 
 

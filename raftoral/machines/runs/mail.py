@@ -30,6 +30,7 @@ from raftoral.codec import (
     trim_defaults,
     unpack,
     unpack_record,
+    unpack_unless_long,
 )
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace
@@ -749,14 +750,15 @@ def set_aside_of(reader: Reader, run_id: RunId) -> list[Aside]:
 def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Value] | None:
     """Return ``(accepted, response or failure)`` for an update; None while it has no response.
 
-    A response becomes visible only once the checkpoints that result from the update are committed.
+    A response becomes visible only once the checkpoints that result from the update are committed. A long one
+    stays `Encoded`.
     """
     run = runs.find(reader, run_id)
     response = None if run is None else _stored_response(reader, run, update_id)
     if response is None:
         return None
     is_accepted, data = response
-    return is_accepted, unpack(data)
+    return is_accepted, unpack_unless_long(data) if is_accepted else unpack(data)
 
 
 def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
