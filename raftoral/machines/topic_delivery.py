@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftoral.errors import UsageError
 from raftoral.machines import commands
 from raftoral.machines.asks import asks
-from raftoral.machines.context import check_sealed, unpack_canonical
+from raftoral.machines.context import check_sealed, kept_packed, unpack_canonical
 from raftoral.machines.records import runs
 from raftoral.machines.runs import mail
 from raftoral.machines.topics import hubs, subscriptions
@@ -33,7 +33,8 @@ def receive(
         return
     if not isinstance(command, commands.SignalWithStart) or command.name != topic_ids.EVENT:
         raise mail.hub_error(hub.id)
-    check_sealed(hub, unpack_canonical(command.payload, "the payload of an event"))
+    packed = kept_packed(context, command.payload)
+    check_sealed(hub, packed or unpack_canonical(command.payload, "the payload of an event"))
     mail.record_event_id(context.txn, hub.id, command.signal_id)
     if hubs.add_event(context, hub.id, command.signal_id, command.payload).events == 1:
         asks.wake_hub(context, hub)

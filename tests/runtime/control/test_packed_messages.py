@@ -14,11 +14,14 @@ from raftoral import (
     InvalidInput,
     ReceiveSignal,
     Registry,
+    Subscribe,
+    Topic,
     Update,
     UpdateRefused,
     durable,
 )
 from raftoral.convert.tagged_encode import Writer
+from raftoral.registry.loader import Loader
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -102,3 +105,25 @@ async def test_a_long_message_is_still_validated():
             await node.update(run.id, "trim", Order(items=ORDER.items[:50]))
         await node.update(run.id, "trim", ORDER)
         assert await run.result() == 2 * 5_050
+
+
+ORDERED = Topic("ordered", Order)
+
+
+@durable
+def subscriber() -> Flow[int]:
+    yield from Subscribe(ORDERED, "k")
+    return len((yield from ReceiveSignal(ORDERED)).items)
+
+
+@in_virtual_time
+async def test_a_long_event_and_a_signal_with_start_stay_packed(monkeypatch):
+    """A wrong event is still refused."""
+    async with virtual_node(Registry.of(shop, subscriber, ORDERED)) as node:
+        with pytest.raises(InvalidInput, match="topic ordered takes Order"):
+            await node.publish(ORDERED, "k", ORDER.items)
+        monkeypatch.setattr(Loader, "checked_mail", None)
+        await node.publish(ORDERED, "k", ORDER)
+        assert await node.run(subscriber) == 100
+        await node.signal("new", "order", ORDER, start=shop)
+        assert await node.query("new", "order", consistent=True, returns=Order) == ORDER
