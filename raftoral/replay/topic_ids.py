@@ -65,7 +65,10 @@ def hub_id(topic: str, key: object) -> str:
 
 def is_hub_id(run_id: str) -> bool:
     """Return whether an id has the form that is reserved for hubs."""
-    return run_id.startswith(PREFIX) and ":" in run_id and "/" not in run_id
+    if not run_id.startswith(PREFIX):
+        return False
+    is_child, is_scheduled = "/" in run_id, "@" in workflow_of(run_id)
+    return ":" in run_id and not (is_child or is_scheduled)
 
 
 def is_hub(run_id: str, workflow: str) -> bool:

@@ -430,6 +430,8 @@ async def test_the_prefix_is_reserved():
             await node.start(ship, id=HUB)
         with pytest.raises(InvalidInput, match="with `publish`"):
             await node.start(MOVES)
+        with pytest.raises(InvalidInput, match="with `publish`"):
+            await node.put_schedule("hourly", workflow=MOVES, when="every 1h")
         await publish(node, 1)
         with pytest.raises(UsageError, match="with `publish`"):
             await node.signal(HUB, "event", 2)
@@ -449,6 +451,9 @@ def test_different_keys_have_different_valid_ids():
         len(each) <= 200 and each.isprintable() and topic_ids.is_hub_id(each) for each in ids
     )
     assert [*map(topic_ids.key_of, ids[:-2])] == keys[:-2]
+    assert not any(
+        map(topic_ids.is_hub_id, ("topic.daily@2027-01-01T09:00:00Z", "topic.a:b/0/c", "topic.7"))
+    )
     for key, text in ((7, "7"), (UUID(int=1), str(UUID(int=1))), (_Port.OSLO, "oslo")):
         assert topic_ids.hub_id("t", key) == f"topic.t:{text}"
 
