@@ -36,6 +36,8 @@ def page(browser):  # noqa: F811
     [
         ("signal ordering", "docs/reference/messages.html#signals"),  # another form of a word
         ("dependency injection xylophone", "docs/write/python.html#dependency-injection"),
+        ("run a task every hour", "docs/write/schedules.html"),
+        ("nightly job", "docs/write/schedules.html"),
         ("start_run", "docs/api/nodes.html#raftoral.Node.start_run"),
         ("<b>cancel</b> vs termin*", "docs/write/runs.html#cancel-vs-terminate"),
     ],
@@ -62,3 +64,14 @@ def test_an_earlier_address_leads_to_its_section(page, site, old, new):
     """Its page has moved, its heading has changed, or both."""
     page.goto(f"{site}docs/reference/{old}")
     page.wait_for_url(f"{site}docs/reference/{new}")
+
+
+def test_a_console_block_is_copied_without_prompts_and_output(page, site):
+    """So it can be pasted into a shell."""
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    page.goto(f"{site}docs/tutorial/tutorial.html")
+    block = page.locator(".language-console", has_text="pytest -q").first
+    block.get_by_role("button").click()
+    copied = page.evaluate("navigator.clipboard.readText()")
+    assert "pytest -q" in copied.splitlines()
+    assert "passed" not in copied

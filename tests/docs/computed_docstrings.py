@@ -9,7 +9,10 @@ class ComputedDocstrings(griffe.Extension):
     """Imports the classes that assign their `__doc__`."""
 
     def on_class_members(self, *, cls, agent, **_):
-        """Replace the docstring of such a class."""
-        if "__doc__" in cls.members:
-            text = inspect.getdoc(griffe.dynamic_import(cls.path))
-            cls.docstring = griffe.Docstring(text, parent=cls, parser=agent.docstring_parser)
+        """Replace the docstring of such a class, and add those that it assigns to its methods."""
+        if "__doc__" not in cls.members:
+            return
+        methods = [each for each in cls.members.values() if not each.is_alias and each.is_function]
+        for each in (cls, *(method for method in methods if not method.docstring)):
+            if text := inspect.getdoc(griffe.dynamic_import(each.path)):
+                each.docstring = griffe.Docstring(text, parent=each, parser=agent.docstring_parser)

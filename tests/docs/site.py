@@ -23,7 +23,7 @@ from raftoral.cli import root
 from raftoral.interface import canary_views, views, worker_views
 from raftoral.interface.operations import responses
 from raftoral.runtime.settings import SETTINGS
-from tests.docs import api_pages, moved
+from tests.docs import api_pages, moved, site_pages
 from tests.docs.check import ROOT
 from tests.packaging.dist import use_the_index
 
@@ -230,6 +230,7 @@ def main() -> int:
     for write in (types, http_api, commands, settings, rwf_codes):
         (source / "reference" / f"{write.__name__}.md").write_text("\n\n".join(write()) + "\n")
     prepare_pages(source)
+    site_pages.add_link_targets(ROOT, source)
     (source.parent / "zensical.toml").write_text(
         (ROOT / "docs/zensical.toml").read_text() + redirects()
     )
@@ -243,6 +244,9 @@ def main() -> int:
         shutil.copy(page, site / page.relative_to(source))
     nav = tomllib.loads((ROOT / "docs/zensical.toml").read_text())["project"]["nav"]
     (site / "llms.txt").write_text(llms_txt(nav, source))
+    site_pages.copy_only_commands(site)
+    if faults := [*site_pages.faults(site)]:
+        raise SystemExit("\n".join(faults))
     return 0
 
 

@@ -52,6 +52,8 @@ const FORMS = [
   ["discover", "discovery"],
   ["clean", "cleanup"],
 ];
+// Users name a rhythm, and not the feature.
+const RHYTHM = /\b(?:(?:every|each|once an?|once per|twice an?) (?:\d+ |few )?(?:minute|hour|night|morning|week|month|year|\w*day)s?|hourly|nightly|daily|weekly|monthly)\b/gi;
 const SYNONYM_WEIGHT = 0.4;
 const PREFIX_WEIGHT = 0.5;
 
@@ -137,7 +139,7 @@ function createSearch(items) {
   }
 
   return (query) => {
-    const words = lunr.tokenizer(query).filter(lunr.stopWordFilter).map(String);
+    const words = lunr.tokenizer(query.replace(RHYTHM, "schedule cron")).filter(lunr.stopWordFilter).map(String);
     const found = new Map();
     for (const word of words) {
       for (const [ref, score] of scoresOf(word)) {
