@@ -88,7 +88,7 @@ def test_a_crash_after_the_commit_leaves_one_payment_row(ledger, tmp_path, monke
 
 def test_the_claim_of_the_bad_version_moves_funds_once(ledger, tmp_path):
     """A large claim does not meet the bug."""
-    page = "docs/ship/bad-version-rwf.md"
+    page = "docs/ship/bad-version.md"
     registry = Registry.of(ledger.load(program_of(page))["move"])
     world = World(registry, definitions=[printed_rwf(page, "claim", tmp_path)], real=True)
     assert play(ledger, world, "claim", [5000], ("approved", {})) == ["hold 5000", "pay 4000"]

@@ -30,7 +30,7 @@ def test_a_pattern_pays_once(tmp_path, file, arguments, payment):
 
 def test_a_claim_that_is_cancelled_during_its_payout_recalls_it(tmp_path):
     """The response is lost. Without a compensation, the funds would be both paid and released."""
-    ledger, page = Ledger(tmp_path), "docs/ship/bad-version-rwf.md"
+    ledger, page = Ledger(tmp_path), "docs/ship/bad-version.md"
     names = ledger.load(program_of(page))
 
     def move(what, cents):

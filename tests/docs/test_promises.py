@@ -1,4 +1,4 @@
-"""Every sentence of promises.md names its tests in `promises.toml`, and has the figures of the source."""
+"""Every sentence of guarantees.md names its tests in `promises.toml`, and has the figures of the source."""
 
 import re
 import tomllib
@@ -30,7 +30,7 @@ def sentences_of(page):
 
 def test_every_sentence_has_an_entry_and_every_entry_a_sentence():
     """So a new promise needs a test."""
-    sentences, starts = sentences_of("docs/internals/promises.md"), tuple(INDEX["promises"])
+    sentences, starts = sentences_of("docs/reference/guarantees.md"), tuple(INDEX["promises"])
     assert [each for each in sentences if not each.startswith(starts)] == []
     assert [key for key in starts if sum(each.startswith(key) for each in sentences) != 1] == []
 
@@ -46,7 +46,7 @@ def test_every_named_test_exists():
 
 def test_the_figures_are_those_of_the_source():
     """Tests of the behaviour mostly use smaller limits. The page links to the reference for sizes."""
-    config, page = NodeConfig(), " ".join(sentences_of("docs/internals/promises.md"))
+    config, page = NodeConfig(), " ".join(sentences_of("docs/reference/guarantees.md"))
     value = f"at most {LARGE_BYTES_MAX // 2**20} MiB"
     history_size = f"{LARGE_HISTORY_BYTES_MAX // 2**20} MiB"
     history = f"a history {HISTORY_EVENTS_MAX:,} events or {history_size}"
