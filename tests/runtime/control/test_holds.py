@@ -7,7 +7,9 @@ import pytest
 from raftoral import InvalidInput, Queue, RunConflict, RunHeld, UsageError
 from raftoral.cli.deploy.canary import _row
 from raftoral.interface.explanations import resolve_commands
+from raftoral.owner import holds
 from raftoral.replay.history import StepResolved, decode
+from raftoral.runtime.visibility.lookup import Lookup
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.harness.runs.player import _key_ring
 from tests.runtime.control.asks import virtual
@@ -356,6 +358,27 @@ async def test_held_steps_are_shown_first_and_their_run_is_evicted():
         assert "r" in executor.evicted
         await node.resolve("r", first.path, "done", result={"what": "x"})
         assert await state(node) == "completed"
+
+
+@virtual
+async def test_a_verdict_does_not_visit_the_other_held_steps(monkeypatch):
+    """Neither for the run's view, nor for their declarations."""
+    async with serving(**{f"item{n}": "bug" for n in range(20)}) as node:
+        await node.start(many, 20, id="r")
+        assert await state(node) == "held"
+        visits, is_now_retried, standing = [], holds.is_now_retried, Lookup.standing
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                holds, "is_now_retried", lambda *given: visits.append(1) or is_now_retried(*given)
+            )
+            patch.setattr(
+                Lookup, "standing", lambda *given: visits.extend(found := standing(*given)) or found
+            )
+            for n in range(20):
+                await node.resolve("r", f"items[{n}]/item{n}", "done", result={"what": "x"})
+                await asyncio.sleep(1)
+        assert await state(node) == "completed"
+        assert len(visits) <= 2 * 20
 
 
 @pytest.mark.long
