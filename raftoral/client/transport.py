@@ -92,7 +92,7 @@ class HttpTransport:
             return op.result_of(from_plain(body, op.spec.response))
         return history_bytes.result_of(op, from_plain(body, HistoryBytes))
 
-    async def _short_body(self, op: Call, header: str) -> dict[str, Any]:
+    async def _short_body(self, op: Operation[Any], header: str) -> dict[str, Any]:
         """Like `_queued`, with a header that asks for a shorter response, which is returned as plain values."""
         slots = self.http.traffic().lanes[lane_of(op)]
         await slots.acquire()
