@@ -15,6 +15,6 @@ The modules of each item import only those of later items.
 - `context`, `reasons`: what a handler receives; the reasons of runs that commands read too.
 - `records/`, `cluster/`: stored runs and their indexes; the machine of group 0, and the planner.
 - `entry_format`: the format in which an entry was proposed.
-- `commands`, `events`: the input and the output of `apply`.
+- `commands`, `events`, `results`: the input and the output of `apply`.
 - `base`, `command_codec`, `keyspace`, `group_time`, `placement`: the interface, encodings, keys, time and hashing.
 """

@@ -14,7 +14,13 @@ from raftoral.errors import InvalidInput, UsageError
 from raftoral.machines import commands, outbox
 from raftoral.machines.asks import waiters
 from raftoral.machines.asks.waiters import Waiter
-from raftoral.machines.base import is_refused
+from raftoral.machines.base import (
+    is_refused,
+    ok_result,
+    refusal_code,
+    refusal_message,
+    refused_result,
+)
 from raftoral.machines.context import Refused, check_slot, unpack_value
 from raftoral.machines.records import purged_runs, runs
 from raftoral.machines.runs import mail
@@ -88,7 +94,7 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
         if not outbox.has_receipt(context.txn, group, ask.withdraws or number):
             raise
     if not outbox.record_receipt(context.txn, group, number):
-        return ["ok", "seen"]
+        return ok_result("seen")
     waiter = Waiter(
         ask.run_id, ask.verb, ask.id, ask.sender, ask.path, ask.encrypted, ask.withdraws or number
     )
@@ -105,13 +111,13 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
         _conclude(context, waiter, apply(context, ask.command))
     elif isinstance(command, _OF_TOPICS) and ask.verb == "signal":
         result = apply(context, ask.command)
-        if is_refused(result) and result[1] not in _TEMPORARY:
+        if is_refused(result) and refusal_code(result) not in _TEMPORARY:
             # Only this refusal parks the subscriber. Any other would fail it, and undo its saga.
-            result = ["refused", InvalidInput.code, result[2]]
+            result = refused_result(InvalidInput.code, refusal_message(result))
         _conclude(context, waiter, result)
     else:
         raise UsageError(f"this command delivers no {ask.verb}")
-    return ["ok", "asked"]
+    return ok_result("asked")
 
 
 def _follow_earlier(context: CommandContext, waiter: Waiter, apply: Apply) -> bool:
@@ -131,12 +137,12 @@ def _follow_earlier(context: CommandContext, waiter: Waiter, apply: Apply) -> bo
 def _conclude(context: CommandContext, waiter: Waiter, result: Result) -> None:
     """Reply to an ask or store its waiter, given the result of the command that delivered it."""
     if is_refused(result):
-        _, code, message = result
+        code, message = refusal_code(result), refusal_message(result)
         if code in _TEMPORARY or message.endswith(mail.MAILBOX_FULL):
             raise Refused("unavailable", message)
         waiters.fail(context, waiter, _ERROR_NAMES.get(code, "InvalidInput"), message)
     elif waiter.verb != "update":
-        if result[-1] == mail.AFTER_TIMER:
+        if mail.is_after_timer(result):
             mail.acknowledge_signal(context.txn, waiter.target, waiter.id)
         waiters.reply(context, waiter, True, _NONE)
     else:

@@ -20,12 +20,28 @@ PACED_BYTES: Final = 64 * 1024
 """A larger request, or a settlement with a larger event, waits for its turn; see `raftoral.groups.pacing`."""
 
 Result: TypeAlias = list[Any]
-"""The result of one command, as a plain record: ``["ok", ...]`` or ``["refused", code, message]``."""
+"""The result of one command, as the row that nodes send and store. Build and read it with the functions below.
+
+`raftoral.machines.results` names the values of the results that have more than one.
+"""
+
+_OK: Final = "ok"
+_REFUSED: Final = "refused"
+
+
+def ok_result(*values: Any) -> Result:
+    """Return the result of an accepted command."""
+    return [_OK, *values]
+
+
+def refused_result(code: str, message: str, *details: Any) -> Result:
+    """Return the result of a refused command. Code decides by ``code``; ``message`` is for people."""
+    return [_REFUSED, code, message, *details]
 
 
 def is_refused(result: Result) -> bool:
     """Return whether a command was refused."""
-    return bool(result[0] == "refused")
+    return bool(result[0] == _REFUSED)
 
 
 def value_of(result: Result) -> Any:
@@ -43,7 +59,7 @@ def refusal_message(result: Result) -> str:
     return str(result[2])
 
 
-STAGED: Final = ["ok", "staged"]
+STAGED: Final = ok_result("staged")
 """The result of a piece whose writes a later entry will soon delete, so that they are best left in memory."""
 
 Event: TypeAlias = Any

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
 from raftoral.codec import normalize_packed, pack_record, unpack_record
 from raftoral.errors import UsageError
-from raftoral.machines.base import is_refused, value_of
+from raftoral.machines.base import is_refused, refused_result, value_of
 from raftoral.machines.context import Refused
 from raftoral.machines.records.runs import START_DIGEST_LENGTH
 
@@ -97,7 +97,7 @@ def apply_once(
     try:
         result = change()
     except Refused as refused:  # Raised before anything is changed.
-        result = ["refused", refused.kind, str(refused)]
+        result = refused_result(refused.kind, str(refused))
     record = [digest, result, content] if command.compared else [digest, result]
     context.txn.put(key, pack_record([*results, record][-REQUESTS_KEPT:]))
     return result

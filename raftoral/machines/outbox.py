@@ -24,6 +24,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace
+from raftoral.machines.base import ok_result
 from raftoral.machines.context import CommandContext, Refused
 from raftoral.machines.events import OutboxGrew
 from raftoral.machines.records import runs
@@ -262,7 +263,7 @@ def acknowledge(context: CommandContext, command: commands.OutboxDone) -> list[A
             case _:
                 pass
         removed += 1
-    return ["ok", removed]
+    return ok_result(removed)
 
 
 def find(reader: Reader, number: int) -> Message | None:
@@ -350,7 +351,7 @@ def has_receipt(reader: Reader, group: int, number: int) -> bool:
 def advance_watermark(context: CommandContext, command: commands.Passed) -> list[Any]:
     """Advance another group's watermark."""
     _raise_watermark(context, command.group, command.low)
-    return ["ok"]
+    return ok_result()
 
 
 def _raise_watermark(context: CommandContext, group: int, low: int) -> None:

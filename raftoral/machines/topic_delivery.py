@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from raftoral.errors import UsageError
 from raftoral.machines import commands
 from raftoral.machines.asks import asks
+from raftoral.machines.base import ok_result
 from raftoral.machines.context import check_sealed, kept_packed, unpack_canonical
 from raftoral.machines.records import runs
 from raftoral.machines.runs import mail
@@ -45,7 +46,7 @@ def remove_subscriber(context: CommandContext, command: commands.RemoveSubscribe
     if (hub := runs.find(context.txn, command.run_id)) is not None:
         hubs.remove_subscriber(context.txn, command)
         asks.wake_hub(context, hub)
-    return ["ok", "unsubscribed"]
+    return ok_result("unsubscribed")
 
 
 def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Result:
@@ -54,8 +55,8 @@ def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Re
     run = runs.find(txn, run_id)
     if run is None or not subscriptions.has_token(txn, run_id, hub_id, command.token):
         subscriptions.tell_hub(context, commands.RemoveSubscriber(hub_id, run_id, command.token))
-        return ["ok", "unsubscribed"]
+        return ok_result("unsubscribed")
     if mail.SIGNAL.find(txn, run_id, command.event_id) is not None:
-        return ["ok", "seen"]
+        return ok_result("seen")
     mail.deliver_event(context, run, topic_ids.topic_of(hub_id), command.event_id, command.payload)
-    return ["ok", "delivered"]
+    return ok_result("delivered")

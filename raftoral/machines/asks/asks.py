@@ -17,6 +17,7 @@ from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace, outbox
 from raftoral.machines.asks import waiters
+from raftoral.machines.base import ok_result
 from raftoral.machines.context import Refused, is_too_large_for, unpack_value
 from raftoral.machines.events import Signalled
 from raftoral.machines.records import idle_runs, runs
@@ -211,7 +212,7 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
         or ask.value
         or (ask.id, ask.number) != (command.id, command.number)
     ):
-        return ["ok", "dropped"]
+        return ok_result("dropped")
     replied = ask._replace(ok=command.ok, value=command.value, outcome=command.outcome)
     if context.supports(commands.Piece.tag) and is_too_large_for(context.txn, run, command.value):
         failure = ["LimitExceeded", waiters.too_large_text(command.value, VALUE_BYTES_MAX), {}]
@@ -221,7 +222,7 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
         subscriptions.confirm(context.txn, run.id, ask.target, ask.number)
     idle_runs.wake(context.txn, run)
     context.events.append(Signalled(run.id, REPLY + command.path))
-    return ["ok", "told"]
+    return ok_result("told")
 
 
 def withdraw(context: CommandContext, run: Run, path: str) -> None:

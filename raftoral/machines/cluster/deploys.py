@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, cast
 
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.formats import supports
+from raftoral.machines import results
+from raftoral.machines.base import ok_result, refused_result
 from raftoral.machines.cluster import management
 from raftoral.machines.cluster.management import (
     Amended,
@@ -32,7 +34,7 @@ def accept_code(txn: Transaction, code: commands.AcceptCode) -> tuple[Result, Se
         accepted.add(txn, code.name, code.digest, code.node, record)
         source = accepted.Source(code.since, code.version, code.source, code.helpers)
         accepted.put_source(txn, code.name, source)
-    return ["ok"], ()
+    return ok_result(), ()
 
 
 def amend(
@@ -43,8 +45,8 @@ def amend(
     keep = supports(management.cluster_format(txn), "revisions")
     changed, refusal = catalog.amend(txn, definition, instead_of, keep=keep)
     if refusal:
-        return ["refused", "definition_refused", refusal], ()
-    return ["ok", changed, index], (Amended(definition),) if changed else ()
+        return refused_result("definition_refused", refusal), ()
+    return ok_result(*results.Deployment(changed, index)), (Amended(definition),) if changed else ()
 
 
 def _definition(data: bytes) -> Definition:
@@ -75,11 +77,11 @@ def deploy(
         standing = catalog.Standing(catalog.DRAFT if is_draft else catalog.ACTIVE, now)
     added, refusal = catalog.add(txn, definition, standing)
     if refusal:
-        return ["refused", "definition_refused", refusal], ()
+        return refused_result("definition_refused", refusal), ()
     if standing.state == catalog.ACTIVE:
         # It may have been deployed earlier as a draft, without code.
         catalog.enact(txn, definition.name, definition.version, now)
-    return ["ok", added, index], (Deployed(definition),) if added else ()
+    return ok_result(*results.Deployment(added, index)), (Deployed(definition),) if added else ()
 
 
 def deploy_all(
@@ -99,8 +101,10 @@ def deploy_all(
         command.checks,
     )
     if refusal:
-        return ["refused", "definition_refused", refusal], ()
-    return ["ok", [[each.name, each.version] for each in added], index], [*map(Deployed, added)]
+        return refused_result("definition_refused", refusal), ()
+    return ok_result(*results.Deployment([[each.name, each.version] for each in added], index)), [
+        *map(Deployed, added)
+    ]
 
 
 def set_standing(
@@ -114,4 +118,4 @@ def set_standing(
         state, now, command.by, command.note, command.percent, limit=command.limit or ()
     )
     refusal = catalog.set_state(txn, command.name, command.version, new)
-    return (["refused", "definition_refused", refusal] if refusal else ["ok"]), ()
+    return (refused_result("definition_refused", refusal) if refusal else ok_result()), ()

@@ -11,7 +11,7 @@ from raftoral.codec import pack_record
 from raftoral.errors import ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST
 from raftoral.machines import commands, group_time
-from raftoral.machines.base import Unreadable
+from raftoral.machines.base import Unreadable, ok_result, refused_result
 from raftoral.machines.cluster import (
     added_groups,
     deploys,
@@ -61,27 +61,27 @@ class Management:
                     return _form_cluster(txn, form)
                 case commands.SetReplicas(count):
                     _put_replicas(txn, count)
-                    return ["ok"], (TopologyChanged(),)
+                    return ok_result(), (TopologyChanged(),)
                 case commands.AddGroups(count):
                     return membership.add_groups(txn, count)
                 case commands.KnowsGroups(node_id, count):
                     added_groups.add_aware(txn, node_id, count)
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.Sealed(count):
                     added_groups.finish(txn, count)
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.Promoted(group, node_id):
                     if management.incoming_node(txn, group) == node_id:
                         txn.delete(b"i/" + group.to_bytes(4, "big"))
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.SetTimeBack(to):
                     if by := group_time.set_back(txn, to):
                         tokens.set_back(txn, to - dev_clock.offset(txn), by)
                         catalog.set_back(txn, to, by)
-                    return ["ok", by], ()
+                    return ok_result(by), ()
                 case commands.AdvanceClock() as advance:
                     dev_clock.advance(txn, advance, len([*management.nodes(txn)]))
-                    return ["ok"], (ClockAdvanced(),)
+                    return ok_result(), (ClockAdvanced(),)
                 case commands.UseFormat() as use:
                     return _use_format(txn, use)
                 case commands.AddNode() as add:
@@ -107,7 +107,7 @@ class Management:
                         ABSENT,
                         pack_record(sorted({*absent}.intersection(management.may_vote(txn)))),
                     )
-                    return ["ok"], (TopologyChanged(),)
+                    return ok_result(), (TopologyChanged(),)
                 case commands.ForgetNode(node_id):
                     return membership.forget_node(txn, node_id)
                 case commands.DeployVersion(definition):
@@ -120,50 +120,50 @@ class Management:
                     return deploys.set_standing(txn, now, new)
                 case commands.RollBack(name, version, since, bad, total):
                     seen = Outcomes(bad, total)
-                    return ["ok", catalog.roll_back(txn, name, version, since, seen, now)], ()
+                    return ok_result(catalog.roll_back(txn, name, version, since, seen, now)), ()
                 case commands.Enact(name, version):
                     catalog.enact(txn, name, version, now)
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.AcceptCode() as accept:
                     return deploys.accept_code(txn, accept)
                 case commands.RecordNames(groups, workflows, enums):
                     names.record(txn, groups, dict(zip(workflows, enums, strict=False)))
-                    return ["ok"], (TopologyChanged(),)
+                    return ok_result(), (TopologyChanged(),)
                 case commands.SetOffers() as offered:
                     if management.node(txn, offered.node) is not None:
                         offers.set_for_node(txn, offered)
-                    return ["ok"], (TopologyChanged(),)
+                    return ok_result(), (TopologyChanged(),)
                 case commands.AddOffers() as added:
                     offers.add_for_workers(txn, added)
-                    return ["ok"], (TopologyChanged(),)
+                    return ok_result(), (TopologyChanged(),)
                 case commands.ForgetOffers(name):
                     offers.forget_for_workers(txn, name)
-                    return ["ok"], (TopologyChanged(),)
+                    return ok_result(), (TopologyChanged(),)
                 case commands.MarkOutboxes() as marked:
                     worker_outboxes.mark(txn, marked)
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.Reopen():
                     reopening.reopen(txn, now)
                     outbox_claims.release_all(txn)
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.ClaimOutbox() as claimed:
                     outbox_claims.claim(txn, claimed)
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.AddToken() as token:
                     tokens.add(txn, now - dev_clock.offset(txn), token)
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.UseCodec(mark):
                     if management.codec_mark(txn) not in (b"", mark):
                         why = "this cluster uses different encryption keys; start the node with its key file"
-                        return ["refused", "codec_failed", why], ()
+                        return refused_result("codec_failed", why), ()
                     txn.put(CODEC, mark)
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.ReportKeys() as report:
                     encryption_keys.report(txn, report, management.node_ids(txn, b"n/"))
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.Revoke() as revoked:
                     tokens.revoke(txn, revoked)
-                    return ["ok"], ()
+                    return ok_result(), ()
                 case commands.Legacy(inner) if stored := txn.get(FORMAT):
                     # A migrated entry must apply as in release 0.1.0, which matches the first format.
                     txn.delete(FORMAT)
@@ -171,11 +171,11 @@ class Management:
                     txn.put(FORMAT, stored)
                     return outcome
                 case other:
-                    return ["refused", "usage", f"group 0 knows no `{other.tag}`"], ()
+                    return refused_result("usage", f"group 0 knows no `{other.tag}`"), ()
         except UsageError as error:
-            return ["refused", error.code, str(error)], ()
+            return refused_result(error.code, str(error)), ()
         except ReleaseTooOld as error:
-            return ["refused", error.code, str(error)], (Unreadable(str(error)),)
+            return refused_result(error.code, str(error)), (Unreadable(str(error)),)
 
     def clock(self, reader: Reader) -> Millis:
         """Return the timestamp of the last applied entry."""
@@ -187,7 +187,7 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
     formed = management.cluster(txn)
     if formed is not None:
         if count in management.group_counts(txn):
-            return ["ok", formed[0]], ()
+            return ok_result(formed[0]), ()
         raise UsageError(
             f"this cluster has {len(management.groups(txn))} execution groups, and --groups cannot change that to "
             f"{count}; omit it. `raftoral groups --grow-to N` adds groups"
@@ -200,7 +200,7 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
     txn.put(CLUSTER, pack_record([name, count]))
     for group in range(1, count + 1):
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record([]))
-    return ["ok", name], (TopologyChanged(),)
+    return ok_result(name), (TopologyChanged(),)
 
 
 def _put_replicas(txn: Transaction, count: int) -> None:
@@ -216,9 +216,9 @@ def _use_format(txn: Transaction, command: commands.UseFormat) -> tuple[Result, 
     if command.format > NEWEST:
         raise ReleaseTooOld(f"a switch to the format of release {command.release}")
     if not {each.id for each in management.nodes(txn)} <= {*command.nodes}:
-        return ["refused", "stale", "another node has joined in the meantime; try again"], ()
+        return refused_result("stale", "another node has joined in the meantime; try again"), ()
     _put_format(txn, command.format)
-    return ["ok"], (TopologyChanged(),)
+    return ok_result(), (TopologyChanged(),)
 
 
 def _put_format(txn: Transaction, number: int) -> None:

@@ -21,6 +21,7 @@ from raftoral.codec import pack_record
 from raftoral.errors import UsageError
 from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, NodeId
+from raftoral.machines.base import ok_result, refused_result
 from raftoral.machines.cluster import (
     added_groups,
     dev_clock,
@@ -49,7 +50,7 @@ def add_groups(txn: Transaction, count: int) -> tuple[Result, Sequence[Event]]:
     management.check_growth(txn, count)
     targets = management.groups(txn)
     if not (added := [*map(GroupId, range(len(targets) + 1, count + 1))]):
-        return ["ok"], ()
+        return ok_result(), ()
     empty: dict[GroupId, list[NodeId]] = {group: [] for group in added}
     filled = management.fill_vacancies(
         txn, empty | targets, management.may_vote(txn), management.replicas(txn)
@@ -59,7 +60,7 @@ def add_groups(txn: Transaction, count: int) -> tuple[Result, Sequence[Event]]:
     added_groups.add(txn, voters)
     for node_id in sorted({*management.staying_nodes(txn)}.difference(management.may_vote(txn))):
         _assign_learner_groups(txn, node_id, added)
-    return ["ok"], (TopologyChanged(),)
+    return ok_result(), (TopologyChanged(),)
 
 
 def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequence[Event]]:
@@ -74,7 +75,7 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
                 f"the node of this data folder, {node_id}, was removed from the cluster; start with "
                 "an empty --data folder to join as a new node"
             )
-        return ["ok", node_id], ()
+        return ok_result(node_id), ()
     if len(command.name) > NAME_LENGTH_MAX or len(command.address) > NAME_LENGTH_MAX:
         raise UsageError(f"a node's name and address have at most {NAME_LENGTH_MAX} characters")
     present = list(management.nodes(txn))
@@ -114,7 +115,7 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
                 txn, management.groups(txn), [new_id], management.replicas(txn)
             ),
         )
-    return ["ok", new_id], (TopologyChanged(),)
+    return ok_result(new_id), (TopologyChanged(),)
 
 
 def _check_name_is_free(
@@ -229,7 +230,7 @@ def move_node(txn: Transaction, command: commands.MoveNode) -> tuple[Result, Seq
     if existing is None:
         raise UsageError(f"no node {command.node} is in the cluster")
     _put_node(txn, replace(existing, address=command.address, http=command.http))
-    return ["ok"], (TopologyChanged(),)
+    return ok_result(), (TopologyChanged(),)
 
 
 def set_zone(txn: Transaction, node_id: NodeId, zone: str) -> tuple[Result, Sequence[Event]]:
@@ -240,7 +241,7 @@ def set_zone(txn: Transaction, node_id: NodeId, zone: str) -> tuple[Result, Sequ
     if len(zone) > NAME_LENGTH_MAX:
         raise UsageError(f"a zone's name has at most {NAME_LENGTH_MAX} characters")
     _put_node(txn, replace(existing, zone=zone))
-    return ["ok"], (TopologyChanged(),)
+    return ok_result(), (TopologyChanged(),)
 
 
 def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Sequence[Event]]:
@@ -257,14 +258,14 @@ def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Se
     may_leave = move.out in members if move.out else management.may_grow(txn, members)
     may_join = free if move.into else management.may_shrink(txn, members)
     if not may_leave or not may_join or is_changing:
-        return ["refused", "stale", f"group {move.group} has changed, or is changing"], ()
+        return refused_result("stale", f"group {move.group} has changed, or is changing"), ()
     after = [each for each in (*members, move.into) if each not in (move.out, NO_NODE)]
     _put_groups(txn, {move.group: after})
     if move.out:
         _add_member(txn, b"o/", move.group, move.out)
     else:
         txn.put(b"i/" + move.group.to_bytes(4, "big"), pack_record([move.into]))
-    return ["ok"], (TopologyChanged(),)
+    return ok_result(), (TopologyChanged(),)
 
 
 def change_seat(txn: Transaction, seat: commands.Seat) -> tuple[Result, Sequence[Event]]:
@@ -278,14 +279,14 @@ def change_seat(txn: Transaction, seat: commands.Seat) -> tuple[Result, Sequence
     else:
         is_allowed = (group, node_id) in management.seats(txn)
     if not is_allowed:
-        return ["refused", "stale", f"group {group} has changed, or is changing"], ()
+        return refused_result("stale", f"group {group} has changed, or is changing"), ()
     if seat.takes:
         _add_member(txn, b"l/", group, node_id)
         txn.put(b"i/" + group.to_bytes(4, "big"), pack_record([node_id]))
     else:
         _end_seat(txn, group, node_id)
         _add_member(txn, b"o/", group, node_id)
-    return ["ok"], (TopologyChanged(),)
+    return ok_result(), (TopologyChanged(),)
 
 
 def _end_seat(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
@@ -299,14 +300,12 @@ def record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, S
     """Record that a moved-out node has deleted its data of a group, so that it may rejoin."""
     reported = management.last_placement(txn, command.group)
     if reported is None or reported.log_index != command.index or command.node in reported.members:
-        return [
-            "refused",
-            "stale",
-            f"group {command.group} has since reported different members",
-        ], ()
+        return refused_result(
+            "stale", f"group {command.group} has since reported different members"
+        ), ()
     if command.node in management.moved_out_nodes(txn, command.group):
         _forget_member(txn, command.group, command.node)
-    return ["ok"], ()
+    return ok_result(), ()
 
 
 def _forget_member(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
@@ -318,12 +317,12 @@ def _forget_member(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
 def remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result, Sequence[Event]]:
     """Mark a node as leaving, and assign its replicas to other nodes."""
     if management.is_gone(txn, command.node):
-        return ["ok", "gone"], ()
+        return ok_result("gone"), ()
     if management.node(txn, command.node) is None:
         raise UsageError(f"no node {command.node} is in the cluster; `raftoral nodes` lists them")
     if command.node in management.leaving_nodes(txn):
         _set_grace(txn, command)
-        return ["ok", "leaving"], ()
+        return ok_result("leaving"), ()
     if management.may_vote(txn) == [command.node]:
         last = "that stays" if management.staying_nodes(txn) == [command.node] else "that votes"
         raise UsageError(
@@ -335,7 +334,7 @@ def remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result,
     _put_groups(txn, after)
     _mark_as_leaving(txn, command.node)
     _set_grace(txn, command)
-    return ["ok", "leaving"], (TopologyChanged(),)
+    return ok_result("leaving"), (TopologyChanged(),)
 
 
 def _set_grace(txn: Transaction, command: commands.RemoveNode) -> None:
@@ -347,7 +346,7 @@ def fill_groups(txn: Transaction, living: list[NodeId]) -> tuple[Result, Sequenc
     """Fill the vacancies of all groups from the ``living`` nodes."""
     before, after = management.groups(txn), management.voters_after_refill(txn, living)
     _put_groups(txn, after)
-    return ["ok"], (TopologyChanged(),) if after != before else ()
+    return ok_result(), (TopologyChanged(),) if after != before else ()
 
 
 def record_placement(txn: Transaction, command: commands.Placed) -> tuple[Result, Sequence[Event]]:
@@ -356,16 +355,16 @@ def record_placement(txn: Transaction, command: commands.Placed) -> tuple[Result
         raise UsageError(f"no execution group {command.group} is in the cluster")
     reported = management.last_placement(txn, command.group)
     if reported is not None and command.index <= reported.log_index:
-        return ["refused", "stale", "a newer report of the members is stored"], ()
+        return refused_result("stale", "a newer report of the members is stored"), ()
     record = pack_record([command.index, sorted(set(command.members))])
     txn.put(b"a/" + command.group.to_bytes(4, "big"), record)
-    return ["ok"], ()
+    return ok_result(), ()
 
 
 def forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Event]]:
     """Move a leaving node to the departed nodes, once no execution group has it as a member."""
     if management.is_gone(txn, node_id):
-        return ["ok"], ()
+        return ok_result(), ()
     key = node_id.to_bytes(4, "big")
     record = txn.get(b"n/" + key)
     if (
@@ -373,7 +372,7 @@ def forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Eve
         or node_id not in management.leaving_nodes(txn)
         or management.is_placed(txn, node_id)
     ):
-        return ["refused", "stale", f"node {node_id} is still in a group, or is not leaving"], ()
+        return refused_result("stale", f"node {node_id} is still in a group, or is not leaving"), ()
     txn.put(b"x/" + key, record)
     txn.delete(b"n/" + key)
     txn.delete(b"q/" + key)
@@ -381,4 +380,4 @@ def forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Eve
         _forget_member(txn, group, node_id)
     accepted.forget_node(txn, node_id)
     offers.forget_node(txn, node_id)
-    return ["ok"], (TopologyChanged(), NodeForgotten(node_id))
+    return ok_result(), (TopologyChanged(), NodeForgotten(node_id))

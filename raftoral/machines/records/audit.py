@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import group_time, keyspace
+from raftoral.machines.base import ok_result
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
@@ -25,7 +26,7 @@ ENTRIES_MAX: Final = 32
 def keep_owners(context: CommandContext, _command: object) -> Result:
     """Start recording the owners of runs."""
     context.txn.put(KEEPS_OWNERS, b"\1")
-    return ["ok"]
+    return ok_result()
 
 
 def owner_history(reader: Reader, run: Run) -> list[Any]:

@@ -20,6 +20,7 @@ from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Millis, Position, RunId
 from raftoral.machines import keyspace
 from raftoral.machines.asks import asks
+from raftoral.machines.base import ok_result, refused_result
 from raftoral.machines.children import children
 from raftoral.machines.context import (
     Refused,
@@ -284,14 +285,14 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
     """
     run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch:
-        return ["refused", "stale", "the run has another owner"]
+        return refused_result("stale", "the run has another owner")
     if (
         run.retried
         and not command.abandoned
         and children.start_withheld(context, run, command.path)
     ):
         context.events.append(CallbackMarked(run.id, command.path))
-        return ["ok", "marked"]
+        return ok_result("marked")
     if (
         run.retried
         and not command.abandoned
@@ -303,7 +304,7 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
     record = find(context.txn, run.id, command.path)
     old, new = (b"", ABANDONED) if command.abandoned else (ABANDONED, b"")
     if record is None or record.outcome != old:
-        return ["ok", "unchanged"]
+        return ok_result("unchanged")
     # Heartbeats are refused while it is marked, so that time does not count as silence.
     _mark(
         context.txn,
@@ -312,7 +313,7 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
         replace(record, outcome=new, beaten_at=context.time_of(run)),
     )
     context.events.append(CallbackMarked(run.id, command.path))
-    return ["ok", "marked"]
+    return ok_result("marked")
 
 
 # ------------------------------------------------------------------ commands from the token's holder
@@ -342,13 +343,13 @@ def complete_step(
     except CorruptionError:
         raise UsageError("a failure must be a list of a name, a message and a map") from None
     if record.outcome and record.outcome == _digest(ok, value):
-        return ["ok", "seen"]
+        return ok_result("seen")
     _check_pending(context.txn, run, path, record)
     if (outcome := _before_retry(context.txn, run, path, record.token)) and outcome.is_withheld:
         raise _not_reached(run, path)
     record_completed(context.txn, run, event)
     append_arrival(context, run, run, event)
-    return ["ok", "completed"]
+    return ok_result("completed")
 
 
 def heartbeat(context: CommandContext, command: commands.BeatCallback) -> Result:
@@ -356,7 +357,7 @@ def heartbeat(context: CommandContext, command: commands.BeatCallback) -> Result
     run, path, record = _find_by_token(context, command.token)
     _check_pending(context.txn, run, path, record)
     _put(context.txn, run.id, path, replace(record, beaten_at=context.time_of(run)))
-    return ["ok", "beaten"]
+    return ok_result("beaten")
 
 
 def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:

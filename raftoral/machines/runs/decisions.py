@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.machines.base import ok_result
 from raftoral.machines.context import Refused, get_run
 from raftoral.machines.records import approvals
 from raftoral.machines.runs import callbacks
@@ -22,7 +23,7 @@ def decide(context: CommandContext, command: Decide) -> Result:
     known = approvals.find(context.txn, run.id, command.approval)
     # The last digest lacks the classes, which may be all that tells an acceptance from a rejection.
     if known is not None and not {*known.digests}.isdisjoint(command.digests[:2]):
-        return ["ok", "seen"]
+        return ok_result("seen")
     record = find_open(context.txn, run.id, command.approval)
     # After a cancellation, only a new replay shows whether the code still waits.
     if not command.value or command.saw_cancel != run.cancel_asked:
@@ -34,7 +35,7 @@ def decide(context: CommandContext, command: Decide) -> Result:
     )
     decided = record._replace(state=approvals.DECIDED, by=command.by, digests=command.digests)
     approvals.put(context.txn, run.id, decided)
-    return ["ok", "decided"]
+    return ok_result("decided")
 
 
 def find_open(reader: Reader, run_id: RunId, tag: str) -> approvals.Record:

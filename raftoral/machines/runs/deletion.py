@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import InvalidInput, RunConflict, UnknownRun, UsageError
 from raftoral.ids import Index, RunId
-from raftoral.machines import commands, deduplication, keyspace, outbox
+from raftoral.machines import commands, deduplication, keyspace, outbox, results
+from raftoral.machines.base import ok_result
 from raftoral.machines.context import Refused, check_slot
 from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.records import generation_counters, notes, purged_runs, runs
@@ -202,7 +203,7 @@ def lock(context: CommandContext, command: commands.LockFamily) -> Result:
         notes.put(context.txn, name, 0, retention.age(context) + LOCK_MS)
     else:
         notes.drop(context.txn, name)
-    return ["ok"]
+    return ok_result()
 
 
 def check_unlocked(reader: Reader, run_id: RunId) -> None:
@@ -227,7 +228,7 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
             raise Refused("run_conflict", f"run {run_id} was retried or started again just now")
         hubs.check_no_subscribers(txn, run_id)
         if budget <= 0:
-            return ["ok", UNFINISHED, 0]
+            return ok_result(*results.Deleted(UNFINISHED, 0))
         until = retention.age(context) + RECEIPT_MS
         if run is not None:
             retention.delete_now(context, run, budget)
@@ -239,7 +240,7 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
             rest = commands.DeleteDescendants(run_id, Index(index), group=next(groups))
             outbox.post(context, Say(descendant, rest.encode()))
     state = UNFINISHED if retention.is_being_removed(txn, run_id) else DONE
-    return ["ok", state, command.runs if earlier is None else earlier.number]
+    return ok_result(*results.Deleted(state, command.runs if earlier is None else earlier.number))
 
 
 def delete_descendants(context: CommandContext, command: commands.DeleteDescendants) -> Result:
@@ -259,9 +260,9 @@ def delete_descendants(context: CommandContext, command: commands.DeleteDescenda
         budget -= retention.delete_now(context, run, budget) if is_due else 1
     if budget <= 0 and here:
         outbox.post(context, Say(here, replace(command, after=after).encode()))
-        return ["ok", UNFINISHED]
+        return ok_result(UNFINISHED)
     notes.drop(txn, notes.lock(run_id))
-    return ["ok", DONE]
+    return ok_result(DONE)
 
 
 def _is_as_surveyed(run: Run, index: Index) -> bool:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.codec import normalize_packed
 from raftoral.ids import Millis, RunId
 from raftoral.machines import keyspace, outbox
+from raftoral.machines.base import ok_result
 from raftoral.machines.records import counters, parent_index, runs, search
 from raftoral.replay import topic_ids
 
@@ -159,7 +160,7 @@ def count_runs(context: CommandContext, command: CountRuns) -> Result:
     if context.supports("parent_index"):
         for run in _next_batch(txn, parent_index.CURSOR, limit):
             parent_index.update(txn, run, None)
-    return ["ok"]
+    return ok_result()
 
 
 def _next_batch(txn: Transaction, cursor_key: bytes, limit: int) -> Iterator[Run]:

@@ -33,8 +33,9 @@ from raftoral.codec import (
     unpack_unless_long,
 )
 from raftoral.errors import UsageError
-from raftoral.machines import keyspace
+from raftoral.machines import keyspace, results
 from raftoral.machines.asks import waiters
+from raftoral.machines.base import ok_result, refused_result
 from raftoral.machines.context import (
     Refused,
     check_sealed,
@@ -157,14 +158,27 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
         _check_name(run, SIGNAL, command.signal_id, seen, command.name)
         if is_late(context.txn, run, command.signal_id):
             raise Refused("run_ended", late_message(run.id, command.name))
-        return ["ok", "seen", AFTER_TIMER] if seen.after_timer and run.live else ["ok", "seen"]
+        return (
+            ok_result(*results.Signaled("seen", AFTER_TIMER))
+            if seen.after_timer and run.live
+            else ok_result("seen")
+        )
     seen = _MessageRecord(command.name, 0, sent_at=command.sent_at)
     if command.ordered:
         seen = seen._replace(log_index=context.index)
         if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
             seen = seen._replace(after_timer=(run.generation, run.length))
     _deliver(context, run, SIGNAL, seen, command.signal_id, command.payload)
-    return ["ok", "delivered", AFTER_TIMER] if seen.after_timer else ["ok", "delivered"]
+    return (
+        ok_result(*results.Signaled("delivered", AFTER_TIMER))
+        if seen.after_timer
+        else ok_result("delivered")
+    )
+
+
+def is_after_timer(result: Result) -> bool:
+    """Return whether an accepted signal arrived just after a timer had fired."""
+    return results.read(results.Signaled, result).timing == AFTER_TIMER
 
 
 def is_duplicate_with_start(reader: Reader, run: Run, command: commands.SignalWithStart) -> bool:
@@ -237,7 +251,7 @@ def update(context: CommandContext, command: commands.Update) -> Result:
                 log_index=context.index, digests=_payload_digests(context, command)
             )
         _deliver(context, run, UPDATE, seen, command.update_id, command.payload)
-        return ["ok", "delivered"]
+        return ok_result("delivered")
     _check_same_update(context, run, seen, command)
     if seen.outlived:
         raise Refused("run_ended", outlived_message(run.id, command.update_id))
@@ -246,12 +260,16 @@ def update(context: CommandContext, command: commands.Update) -> Result:
         is_accepted, data = response
         # A result must fit into one frame, so the caller reads a large response from the state.
         is_large = len(data) > EVENT_BYTES_MAX
-        return ["ok", "seen"] if is_large else ["ok", "answered", is_accepted, data]
+        return (
+            ok_result("seen")
+            if is_large
+            else ok_result(*results.Updated("answered", is_accepted, data))
+        )
     if seen.unanswered:
-        return ["ok", "unanswered", unanswered_message(run.id, command.update_id, seen)]
+        return ok_result("unanswered", unanswered_message(run.id, command.update_id, seen))
     if not run.live:
         raise Refused("run_ended", f"run {run.id} has ended without answering this update")
-    return ["ok", "seen"]
+    return ok_result("seen")
 
 
 def is_duplicate_update_with_start(
@@ -473,17 +491,17 @@ def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
     """Move a signal that the code cannot accept out of its mailbox, so that the run can receive the next one."""
     run = get_run(context, command.run_id)
     if not run.live or run.epoch != command.epoch:
-        return ["refused", "stale", "the run has another owner"]
+        return refused_result("stale", "the run has another owner")
     seen = context.txn.get(SIGNAL.seen_key(run.id, command.signal_id))
     name, number = ("", 0) if seen is None else unpack_record(seen)[:2]
     key = SIGNAL.mail_key(run.id, name, number)
     waiting = context.txn.get(key)
     if waiting is None or unpack_record(waiting)[0] != command.signal_id:
-        return ["ok", "taken"]
+        return ok_result("taken")
     _move_aside(context, run, name, number, command.reason)
     text = f"signal {name} ({command.signal_id}) is invalid and was set aside"
     context.events += [Warned(run.id, text, detail=command.reason), Signalled(run.id, name)]
-    return ["ok", "aside"]
+    return ok_result("aside")
 
 
 def _move_aside(context: CommandContext, run: Run, name: str, number: int, reason: str) -> None:

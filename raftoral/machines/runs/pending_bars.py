@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import RunId
 from raftoral.machines import keyspace
+from raftoral.machines.base import ok_result
 from raftoral.machines.events import BarPending
 from raftoral.machines.records import runs
 
@@ -44,13 +45,13 @@ def add(context: CommandContext, command: commands.AddPendingBar) -> Result:
     if run is not None and run.generation == command.generation and context.txn.get(key) is None:
         context.txn.put(key, pack_record((run.id, run.encode(), command.path, command.keys)))
         context.events.append(BarPending())
-    return ["ok"]
+    return ok_result()
 
 
 def remove(context: CommandContext, command: commands.RemovePendingBar) -> Result:
     """Delete a step's record, if it has one."""
     context.txn.delete(key_of(command.run_id, command.generation, command.path))
-    return ["ok"]
+    return ok_result()
 
 
 def scan(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import Millis, RunId
 from raftoral.machines import group_time, keyspace, outbox
+from raftoral.machines.base import ok_result
 from raftoral.machines.children import lineage
 from raftoral.machines.children.children import parent_of
 from raftoral.machines.context import Refused
@@ -103,7 +104,7 @@ def retain(context: CommandContext, command: commands.Retain) -> Result:
             retention = max(retention, run.retention)  # A run outlives its earlier generations.
         runs.remove(txn, run)
         runs.put(txn, run._replace(retention=retention, id_retention=command.id_retention), None)
-    return ["ok", len(keys)]
+    return ok_result(len(keys))
 
 
 def with_retention(context: CommandContext, run: Run, history: Millis, id_: Millis) -> Run:
@@ -155,7 +156,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     budget -= notes.drop_expired(context.txn, now, max(budget, 0))
     budget -= staged_forks.drop_expired(context.txn, now, max(budget, 0))
     budget -= pieces.drop_expired(context.txn, now)
-    return ["ok", command.limit - budget]
+    return ok_result(command.limit - budget)
 
 
 def _postpone(txn: Transaction, run: Run, now: Millis) -> None:
@@ -203,7 +204,7 @@ def due_children(
 def record_survey(context: CommandContext, command: commands.SurveyedCounters) -> Result:
     """Drop the generation counters that no descendant needs any more."""
     generation_counters.record_survey(context.txn, command, age(context))
-    return ["ok"]
+    return ok_result()
 
 
 def is_valid_expiry(reader: Reader, due: Millis, generation: int, run_id: RunId) -> bool:

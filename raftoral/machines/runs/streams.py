@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.codec import VALUE_BYTES_MAX, pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace
+from raftoral.machines.base import ok_result, refused_result
 from raftoral.machines.context import check_sealed, unpack_value
 from raftoral.machines.events import Emitted
 from raftoral.machines.records import runs
@@ -59,10 +60,10 @@ def append(context: CommandContext, command: commands.Emit) -> Result:
         raise UsageError(f"a batch counts items, and has at most {STORED_BATCH_BYTES_MAX:,} bytes")
     run = runs.find(txn, command.run_id)
     if run is None or not run.live or not run.owner or run.epoch != command.epoch:
-        return ["refused", "stale", "the run has ended, or has another owner"]
+        return refused_result("stale", "the run has ended, or has another owner")
     head = head_of(txn, run.id)
     if head.end != command.base:
-        return ["refused", "stale", "the stream has another length"]
+        return refused_result("stale", "the stream has another length")
     head = head._replace(created=head.created or context.index, end=end)
     if command.batch:
         if run.encrypted:
@@ -73,7 +74,7 @@ def append(context: CommandContext, command: commands.Emit) -> Result:
         txn.put(key, command.batch)
         context.events.append(Emitted(run.id))
     txn.put(keyspace.stream_key(run.id), pack_record(head))
-    return ["ok", end]
+    return ok_result(end)
 
 
 def _trim(txn: Transaction, run_id: RunId, head: Head) -> Head:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, get_args
 
 from raftoral.errors import UsageError
 from raftoral.machines import deduplication, keyspace
-from raftoral.machines.base import is_refused, refusal_code, refusal_message
+from raftoral.machines.base import is_refused, ok_result, refusal_code, refusal_message
 from raftoral.machines.context import Refused, check_size_for, get_run, unpack_canonical
 from raftoral.machines.events import Parked
 from raftoral.machines.records import held_steps, runs
@@ -70,7 +70,7 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     if may_raise and (capacity := capacity_for_parts(context.txn, run)) > run.capacity:
         event, resolved = event._replace(capacity=capacity), resolved._replace(capacity=capacity)
     append_arrival(context, run, resolved, event)
-    return ["ok", "resolved"]
+    return ok_result("resolved")
 
 
 def _close(context: CommandContext, run: Run, hold: held_steps.Hold, verdict: str) -> Result:
@@ -87,7 +87,7 @@ def _close(context: CommandContext, run: Run, hold: held_steps.Hold, verdict: st
     closed = held_steps.remove(context.txn, run, hold)
     runs.put(context.txn, closed, run)
     context.events.append(Parked(closed))  # Its owner needs the new record.
-    return ["ok", "closed"]
+    return ok_result("closed")
 
 
 def _is_as_checked(context: CommandContext, run: Run, command: ResolveStep) -> bool:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import DECODE_ERRORS, normalize_packed, pack, pack_record
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Millis, Position
-from raftoral.machines import commands
+from raftoral.machines import commands, results
+from raftoral.machines.base import ok_result
 from raftoral.machines.context import Refused, check_slot
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import generation_counters, purged_runs, runs, search, staged_forks
@@ -72,7 +73,7 @@ def stage(context: CommandContext, command: commands.StageFork) -> Result:
     """Store a part of a large fork."""
     _check_digest(command.digest)
     staged_forks.put(context.txn, command, retention.age(context))
-    return ["ok"]
+    return ok_result()
 
 
 def _check_digest(digest: bytes) -> None:
@@ -114,7 +115,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         same = (source, command.name, command.version)
         if (existing.source, existing.name, existing.version) != same:
             raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
-        return ["ok", "joined", existing.version]
+        return ok_result(*results.Started("joined", existing.version))
     check_capacity(context.txn)
     if context.now + command.ahead > history.DUE_MAX:
         raise UsageError("the time of a fork must be before the year 10000")
@@ -177,7 +178,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     renewed_keys.store(context, run.id, command.renewed_keys)
     generations.rebuild(context, run, events)
     generations.store_history(context, None, run, events, times, originals)
-    return ["ok", "started", run.version]
+    return ok_result(*results.Started("started", run.version))
 
 
 def _decode_prefix(command: commands.Adopt) -> list[Event]:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.errors import InvalidInput, UnknownDefinition, UsageError
 from raftoral.ids import Index, Version
 from raftoral.machines import commands
+from raftoral.machines.base import ok_result
 from raftoral.machines.context import check_sealed, unpack_value
 from raftoral.machines.events import AlarmSet, RunCreated
 from raftoral.machines.queues import queued_runs
@@ -79,12 +80,12 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
     old = runs.find(context.txn, accepted.run_id)
     is_waiting = old is not None and old.live and old.unstarted and old.paused is None
     if old is None or not is_waiting or old.generation != command.generation:
-        return ["ok", "dropped"]
+        return ok_result("dropped")
     request = start_requests.get(context.txn, old.id)
     if accepted.refusal:
         parked = start_requests.park(context.txn, old, replace(request, refusal=accepted.refusal))
         runs.put(context.txn, parked, old)
-        return ["ok", "parked"]
+        return ok_result("parked")
 
     given = unpack_value(accepted.input)
     check_sealed(old, given)
@@ -114,4 +115,4 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
     if run.alarm:
         context.events.append(AlarmSet())
     context.events.append(RunCreated(run, events[0]))
-    return ["ok", "started"]
+    return ok_result("started")

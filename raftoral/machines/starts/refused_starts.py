@@ -16,6 +16,7 @@ from raftoral.codec import pack
 from raftoral.errors import RunConflict
 from raftoral.ids import NO_NODE, Epoch, Index, Millis, Position, RunId, Version
 from raftoral.machines import commands, outbox
+from raftoral.machines.base import ok_result
 from raftoral.machines.children import children
 from raftoral.machines.context import check_slot, unpack_value
 from raftoral.machines.events import Settled
@@ -115,7 +116,7 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
     starting.check_id(command.run_id, parent)
     check_slot(context.txn, command.run_id, fenced=True)
     if runs.find(context.txn, command.run_id) or purged_runs.find(context.txn, command.run_id):
-        return ["ok", "known"]
+        return ok_result("known")
     retention.check_cleared(context.txn, command.run_id)
     name, given = command.name[:TEXT_LENGTH_MAX], unpack_value(command.input)
     started = history.RunStarted(
@@ -163,4 +164,4 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
     run = runs.append(context.txn, run, events, context.now)
     runs.put(context.txn, run, None)
     context.events.append(Settled(run, Position(0), events))
-    return ["ok", "recorded"]
+    return ok_result("recorded")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.errors import UsageError
 from raftoral.ids import RunId
 from raftoral.machines import keyspace
+from raftoral.machines.base import ok_result
 from raftoral.machines.context import check_slot
 from raftoral.machines.records import runs
 from raftoral.machines.retry import explicit_keys, undone_by_hand
@@ -83,7 +84,7 @@ def note_fork(context: CommandContext, command: NoteFork) -> Result:
     check_slot(context.txn, runs.check_known_id(command.run_id))
     if runs.find(context.txn, command.run_id) is not None:
         context.txn.put(keyspace.fork_key(command.run_id, fork_id), b"")
-    return ["ok"]
+    return ok_result()
 
 
 def store(context: CommandContext, run_id: RunId, entries: Iterable[str]) -> None:

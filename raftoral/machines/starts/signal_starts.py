@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import Index
-from raftoral.machines import commands, keyspace, outbox, topic_delivery
+from raftoral.machines import commands, keyspace, outbox, results, topic_delivery
+from raftoral.machines.base import ok_result
 from raftoral.machines.children import lineage
 from raftoral.machines.context import (
     Refused,
@@ -63,7 +64,7 @@ class _NextStart(NamedTuple):
 
 
 def send(context: CommandContext, command: _Message) -> Result:
-    """Deliver a message with start. The result is ``["ok", what happened, _NextStart.marked_at]``."""
+    """Deliver a message with start. The result is a `results.SentWithStart`."""
     start, txn = _decode_start(command), context.txn
     check_slot(txn, command.run_id)
     is_hub = topic_ids.is_hub(start.run_id, start.name) and context.supports("topics")
@@ -79,7 +80,9 @@ def send(context: CommandContext, command: _Message) -> Result:
             )
         stored = _next_start(txn, run.id)
         if _is_duplicate(context, run, command):
-            return ["ok", "seen", 0 if stored is None else stored.marked_at]
+            return ok_result(
+                *results.SentWithStart("seen", 0 if stored is None else stored.marked_at)
+            )
         marked_at = context.index if stored is None else stored.marked_at
         if start.restored and not run.restored and context.supports(commands.AskRun.tag):
             run = _mark_restored(context, run)
@@ -104,7 +107,7 @@ def send(context: CommandContext, command: _Message) -> Result:
         mail.deliver_with_start(context, run, command, bounded=outcome == "delivered")
     else:
         mail.deliver_update_with_start(context, run, command, bounded=outcome == "delivered")
-    return ["ok", outcome, marked_at]
+    return ok_result(*results.SentWithStart(outcome, marked_at))
 
 
 def _mark_restored(context: CommandContext, run: Run) -> Run:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.machines import commands, outbox
+from raftoral.machines.base import refused_result
 from raftoral.machines.children import children
 from raftoral.machines.runs import lifecycle
 from raftoral.machines.starts import starting
@@ -36,4 +37,4 @@ def cancel(context: CommandContext, child: Run) -> Result:
     """Cancel a superseded child once, and return the temporary refusal of the start that replaces it."""
     if not child.cancel_asked:
         lifecycle.cancel(context, commands.Cancel(child.id, outbox.CLOSED))
-    return ["refused", "unavailable", f"run {child.id} is still being cancelled"]
+    return refused_result("unavailable", f"run {child.id} is still being cancelled")

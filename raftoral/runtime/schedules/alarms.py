@@ -9,6 +9,7 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import Unavailable
+from raftoral.machines import results
 from raftoral.machines.base import is_refused, value_of
 from raftoral.machines.cluster import reopening
 from raftoral.machines.commands import Many, RingAlarm
@@ -90,12 +91,12 @@ class AlarmRunner:
         run_ids = [run_id for _, run_id in islice(due, BATCH_MAX)]
         reopened_at = reopening.read(self._routing.topology).at
         batch = [RingAlarm(each, False, reopened_at).encode() for each in run_ids]
-        results = value_of(await self._routing.propose(group, Many(batch).encode()))
-        for run_id, result in zip(run_ids, results, strict=True):
-            match result:
-                case ["ok", "overdue", reason, *_]:
-                    log.error("the cancellation of run %s is requested: %s", run_id, reason)
-                case _:
-                    pass
-        if any(map(is_refused, results)):
+        of_each = value_of(await self._routing.propose(group, Many(batch).encode()))
+        for run_id, result in zip(run_ids, of_each, strict=True):
+            if is_refused(result):
+                continue
+            rung = results.read(results.Rung, result)
+            if rung.outcome == "overdue":
+                log.error("the cancellation of run %s is requested: %s", run_id, rung.reason)
+        if any(map(is_refused, of_each)):
             await asyncio.sleep(PAUSE_S)

@@ -1,0 +1,133 @@
+"""The named values of the results that have more than one.
+
+A `Result` travels between nodes and is stored for repeated requests, so it stays a row: ``ok_result(*record)`` packs
+a record's fields in their order, and `read` names them again. A later release may add a last field, which `read`
+drops. So never reorder the fields, and give a new one a default.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from raftoral.machines.base import is_refused
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.machines.base import Result
+
+Record = TypeVar("Record", bound=tuple[Any, ...])
+
+SESSION_ENDED: Final = "ended"
+"""The only value in the result of `AskPermits` for a session that no longer exists."""
+
+
+def read(kind: type[Record], result: Result) -> Record:
+    """Return the values of an accepted command, or the details after the message of a refused one."""
+    values = result[3:] if is_refused(result) else result[1:]
+    record: Any = kind
+    return record(*values[: len(record._fields)])  # type: ignore[no-any-return]
+
+
+class Started(NamedTuple):
+    """The result of a start or a fork."""
+
+    outcome: str
+    """``started``, or ``joined`` if the run existed."""
+    version: int
+
+
+class Signaled(NamedTuple):
+    """The result of `Signal`."""
+
+    outcome: str
+    """``delivered``, or ``seen`` for a duplicate."""
+    timing: str = ""
+    """`mail.AFTER_TIMER` if a timer had just fired, so that the run may never receive the signal."""
+
+
+class SentWithStart(NamedTuple):
+    """The result of a signal, an update or a subscription with start."""
+
+    outcome: str
+    """``started``, ``restarted``, ``delivered``, or ``seen`` for a duplicate."""
+    marked_at: int
+    """The log index at which an existing run was first sent a message with start; 0 if that message started it."""
+
+
+class Updated(NamedTuple):
+    """The result of `Update`."""
+
+    outcome: str
+    """``delivered``, or for a duplicate ``seen``, ``answered`` or ``unanswered``."""
+    detail: bool | str = ""
+    """If it is answered, whether the handler accepted it. If it is unanswered, the message that says why."""
+    response: bytes = b""
+    """The packed response, if it is answered."""
+
+
+class Deleted(NamedTuple):
+    """The result of the deletion of a run."""
+
+    state: str
+    """`deletion.DONE`, or `deletion.UNFINISHED` if the command must be proposed again."""
+    runs: int
+    """How many runs its family had."""
+
+
+class Rung(NamedTuple):
+    """The result of `RingAlarm`."""
+
+    outcome: str
+    """``rung``, ``dropped``, or ``overdue`` if the run's time limit has requested its cancellation."""
+    reason: str = ""
+    """The reason of that cancellation."""
+
+
+class Permits(NamedTuple):
+    """The result of `AskPermits` for a session that has not ended. A call is named by its number in the session."""
+
+    held: list[int]
+    """The calls that hold a permit: among those requested, or among all of the session's if none was."""
+    other_sessions: list[str]
+    """The node's other sessions, in response to a session's first request."""
+    unstarted: Sequence[int] = ()
+    """Those of ``held`` whose start must be reported."""
+
+
+class Retried(NamedTuple):
+    """The result of a retry."""
+
+    outcome: str
+    generation: int
+
+
+class ScheduleStored(NamedTuple):
+    """The result of storing a schedule."""
+
+    outcome: str
+    """``stored``, or ``known`` if nothing has changed."""
+    revision: int
+
+
+class Deployment(NamedTuple):
+    """The result of a deploy or an amendment."""
+
+    changed: bool | list[list[Any]]
+    """Whether the catalog has changed. For `DeployAll`, the name and version of each added definition."""
+    log_index: int
+
+
+class Stale(NamedTuple):
+    """The details of a refused `Settle`: where the run is now. Both are 0 if it has ended or has no owner."""
+
+    epoch: int | None = None
+    """None if the settlement was refused for another reason."""
+    length: int = 0
+
+
+class PeerFailure(NamedTuple):
+    """The details of a failed peer method, inside its encrypted response."""
+
+    error_fields: Any
+    """The error, as `raftoral.errors.to_fields` encodes it."""
