@@ -7,90 +7,101 @@ compile to the same program. Here a loop whose only effect is `log` gets a negat
 from __future__ import annotations
 
 from collections import Counter
-from copy import deepcopy
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias, TypeGuard
 
-from raftoral.lang.verify import is_effect
+from raftoral.lang.evaluate import nodes
+from raftoral.lang.evaluate.reading import read_block
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral.lang.ir import Node
 
+_Loop: TypeAlias = nodes.For | nodes.While | nodes.ParallelFor
 
-def renumber_loops(body: Node) -> Node | None:
-    """Return a copy of a workflow's body with those numbers, or None if every step has its path already."""
-    if not any(_is_loop(each) and _effects_of(each) == {"log"} for each in _walk(body)):
+
+def renumber_loops(stored: Node) -> nodes.Block | None:
+    """Return a workflow's body with those numbers, or None if every step has its path already."""
+    body = read_block(stored)
+    statements = (block[at] for block, at in _walk(body))
+    if not any(_is_loop(each) and _effects_of(each) == {nodes.Log} for each in statements):
         return None
-    copy = deepcopy(body)
-    return copy if _renumber_scope(copy) else None
+    return body if _renumber_scope(body) else None
 
 
-def _renumber_scope(block: Node) -> bool:
+def _renumber_scope(scope: nodes.Block) -> bool:
     """Renumber a scope and those inside it, in place. Return whether a loop with steps has moved."""
     has_moved, log_loops = False, Counter[str]()
-    for statement in _walk(block, enters_scopes=False):
+    for block, at in _walk(scope, enters_scopes=False):
+        statement = block[at]
         for inner, is_scope in _blocks_of(statement):
             has_moved |= is_scope and _renumber_scope(inner)
         if not _is_loop(statement) or not (effects := _effects_of(statement)):
             continue
         name, number = _name_and_number(statement)
-        if effects == {"log"}:
+        if effects == {nodes.Log}:
             log_loops[name] += 1
-            _set_number(statement, name, -log_loops[name])
+            block[at] = _with_number(statement, name, -log_loops[name])
         elif log_loops[name]:
-            _set_number(statement, name, number - log_loops[name])
+            block[at] = _with_number(statement, name, number - log_loops[name])
             has_moved = True
     return has_moved
 
 
-def _is_loop(statement: Node) -> bool:
+def _is_loop(statement: nodes.Statement) -> TypeGuard[_Loop]:
     """Return whether a statement is a numbered loop. A parallel `for` that collects has a name of its own."""
-    return statement[0] in ("for", "while") or (statement[0] == "fan" and statement[1] is None)
+    if isinstance(statement, nodes.ParallelFor):
+        return statement.slot is None
+    return isinstance(statement, nodes.For | nodes.While)
 
 
-def _name_and_number(loop: Node) -> tuple[str, int]:
-    if loop[0] == "while":
-        return "while", loop[3]
-    name, _, number = loop[1 if loop[0] == "for" else 2].partition("#")
+def _name_and_number(loop: _Loop) -> tuple[str, int]:
+    if isinstance(loop, nodes.While):
+        return "while", loop.number
+    name, _, number = loop.key.partition("#")
     return name, int(number) if number.isdecimal() else 0
 
 
-def _set_number(loop: Node, name: str, number: int) -> None:
-    if loop[0] == "while":
-        loop[3] = number
-    else:
-        loop[1 if loop[0] == "for" else 2] = f"{name}#{number}" if number else name
+def _with_number(loop: _Loop, name: str, number: int) -> _Loop:
+    if isinstance(loop, nodes.While):
+        return loop._replace(number=number)
+    return loop._replace(key=f"{name}#{number}" if number else name)
 
 
-def _effects_of(statement: Node) -> set[str]:
+def _effects_of(statement: nodes.Statement) -> set[type]:
     """Return the kinds of statement that make the compiler number a loop."""
-    return {each[0] for each in _walk([statement]) if is_effect(each[0])} - {"give"}
+    inside = (block[at] for block, at in _walk([statement]))
+    return {type(each) for each in inside if not isinstance(each, nodes.Control)}
 
 
-def _walk(block: Node, *, enters_scopes: bool = True) -> Iterator[Node]:
-    for statement in block:
-        yield statement
+def _walk(block: nodes.Block, *, enters_scopes: bool = True) -> Iterator[tuple[nodes.Block, int]]:
+    """Yield the block and the position of each statement, so that the caller can replace it."""
+    for at, statement in enumerate(block):
+        yield block, at
         for inner, is_scope in _blocks_of(statement):
             if enters_scopes or not is_scope:
                 yield from _walk(inner, enters_scopes=enters_scopes)
 
 
-def _blocks_of(statement: Node) -> list[tuple[Node, bool]]:
+def _blocks_of(node: nodes.Statement) -> list[tuple[nodes.Block, bool]]:
     """Return the blocks of a statement, each with whether its loops are numbered separately."""
-    match statement:
-        case ["for" | "while" | "fan", *_, body]:
-            return [(body, True)]
-        case ["parallel" | "race", *_, arms]:
-            return [(arm[-1], arm[0] == "branch") for arm in arms]
-        case ["if", arms, otherwise]:
-            blocks = [*(arm[-1] for arm in arms), otherwise]
-        case ["match", *_, cases]:
-            blocks = [case[-1] for case in cases]
-        case ["try", body, catches, final]:
-            blocks = [body, *(catch[-1] for catch in catches), final]
-        case ["saga" | "receive" | "receive_where" | "ask", *_, body]:
-            blocks = [body]
+    match node:
+        case nodes.For() | nodes.While() | nodes.ParallelFor():
+            return [(node.body, True)]
+        case nodes.Parallel():
+            return [(branch.body, True) for branch in node.branches]
+        case nodes.Race():
+            return [(arm.body, isinstance(arm, nodes.Branch)) for arm in node.arms]
+        case nodes.If():
+            blocks = [*(arm.body for arm in node.arms), node.otherwise]
+        case nodes.Match():
+            blocks = [case.body for case in node.cases]
+        case nodes.Try():
+            blocks = [node.body, *(catch.body for catch in node.catches), node.final]
+        case nodes.Saga():
+            blocks = [node.body]
+        case nodes.Receive() | nodes.ReceiveWhere() | nodes.Ask():
+            blocks = [node.otherwise]
         case _:
             blocks = []
     return [(each, False) for each in blocks if each]

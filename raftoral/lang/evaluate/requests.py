@@ -1,4 +1,4 @@
-"""Compile what a step or a compensation asks of another run. `raftoral.lang.check.runs` describes the IR."""
+"""Compile what a step or a compensation asks of another run."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.lang.evaluate.frames import Frame
+    from raftoral.lang.evaluate.nodes import Request
     from raftoral.lang.evaluate.program import Compiler
-    from raftoral.lang.ir import Node
 
 
 class DeclaredAsk(Ask[Any]):
@@ -24,30 +24,31 @@ class DeclaredAsk(Ask[Any]):
     is_void: bool
 
 
-def subject_of(request: Node) -> str:
+def subject_of(request: Request) -> str:
     """Return the `DeclaredAsk.subject` of a request."""
-    verb, workflow, _, name, *_ = request
-    return f"{workflow}.{name}" if name else str(workflow or verb)
+    if request.name:
+        return f"{request.workflow}.{request.name}"
+    return request.workflow or request.verb
 
 
-def ask(compiler: Compiler, key: str | None, request: Node) -> Callable[[Frame], Ask[Any]]:
+def ask(compiler: Compiler, key: str | None, request: Request) -> Callable[[Frame], Ask[Any]]:
     """Return the closure that builds the effect of a request."""
-    verb, workflow, run_id, name, payload, kind, start = request
-    make_id, make_payload = compiler.expr(run_id), compiler.expr(payload)
-    make_input = None if start is None else compiler.expr(["map", start[1]])
+    verb, name, start = request.verb, request.name, request.start
+    make_id, make_payload = compiler.expr(request.run_id), compiler.expr(request.payload)
+    make_input = None if start is None else compiler.expr(["map", start.arguments])
     subject = subject_of(request)
 
     def step(frame: Frame) -> Ask[Any]:
         target, value, begin = _check_id(make_id(frame)), make_payload(frame), None
         check_size(value)
-        if make_input is not None:
+        if start is not None and make_input is not None:
             if "/" in target:
                 message = f"run {target} is a child, which only its parent starts"
                 raise WorkflowFailed("InvalidInput", message)
-            begin = TargetStart(workflow, start[0], make_input(frame))
+            begin = TargetStart(request.workflow, start.version, make_input(frame))
             check_size(begin.given)
         effect = DeclaredAsk(key, verb, target, name, "" if verb == "cancel" else value, Any, begin)
-        effect.subject, effect.is_void = subject, kind == ["none"]
+        effect.subject, effect.is_void = subject, request.result_type == ["none"]
         effect.refusals = tuple(name for names in frame[0].catches for name in names)
         return effect
 

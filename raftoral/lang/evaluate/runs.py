@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import InvalidInput, WorkflowFailed
-from raftoral.lang.evaluate import effects, requests
+from raftoral.lang.evaluate import effects, nodes, requests
 from raftoral.lang.evaluate.expressions import noop
 from raftoral.replay.effects import Race, Sleep
 from raftoral.replay.effects.topics import subscribe_step, unsubscribe_step
@@ -17,24 +17,23 @@ if TYPE_CHECKING:
 
     from raftoral.lang.evaluate.frames import Flow, Frame, Steps
     from raftoral.lang.evaluate.program import Compiler
-    from raftoral.lang.ir import Node
     from raftoral.replay.effects import Effect
 
 
-def statement(compiler: Compiler, node: Node) -> Flow:
+def statement(compiler: Compiler, node: nodes.Ask) -> Flow:
     """Return the flow of a step on another run. With a timeout, the step races against a timer."""
-    _, slot, key, request, timeout, undo, block = node
-    verb, subject, instrument = request[0], requests.subject_of(request), compiler.instrument
-    step = requests.ask(compiler, key if timeout is None else None, request)
+    slot, key, request = node.slot, node.key, node.request
+    verb, subject, instrument = request.verb, requests.subject_of(request), compiler.instrument
+    step = requests.ask(compiler, key if node.timeout is None else None, request)
     # A contract may omit the type of a result that it does not need.
-    kind = ["json"] if request[5] == ["none"] else request[5]
+    kind = ["json"] if request.result_type == ["none"] else request.result_type
     accept = effects.decode_into(compiler, slot, kind, subject)
-    if undo is not None:
-        step = effects.compensated(compiler, step, undo, slot, accept)
-    limit, in_time, otherwise = compiler.maybe(timeout), noop, None
-    if block is not None:
+    if node.compensation is not None:
+        step = effects.compensated(compiler, step, node.compensation, slot, accept)
+    limit, in_time, otherwise = compiler.maybe(node.timeout), noop, None
+    if node.otherwise is not None:
         in_time = instrument.record_branch(0, noop)
-        otherwise = instrument.record_branch(1, compiler.flow(block))
+        otherwise = instrument.record_branch(1, compiler.flow(node.otherwise))
 
     def run(frame: Frame) -> Steps:
         effect: Effect[Any] = step(frame)
@@ -57,17 +56,17 @@ def statement(compiler: Compiler, node: Node) -> Flow:
     return run
 
 
-def subscription(compiler: Compiler, node: Node) -> Flow:
+def subscription(compiler: Compiler, node: nodes.Subscribe | nodes.Unsubscribe) -> Flow:
     """Return the flow of a `subscribe` or an `unsubscribe`."""
-    verb, topic, key = node[0], node[1], compiler.expr(node[2])
-    since = compiler.maybe(node[3]) if verb == "subscribe" else None
+    key = compiler.expr(node.topic_key)
+    since = compiler.maybe(node.since) if isinstance(node, nodes.Subscribe) else None
 
     def run(frame: Frame) -> Steps:
         try:
-            hub = hub_id(topic, key(frame))
+            hub = hub_id(node.topic, key(frame))
         except InvalidInput as error:  # The key is data, so the workflow can catch this.
             raise WorkflowFailed("InvalidInput", str(error)) from None
-        if verb == "subscribe":
+        if isinstance(node, nodes.Subscribe):
             step = subscribe_step(hub, None if since is None else since(frame))
         else:
             step = unsubscribe_step(hub)
