@@ -27,7 +27,6 @@ from raftoral.transport.descriptors import connections_max
 
 try:
     import grpc
-    from google.protobuf.message import DecodeError
     from grpc_health.v1 import health_pb2
     from grpc_reflection.v1alpha import reflection
 
@@ -214,14 +213,13 @@ class _Method:
 
 async def _parse(kind: Any, data: bytes, context: Any) -> Any:
     """Return a request's message, or abort the call with the status that gRPC specifies for a garbled one."""
-    try:
-        return kind.FromString(data)
-    except DecodeError:
+    if (request := proto.parse(kind, data)) is None:
         await context.abort(
             grpc.StatusCode.INTERNAL,
             f"the request is not a valid {kind.DESCRIPTOR.full_name}; generate the client from raftoral.proto",
             (("raftoral-code", "invalid_input"),),
         )
+    return request
 
 
 class _WaitExpiredError(Exception):

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from google.protobuf.message import DecodeError
 
 from raftoral.api.bodies import check_json_items
 from raftoral.api.endpoints import ENDPOINTS
@@ -126,6 +127,14 @@ def message_classes(method: str) -> tuple[Any, Any]:
     return message_factory.GetMessageClass(descriptor.input_type), message_factory.GetMessageClass(
         descriptor.output_type
     )
+
+
+def parse(kind: Any, data: bytes) -> Any:
+    """Return a message of the class ``kind``, or None if ``data`` is not one."""
+    try:
+        return kind.FromString(data)
+    except DecodeError:
+        return None
 
 
 def set_fields(request: Any) -> dict[str, Any]:

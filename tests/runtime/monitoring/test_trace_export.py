@@ -27,7 +27,7 @@ from raftoral.codec import pack
 from raftoral.interface.views import HistoryView
 from raftoral.otel import Tracing
 from raftoral.replay import history as h
-from raftoral.runtime.base import flushing
+from raftoral.runtime.history import flushing
 from tests.waiting import until
 
 OPTIONS = {"data": ":memory:", "listen": "127.0.0.1:0", "groups": 1}
