@@ -17,7 +17,14 @@ from raftoral.client.traffic import REPEATED
 from raftoral.convert import from_plain
 from raftoral.errors import Unavailable
 from raftoral.interface.operations import arguments, history_bytes, runs
-from raftoral.interface.operations.lanes import BRIEF_WAIT_S, LARGE, READ, WAITS_FULL, WORK, lane_of
+from raftoral.interface.operations.lanes import (
+    BRIEF_WAIT_S,
+    LARGE,
+    READ,
+    WORK,
+    is_wait_refused,
+    lane_of,
+)
 from raftoral.interface.operations.responses import ONLY_BYTES, ONLY_ID, HistoryBytes
 from raftoral.registry.screening import INPUT_WARNINGS, warn_caller
 from raftoral.system.platforms import IS_PYODIDE
@@ -127,7 +134,7 @@ class HttpTransport:
         try:
             return await self.response(op, seconds)
         except Unavailable as error:
-            if str(error).startswith(WAITS_FULL):
+            if is_wait_refused(error):
                 return None
             raise
         finally:

@@ -30,6 +30,11 @@ _EXAMPLES: Final = {
 _SEGMENT: Final = re.compile(r"\.([^.\[]+)|\[(\d+)\]")
 
 
+def advises_declaring(message: str) -> bool:
+    """Return whether a conversion's error asks for a declared type."""
+    return "; declare `" in message
+
+
 def clarify_error(message: str, roots: Mapping[str, Sequence[Any]]) -> str:
     """Rewrite a conversion error to say what was expected. Other messages are returned unchanged.
 

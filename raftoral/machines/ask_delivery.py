@@ -138,7 +138,7 @@ def _conclude(context: CommandContext, waiter: Waiter, result: Result) -> None:
     """Reply to an ask or store its waiter, given the result of the command that delivered it."""
     if is_refused(result):
         code, message = refusal_code(result), refusal_message(result)
-        if code in _TEMPORARY or message.endswith(mail.MAILBOX_FULL):
+        if code in _TEMPORARY or mail.is_mailbox_full(result):
             raise Refused("unavailable", message)
         waiters.fail(context, waiter, _ERROR_NAMES.get(code, "InvalidInput"), message)
     elif waiter.verb != "update":

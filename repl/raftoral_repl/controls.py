@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines.queues import queued_runs
-from raftoral.machines.runs.held_runs import TURN_REASON
+from raftoral.machines.reasons import is_time_limit
+from raftoral.machines.runs.held_runs import is_pause_for_capacity
 from raftoral.replay import history as h
 
 if TYPE_CHECKING:
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
 
 NEVER: Final = h.DUE_MAX + 1
 DELAY: Final = h.Paused(queued_runs.DELAYED)
-OVERDUE: Final = "it has not ended within its time limit of "
 ALARM_LAG_MS: Final = 5_000
 """How long a node may take to act on an alarm."""
 
@@ -70,7 +70,7 @@ class Controls:
         match event:
             case h.Paused(queued_runs.DELAYED):
                 self.is_delayed, self.is_paused = True, False
-            case h.Paused(reason) if not reason.startswith((queued_runs.REASON, TURN_REASON)):
+            case h.Paused(reason) if not is_pause_for_capacity(reason):
                 self.is_paused = True
             case h.Paused() | h.Resumed():
                 self.delayed_until = time if self.is_delayed else self.delayed_until
@@ -116,7 +116,7 @@ def needed_operator_until(run: History | ForkRun, until: int = NEVER) -> int:
 
 def is_overdue(event: h.Event) -> bool:
     """Return whether an event is the cancellation at a time limit."""
-    return isinstance(event, h.CancelRequested) and event.reason.startswith(OVERDUE)
+    return isinstance(event, h.CancelRequested) and is_time_limit(event.reason)
 
 
 def alarms_of(history: History, view: RunView | None) -> Alarms:

@@ -8,7 +8,7 @@ import pytest
 
 from raftoral.interface import park_codes
 from raftoral.interface.operations import lanes
-from raftoral.machines import deduplication, outbox
+from raftoral.machines import deduplication, outbox, reasons
 from raftoral.machines.asks import asks
 from raftoral.machines.legacy import state
 from raftoral.machines.queues import queued_runs
@@ -49,6 +49,7 @@ STORED = [
     ),
     (restored_runs.park_reason("pay", "a/b"), ONCE),
     (asks.PARK_REASON, "the target of a message is on a version that refuses it: "),
+    (reasons.TIME_LIMIT, "it has not ended within its time limit of "),
     (queued_runs.DELAYED, "its start is delayed"),
     (restored_runs.START_REASON, START),
     (queued_runs.REASON, "it waits in queue "),
@@ -104,7 +105,7 @@ PHRASES = [
     (" needs the activity ", "registry/loader.py", "registry/calls.py"),
     ("has already run", "replay/display/text.py", "machines/records/park_kinds.py"),
     (", and {more} more", "owner/core.py"),  # Read by `interface.explanations`.
-    ("it has not ended within its time limit of ", "machines/runs/alarms.py"),  # Read by the REPL.
+    (loader.NOT_REGISTERED, "machines/reasons.py"),
     ("no {what} within ", "owner/decisions.py"),  # Read by the REPL.
     (
         " cannot be stored",
@@ -114,7 +115,7 @@ PHRASES = [
     ),
     ("def task(", "replay/effects/tasks.py"),
     # A conversion's error, which workflow code can read and a history can store.
-    ("; declare `", "convert/exact.py", "convert/tagged_decode.py", "runtime/remembering.py"),
+    ("; declare `", "convert/exact.py", "convert/tagged_decode.py", "convert/messages.py"),
     ("has no member with the value", "convert/tagged_decode.py", "convert/messages.py"),
     (" is no `", "convert/tagged_decode.py", "convert/messages.py"),
     # Sent to workers and clients.

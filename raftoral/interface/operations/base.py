@@ -374,3 +374,8 @@ def declared_in(*modules: ModuleType) -> tuple[type[Call], ...]:
         for each in vars(module).values()
         if isinstance(each, type) and issubclass(each, Call) and "spec" in vars(each)
     )
+
+
+def is_cluster_closed(error: BaseException) -> bool:
+    """Return whether a closed cluster has refused a change. The error has no code of its own."""
+    return str(error).startswith(CLUSTER_CLOSED)

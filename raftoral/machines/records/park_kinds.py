@@ -11,6 +11,7 @@ from enum import StrEnum, auto
 from typing import Final
 
 from raftoral.errors import UsageError
+from raftoral.machines.reasons import is_unregistered
 from raftoral.machines.records.runs import NOBODY_YET, Run
 
 
@@ -87,7 +88,7 @@ def of_sentence(reason: str, *, is_refused: bool) -> Kind:
         if reason.startswith(prefix):
             return kind
     if is_refused:
-        if "is a Python workflow that this application does not register" in reason:
+        if is_unregistered(reason):
             return Kind.UNREGISTERED_WORKFLOW
         return Kind.MISSING_ACTIVITY if _REFUSED_STEP.match(reason) else Kind.FAILED_REPLAY
     if reason.endswith("; its clean-up has already run"):

@@ -35,7 +35,7 @@ from raftoral.codec import (
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace, results
 from raftoral.machines.asks import waiters
-from raftoral.machines.base import ok_result, refused_result
+from raftoral.machines.base import ok_result, refusal_message, refused_result
 from raftoral.machines.context import (
     Refused,
     check_sealed,
@@ -174,6 +174,11 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
         if seen.after_timer
         else ok_result("delivered")
     )
+
+
+def is_mailbox_full(refusal: Result) -> bool:
+    """Return whether a message was refused only because its run has too many unread ones."""
+    return refusal_message(refusal).endswith(MAILBOX_FULL)
 
 
 def is_after_timer(result: Result) -> bool:
