@@ -1,5 +1,10 @@
 """Lets a retry make a call anew if the start of its child was refused. Pure functions of events.
 
+A retry keeps the start of a history and drops the rest; its `Cut` lists both parts by position. A child's *request*,
+a `ChildRequested`, holds its version and input. If the retry kept the request of a child whose start was refused, it
+would ask for the same start again. So `drop_requests` drops that too, and the other functions find those that had to
+stay.
+
 ``never_started`` holds the steps that `raftoral.machines.children.earlier_children` has marked. The error of a step
 proves nothing, since a child that has started can pass on the same error from a call of its own.
 """
@@ -25,19 +30,24 @@ START_REFUSED: Final = "StartRefused"
 
 
 def drop_requests(events: Sequence[Event], cut: Cut, never_started: Collection[str]) -> Cut:
-    """Return the cut, moved back before as many refused requests as it can be without dropping other work."""
+    """Return a cut that also drops the refused requests that directly precede its first dropped event.
+
+    Only events without an effect may lie between them, so that no other work is dropped. The cut is unchanged unless a
+    refusal caused the run's end.
+    """
     refused = {*never_started} - {*cut.handled, *cut.pinned}
     if refused.isdisjoint(path_of(events[at]) for at in cut.causes):
         return cut
-    # The kept events after this position are results from outside, which stay.
-    start = end = min(cut.dropped)
-    refused -= {path_of(events[at]) for at in cut.kept if at > end}
-    for at in reversed([at for at in cut.kept if at < end]):
+    first_dropped = min(cut.dropped)
+    # The kept events after that position are results from outside. They stay, and so do their requests.
+    refused -= {path_of(events[at]) for at in cut.kept if at > first_dropped}
+    first_request = first_dropped
+    for at in reversed([at for at in cut.kept if at < first_dropped]):
         if isinstance(events[at], ChildRequested) and path_of(events[at]) in refused:
-            start = at
+            first_request = at
         elif not isinstance(events[at], WITHOUT_EFFECT):
             break
-    moved = {at for at in cut.kept if start <= at < end}
+    moved = {at for at in cut.kept if first_request <= at < first_dropped}
     return cut._replace(
         kept=[at for at in cut.kept if at not in moved], dropped=sorted({*cut.dropped, *moved})
     )
