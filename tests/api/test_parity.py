@@ -109,7 +109,7 @@ def plausible(node):
         "follow.generation": [0], "migrate.version": [1, 2], "set_version.version": [1], "query.run_id": ended,
         "set_queue.name": ["q"], "set_queue.rate": [9], "set_queue.per": ["1m"],
         "set_queue.concurrency": [5, None], "set_queue.per_key": [1, None],
-        "schedule.id": ["yearly"],
+        "schedule.id": ["yearly"], "publish.topic": ["none"], "publish.key": ["k", "a/b"], "publish.id": [None, "m"],
         "signal.start": [None, "idle", "idle", "keep"], "signal.input": [None, None, [], {}, [1]],
         "put_schedule.id": [Own()], "revoke_token.id": [token.id, "rft_0"],
         "delete.id": [started("keep", 1, ended=True), started("idle")],
@@ -213,11 +213,12 @@ def test_every_path_gives_the_same(tmp_path, monkeypatch, seed, examples):
 
         monkeypatch.setattr(Handlers, name, recording)
     others = sorted({name for name in dir(Calls) if name[0] != "_"} - {*READERS})
-    rng, differences, kinds = random.Random(seed), [], Counter()
+    differences, kinds = [], Counter()
     with paths(tmp_path) as callers:
         node = callers["node"]
         likely = plausible(node)
         for method in (*READERS, *others):
+            rng = random.Random(f"{seed} {method}")  # A new method changes no other's arguments.
             for example in range(examples):
                 arguments = generated(rng, method, likely, odd=example % 2)
                 seen = {

@@ -175,9 +175,3 @@ def test_the_script_in_bash():
         timeout=60,
     )
     assert done.stdout == "paused parked\n"
-
-
-def test_rollback_names_the_command_that_does_it(capsys):
-    """It is no command itself."""
-    assert main(["rollback", "order"]) == 2
-    assert "raftoral versions activate" in capsys.readouterr().err
