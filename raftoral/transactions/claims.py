@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import SCRATCH_CLUSTER
 from raftoral.machines.cluster.outbox_claims import HELD, OWN, UNKNOWN
-from raftoral.runtime.control.lost_rows import split_receiver
+from raftoral.runtime.transactions.lost_rows import split_receiver
 from raftoral.transactions import outbox
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Lists the rows of a restored run and of its descendants, for `raftoral.runtime.execution.restores.restored_paths`."""
+"""Lists the rows of a restored run and of its descendants, for `raftoral.runtime.transactions.restored_paths`."""
 
 from __future__ import annotations
 

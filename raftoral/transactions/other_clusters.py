@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from raftoral.runtime.control.database_notes import SHARED_OUTBOX, Note
-from raftoral.runtime.control.lost_rows import split_receiver
+from raftoral.runtime.transactions.database_notes import SHARED_OUTBOX, Note
+from raftoral.runtime.transactions.lost_rows import split_receiver
 from raftoral.transactions import outbox
 from raftoral.transactions.database import log
 

@@ -25,8 +25,8 @@ from raftoral import (
     durable,
 )
 from raftoral.runtime.execution.driver.fences import Fences
-from raftoral.runtime.execution.restores.restored_paths import RestoredPaths, Verdict
-from raftoral.runtime.execution.restores.restored_sagas import RestoredSagas
+from raftoral.runtime.transactions.restored_paths import RestoredPaths, Verdict
+from raftoral.runtime.transactions.restored_sagas import RestoredSagas
 from raftoral.sqlalchemy import Transactions
 
 ACCOUNTS = 50

@@ -31,7 +31,7 @@ from raftoral import (
 from raftoral.interface.explanations import headline
 from raftoral.replay import history
 from raftoral.replay.activity.context import attempt_context
-from raftoral.runtime.execution.restores import damaged_runs
+from raftoral.runtime.transactions import damaged_runs
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import loss_report, missing_rows, relay, sending

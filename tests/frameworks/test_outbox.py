@@ -11,8 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from raftoral import InvalidInput, cli, formats
 from raftoral.replay.history import TimerStarted, is_kind
 from raftoral.runtime import engine
-from raftoral.runtime.execution.driver import outbox_questions
-from raftoral.runtime.execution.restores import redelivery
+from raftoral.runtime.transactions import outbox_questions, redelivery
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import audit, other_clusters, outbox, relay
 from tests.frameworks import deadlines

@@ -17,7 +17,7 @@ from raftoral import BlockingNode, Compute, Flow, Registry, UsageError, activity
 from raftoral.console import actions
 from raftoral.interface.explanations import resolve_commands
 from raftoral.replay.transactional import Committed
-from raftoral.runtime.execution.restores import row_guard
+from raftoral.runtime.transactions import row_guard
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import (
     abandoned,

@@ -1,4 +1,4 @@
-"""The outboxes that workers deliver, stored in group 0; see `raftoral.runtime.execution.restores.redelivery`.
+"""The outboxes that workers deliver, stored in group 0; see `raftoral.runtime.transactions.redelivery`.
 
 Storage key: ``offers/outbox/<digest>`` the id of the last cluster that has had its first pass over an outbox. It
 survives a restore, which changes the cluster's id.

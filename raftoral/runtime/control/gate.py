@@ -12,14 +12,14 @@ from raftoral.interface.views import WarningView
 from raftoral.machines.children import lineage
 from raftoral.machines.cluster import management, outbox_claims, reopening
 from raftoral.machines.commands import JOIN, Reopen
-from raftoral.runtime.control.lost_rows import split_resent
+from raftoral.runtime.transactions.lost_rows import split_resent
 from raftoral.system.loggers import OwnLogger
 
 if TYPE_CHECKING:
     from raftoral.interface.operations.base import Operation
     from raftoral.kv import Reader
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.control.receipts import Receipts
+    from raftoral.runtime.transactions.receipts import Receipts
 
 log = OwnLogger("raftoral.node")
 

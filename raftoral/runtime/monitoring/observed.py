@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from raftoral.runtime.cluster.node_reports import Condition, NodeReports
     from raftoral.runtime.cluster.releases import Releases
     from raftoral.runtime.config import NodeConfig
-    from raftoral.runtime.control.receipts import Receipts
     from raftoral.runtime.definitions.versions import Versions
     from raftoral.runtime.environment import Network
     from raftoral.runtime.execution.counters import Counters
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.monitoring.symptoms import SymptomExchange
     from raftoral.runtime.queues.permits import Permits
     from raftoral.runtime.queues.queues import Queues
+    from raftoral.runtime.transactions.receipts import Receipts
     from raftoral.runtime.visibility.counts import Counts
     from raftoral.security.api_certificate import ApiCertificate
     from raftoral.security.tls import Tls

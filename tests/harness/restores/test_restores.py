@@ -6,11 +6,11 @@ import pytest
 
 from raftoral.machines.cluster import reopening
 from raftoral.runtime import handlers
-from raftoral.runtime.control.lost_rows import Restores
 from raftoral.runtime.control.starts import Starts
-from raftoral.runtime.execution.driver.outbox_questions import OutboxAnswers
-from raftoral.runtime.execution.restores.restored_paths import RestoredPaths, Verdict
-from raftoral.runtime.execution.restores.row_guard import EarlierRows, RowGuard
+from raftoral.runtime.transactions.lost_rows import Restores
+from raftoral.runtime.transactions.outbox_questions import OutboxAnswers
+from raftoral.runtime.transactions.restored_paths import RestoredPaths, Verdict
+from raftoral.runtime.transactions.row_guard import EarlierRows, RowGuard
 from raftoral.transactions import missing_rows, relay, sending
 from tests.harness.restores.checker import check, check_story
 from tests.harness.restores.stories import Order, Stage, Story

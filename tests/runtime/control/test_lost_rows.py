@@ -3,7 +3,7 @@
 import pytest
 
 from raftoral.machines.placement import slot_of
-from raftoral.runtime.control.lost_rows import Restores
+from raftoral.runtime.transactions.lost_rows import Restores
 from raftoral.transactions import outbox, relay
 
 IDS = {1 + slot_of(each) % 2: each for each in "abcdefgh"}

@@ -9,7 +9,7 @@ from raftoral.codec import pack_message
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.cluster import worker_outboxes
 from raftoral.machines.commands import MarkOutboxes
-from raftoral.runtime.execution.restores import redelivery
+from raftoral.runtime.transactions import redelivery
 from tests.runtime.remote.rig import cluster, in_virtual_time
 
 

@@ -16,7 +16,7 @@ from raftoral.interface.views import DamagedRunView
 from raftoral.machines.children import lineage
 from raftoral.machines.records import runs
 from raftoral.replay.history import decode
-from raftoral.runtime.execution.restores import committed_steps
+from raftoral.runtime.transactions import committed_steps
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Container, Hashable, Iterable
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
     from raftoral.replay.transactional import Committed
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.execution.restores.row_watches import RowWatches
+    from raftoral.runtime.transactions.row_watches import RowWatches
 
 LISTED_MAX: Final = 10_000
 

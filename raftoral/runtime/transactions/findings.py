@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.interface.views import WarningView
-from raftoral.runtime.control.database_notes import WARNINGS
+from raftoral.runtime.transactions.database_notes import WARNINGS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -13,7 +13,7 @@ from raftoral.codec import unpack_trusted
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.records import runs
 from raftoral.replay.transactional import TABLES, services_of, table_of
-from raftoral.runtime.execution.restores import committed_steps
+from raftoral.runtime.transactions import committed_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Sequence

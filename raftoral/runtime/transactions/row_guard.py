@@ -25,8 +25,8 @@ from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import AttemptOutcome
 from raftoral.replay.transactional import EARLIER_ROW_IS_MISSING, Loss, table_of
 from raftoral.replay.waits import ComputeWait
-from raftoral.runtime.execution.restores import committed_steps
-from raftoral.runtime.execution.restores.loss_reasons import loss_reason
+from raftoral.runtime.transactions import committed_steps
+from raftoral.runtime.transactions.loss_reasons import loss_reason
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.driver.driver import CachedRun
     from raftoral.runtime.execution.driver.fences import Fences
     from raftoral.runtime.execution.driver.port import Port
-    from raftoral.runtime.execution.restores.child_rows import ChildRows
-    from raftoral.runtime.execution.restores.row_watches import RowWatch, RowWatches
+    from raftoral.runtime.transactions.child_rows import ChildRows
+    from raftoral.runtime.transactions.row_watches import RowWatch, RowWatches
 
 ROWS_PER_ATTEMPT: Final = 32
 """If more rows lack a voucher, as after a fan-out or a load, the steps of the run share one look-up."""

@@ -9,12 +9,12 @@ from raftoral.interface.peer_records import read_response
 from raftoral.machines.records import runs
 from raftoral.replay.transactional import Committed
 from raftoral.runtime.base.routing import rerouted
-from raftoral.runtime.execution.restores import committed_steps
+from raftoral.runtime.transactions import committed_steps
 
 if TYPE_CHECKING:
     from raftoral.ids import RunId
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.execution.restores.row_watches import RowWatch
+    from raftoral.runtime.transactions.row_watches import RowWatch
 
 READS_IN_FLIGHT: Final = 50
 

@@ -20,8 +20,8 @@ from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.runtime.base.routing import rerouted
-from raftoral.runtime.control import database_notes
-from raftoral.runtime.control.lost_rows import Restores, receiver_of, resent_id
+from raftoral.runtime.transactions import database_notes
+from raftoral.runtime.transactions.lost_rows import Restores, receiver_of, resent_id
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,7 +39,7 @@ class Receipt(NamedTuple):
     at: int
     lineage: str
     receiver: str
-    """Whose clock that is; see `raftoral.runtime.control.lost_rows`."""
+    """Whose clock that is; see `raftoral.runtime.transactions.lost_rows`."""
     version: int = 0
     """The run's version; 0 if there is no such run."""
 
