@@ -39,9 +39,9 @@ from raftoral import (
 )
 from raftoral.api import host_signals, roles, workers
 from raftoral.django import nodes, project, recording
+from raftoral.django.attempts import connections as attempt_connections
 from raftoral.django.database import Database
 from raftoral.runtime.execution import threads
-from raftoral.runtime.execution.activities import django_support
 from raftoral.testing import run
 from raftoral.transactions.standbys import NotReplicated
 from tests.frameworks import contract, deadlines, growing, old_tables
@@ -166,7 +166,7 @@ def test_no_attempt_leaves_a_connection_open(kind):
 def test_a_burst_with_persistent_connections_keeps_few_and_not_for_long(monkeypatch):
     """Each thread would otherwise keep its own."""
     monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", None)
-    monkeypatch.setattr(django_support, "KEEPING_THREADS_MAX", 2)
+    monkeypatch.setattr(attempt_connections, "KEEPING_THREADS_MAX", 2)
     monkeypatch.setattr(threads, "IDLE_S", 60.0)
     opened, together = [], threading.Barrier(6)
 

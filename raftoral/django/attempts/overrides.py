@@ -1,7 +1,4 @@
-"""Carries the settings of a Django test into helper processes, which would otherwise use the production settings.
-
-This module never imports Django in a process that does not use it.
-"""
+"""Carries the settings of a Django test into helper processes, which would otherwise use the production settings."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from copy import copy
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.errors import UsageError
+from raftoral.runtime.execution.activities.django_support import ProjectNotImported
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,13 +33,6 @@ _cache_options: Final[dict[str, dict[str, Any]]] = {}
 
 _importing: Final = threading.RLock()
 is_imported = False
-
-
-class ProjectNotImported(UsageError):
-    """The project's modules cannot be imported, so their signal receivers would miss what activities do."""
-
-    outcome = "unknown"
-    """A probe that ends with this error has not found out whether its step has committed."""
 
 
 def import_project() -> None:

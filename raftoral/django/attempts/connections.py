@@ -1,0 +1,106 @@
+"""Checks the database connections before an attempt and closes them after it, as Django does for a request."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+import threading
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.django.attempts import surroundings
+from raftoral.runtime.execution import threads
+from raftoral.system.loggers import OwnLogger
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+log = OwnLogger("raftoral.activities")
+
+KEEPING_THREADS_MAX: Final = 16
+"""How many threads may keep their connections between attempts, if ``CONN_MAX_AGE`` allows that."""
+
+_keeping: set[threading.Thread] = set()
+_keeping_lock = threading.Lock()
+
+
+def with_request_cleanup(call: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap an activity call in the cleanup of a request, and in the surroundings of a management command."""
+
+    async def on_loop(work: Callable[[], Any] = call) -> Any:
+        from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
+
+        if not surroundings.is_imported:
+            await asyncio.to_thread(surroundings.import_project_once)
+        with surroundings.Surroundings():
+            async with ThreadSensitiveContext() as context:
+                try:
+                    return await work()
+                finally:
+                    # The context has a thread only if the activity called synchronous code.
+                    if context in SyncToAsync.context_to_thread_executor:
+                        await sync_to_async(_clean_up)(thread_ends=True)
+
+    def in_thread() -> Any:
+        if not surroundings.is_imported:
+            surroundings.import_project_once()
+        _clean_up()
+        with surroundings.Surroundings():
+            try:
+                result = call()
+            finally:
+                _clean_up()
+                _limit_kept_connections()
+        # A synchronous wrapper around a coroutine function does its work only when the result is awaited.
+        return on_loop(lambda: result) if inspect.isawaitable(result) else result
+
+    return on_loop if inspect.iscoroutinefunction(call) else in_thread
+
+
+def _limit_kept_connections() -> None:
+    """Close this thread's persistent connections: now if many threads keep theirs, and otherwise once it is idle."""
+    db, thread = sys.modules.get("django.db"), threading.current_thread()
+    is_open = db is not None and any(
+        each.connection is not None for each in db.connections.all(initialized_only=True)
+    )
+    if not is_open or not threads.when_idle(_give_connections_back):
+        return
+    with _keeping_lock:
+        if len(_keeping) < KEEPING_THREADS_MAX:
+            _keeping.add(thread)
+    if thread not in _keeping:
+        _clean_up(thread_ends=True)
+
+
+def _give_connections_back() -> None:
+    _clean_up(thread_ends=True)
+    _keeping.discard(threading.current_thread())
+
+
+def run_coroutine(work: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine to completion. Its calls of Django's ORM use this thread, and so its transaction."""
+    from asgiref.sync import async_to_sync
+
+    async def wait() -> Any:
+        return await work
+
+    return async_to_sync(wait, force_new_loop=True)()
+
+
+def _clean_up(*, thread_ends: bool = False) -> None:
+    """Close stale database connections and caches, as Django's request signals do.
+
+    With ``thread_ends``, close all of the thread's connections. Errors are only logged, so that they cannot change
+    the outcome of the attempt.
+    """
+    try:
+        if (db := sys.modules.get("django.db")) is not None:
+            db.reset_queries()
+            if thread_ends:
+                db.connections.close_all()
+            else:
+                db.close_old_connections()
+        if (cache := sys.modules.get("django.core.cache")) is not None:
+            cache.close_caches()
+    except Exception:
+        log.warning("cannot close Django's connections", exc_info=True)

@@ -1,0 +1,44 @@
+"""Sets Django up in a helper process as it is in the node's."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import Final
+
+from raftoral.django.attempts import overrides
+from raftoral.runtime.execution.activities.django_support import DATABASES_VARIABLE
+
+_TEST_SETTINGS: Final = "_RAFTORAL_DJANGO_TEST"
+"""Environment variable with `overrides.changed_settings`."""
+
+
+def environment(changed_settings: str = "") -> dict[str, str] | None:
+    """Return the environment for a helper process that imports the application, or None to inherit ours.
+
+    ``changed_settings`` is the result of `overrides.changed_settings`.
+    """
+    from django.conf import settings
+
+    module = getattr(settings, "SETTINGS_MODULE", None) or os.environ.get("DJANGO_SETTINGS_MODULE")
+    if module in (None, "__main__"):
+        return None  # `settings.configure()` was used, which only the application's own modules can repeat.
+    names = {alias: str(db["NAME"]) for alias, db in settings.DATABASES.items() if db.get("NAME")}
+    own = {DATABASES_VARIABLE: json.dumps(names), _TEST_SETTINGS: changed_settings}
+    return {**os.environ, "DJANGO_SETTINGS_MODULE": str(module), **own}
+
+
+def set_up() -> None:
+    """Set up Django as the parent did, whose `environment` this process has."""
+    import django
+    from django.conf import settings
+
+    names = os.environ[DATABASES_VARIABLE]
+    if changed_settings := os.environ.get(_TEST_SETTINGS):
+        overrides.apply(changed_settings)
+    os.environ.pop(_TEST_SETTINGS, None)
+    for alias, name in json.loads(names).items():
+        if alias in settings.DATABASES:
+            settings.DATABASES[alias]["NAME"] = name
+    django.setup()
+    del os.environ[DATABASES_VARIABLE]
