@@ -258,8 +258,8 @@ def acknowledge(context: CommandContext, command: commands.OutboxDone) -> list[A
                     _post_close(context, run_id, then)
             case Say(about=about) if about:
                 run = runs.find(context.txn, RunId(about))
-                if run is not None and run.untold == number:
-                    runs.put(context.txn, run._replace(untold=0), run)
+                if run is not None and run.end_message == number:
+                    runs.put(context.txn, run._replace(end_message=0), run)
             case _:
                 pass
         removed += 1
@@ -377,16 +377,16 @@ def _release_runs_of(context: CommandContext, group: int) -> None:
         context.txn.delete(key)
         # The key is a prefix (2 bytes), the group (8), the message number (8) and the run id.
         run = runs.find(context.txn, RunId(key[18:].decode()))
-        if run is not None and run.origin == (group, keyspace.number_of(key[10:18])):
-            runs.put(context.txn, run._replace(origin=()), run)
+        if run is not None and run.start_message == (group, keyspace.number_of(key[10:18])):
+            runs.put(context.txn, run._replace(start_message=()), run)
 
 
 def with_origin(context: CommandContext, run: Run) -> Run:
     """Return the run with its start message as ``origin``, which prevents a purge while duplicates may arrive."""
-    if context.origin is None or run.origin >= context.origin:
+    if context.origin is None or run.start_message >= context.origin:
         return run
-    if run.origin:
-        group, number = run.origin
+    if run.start_message:
+        group, number = run.start_message
         context.txn.delete(keyspace.started_by_key(group, number, run.id))
     context.txn.put(keyspace.started_by_key(*context.origin, run.id), b"")
-    return run._replace(origin=context.origin)
+    return run._replace(start_message=context.origin)

@@ -42,7 +42,9 @@ class AttemptItems:
             while self._buffer:
                 count, items = self._buffer.take()
                 base = streams.head_of(self._reader, run.id).end
-                self._apply(Emit(run.id, run.epoch, base, count, encode_batch(run.keys, items)))
+                self._apply(
+                    Emit(run.id, run.epoch, base, count, encode_batch(run.key_generation, items))
+                )
 
 
 def stored_items(reader: Reader, run_id: RunId, returns: Any) -> list[StreamItem]:

@@ -66,11 +66,11 @@ def check_indexes(state: MemoryKeyValue) -> None:
         parked = run.owner == 0 or bool(run.fault)
         assert parked == (run.status == runs.PARKED) or not run.live
         assert (run.status == runs.PAUSED) <= (run.paused is not None)
-        if run.origin:
-            group, number = run.origin
+        if run.start_message:
+            group, number = run.start_message
             assert state.get(keyspace.started_by_key(group, number, run.id)) is not None
-        if run.untold:
-            message = waiting[run.untold]
+        if run.end_message:
+            message = waiting[run.end_message]
             assert isinstance(message, outbox.Say)
             assert message.about == run.id
         if not run.live:

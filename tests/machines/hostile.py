@@ -338,7 +338,7 @@ def event(chance: Random, reader: Reader, run_id: RunId) -> bytes:
     path = chance.choice(PATHS)
     now = runs.clock(reader)
     run = runs.find(reader, run_id)
-    generation, keys = (0, 0) if run is None else (run.generation, run.keys)
+    generation, keys = (0, 0) if run is None else (run.generation, run.key_generation)
     made: history.Event
     match chance.randrange(14):
         case 0 | 1:

@@ -131,7 +131,7 @@ def test_a_duplicate_leaves_the_next_run_with_that_id_alone():
     first = command(group)
     group.apply(first)
     start(group, policy="retry_failed")
-    assert group.run().keys == 1, "no idempotency key is used again"
+    assert group.run().key_generation == 1, "no idempotency key is used again"
     group.settle(DONE)
     for duplicate in (first, command(group)):
         assert group.apply(duplicate) == ["ok", deletion.DONE, 1]

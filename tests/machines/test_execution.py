@@ -134,9 +134,9 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
         assert (run.status, run.owner, run.epoch) == (theirs.status, theirs.owner, theirs.epoch)
         assert (run.generation, run.cancel_asked) == (theirs.generation, theirs.cancelled)
         assert reuse.has_new_keys(state, run) == theirs.renewed
-        assert (run.untold, run.origin) == (theirs.untold, theirs.origin)
-        assert run.refused == tuple(theirs.refused)
-        assert (run.behind, run.unstarted) == (theirs.behind, theirs.unstarted)
+        assert (run.end_message, run.start_message) == (theirs.untold, theirs.origin)
+        assert run.refused_by == tuple(theirs.refused)
+        assert (run.catching_up, run.unstarted) == (theirs.behind, theirs.unstarted)
         assert runs.events_outside_history(state, run) == [
             e for _, es in sorted(theirs.beside.items()) for e in es
         ]
@@ -557,7 +557,7 @@ def test_a_hand_over_goes_round_and_parks_when_nobody_is_left() -> None:
     group.apply(commands.Publish(NodeId(2), "boot"))
     assert group.run().status == runs.PARKED, "it is up already: nothing is new"
     group.apply(commands.Publish(NodeId(2), "another boot"))
-    assert (group.run().status, group.run().owner, group.run().refused) == (runs.RUNNING, 2, ())
+    assert (group.run().status, group.run().owner, group.run().refused_by) == (runs.RUNNING, 2, ())
 
 
 def test_a_hand_over_to_a_member_goes_there() -> None:

@@ -421,7 +421,7 @@ def test_a_fork_begins_with_the_events_of_another_run() -> None:
     assert adopt(group, 4) == ["ok", "started", 2]
     assert group.told() == ["Regenerated"]
     run = group.run("f")
-    assert (run.generation, run.version, run.source, run.status) == (1, 2, "r@4", runs.RUNNING)
+    assert (run.generation, run.version, run.forked_from, run.status) == (1, 2, "r@4", runs.RUNNING)
     assert group.history("f")[0] == RunStarted("w", 2, "m2", {"x": 1}, Millis(2_000), "", 1)
     assert group.kinds("f") == ["RunStarted", "CellSet", "TimerStarted", "ActivityEnded"]
     assert adopt(group, 4) == ["ok", "joined", 2]

@@ -87,7 +87,7 @@ def test_a_completed_run_starts_its_next_generation(group):
         send(group, "b", version=Version(2), input=pack({"x": 2}), search=["k"])[1] == "restarted"
     )
     run = group.run()
-    assert (state(group), run.version, run.keys, run.search) == (
+    assert (state(group), run.version, run.key_generation, run.search) == (
         ("running", 1, ["b"]),
         2,
         1,
@@ -112,7 +112,7 @@ def test_an_unread_signal_restarts_the_run_in_the_entry_that_completes_it(group,
     group.settle(DONE)
     run = group.run()
     assert (state(group), group.history()[0].input) == (("running", 1, ["b", "c", "d"]), {"x": 3})
-    assert (run.newest, run.owner, lineage.of_run(run)) == (
+    assert (run.wants_newest, run.owner, lineage.of_run(run)) == (
         not pinned,
         before.owner,
         lineage.of_run(before),

@@ -46,6 +46,11 @@ def test_every_field_has_a_cell_for_every_transition():
     assert {row[Transition.FORK] for row in FIELDS.values()} == {GIVEN, RESET}
 
 
+def test_every_field_is_listed_under_one_concern():
+    """The docstring of `Run` is the only place where its fields are grouped for a reader."""
+    assert sorted(re.findall(r"``(\w+)``", Run.__doc__)) == sorted(Run._fields)
+
+
 def test_every_key_has_a_cell_for_every_transition():
     """Decide in `SECTIONS` what becomes of a new key. `check_indexes` also checks each key that any test stores."""
     built = set()
@@ -74,8 +79,8 @@ def test_a_cell_decides_what_a_handler_keeps(monkeypatch, request, transition, c
     group.apply(START)
     key = keyspace.retry_version_key(R, 7)
     group.state.put(key, keyspace.u64(1))
-    group.state.put(keyspace.record_key(R), group.run()._replace(source="x@1").encode())
-    monkeypatch.setitem(FIELDS, "source", (cell,) * len(Transition))
+    group.state.put(keyspace.record_key(R), group.run()._replace(forked_from="x@1").encode())
+    monkeypatch.setitem(FIELDS, "forked_from", (cell,) * len(Transition))
     monkeypatch.setitem(SECTIONS, b"v/", (cell,) * len(Transition))
     transitions._fields_with.cache_clear()
     request.addfinalizer(transitions._fields_with.cache_clear)
@@ -84,7 +89,9 @@ def test_a_cell_decides_what_a_handler_keeps(monkeypatch, request, transition, c
     if command:
         group.apply(command)
     assert group.run().generation == 1
-    assert [group.run().source == "x@1", group.state.get(key) is not None] == [cell is KEEP] * 2
+    assert [group.run().forked_from == "x@1", group.state.get(key) is not None] == [
+        cell is KEEP
+    ] * 2
 
 
 @pytest.mark.sampled

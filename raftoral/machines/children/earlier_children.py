@@ -84,7 +84,9 @@ def _repeated(
 ) -> list[tuple[ChildRequested, bool]]:
     """Return the requests that a retry repeats, each with whether it continues an earlier child."""
     marks_refusals = runs.rules_of(reader, run).retries_undo_end
-    requests = requested_again(events, cut, run.id, run.keys, marks_refusals=marks_refusals)
+    requests = requested_again(
+        events, cut, run.id, run.key_generation, marks_refusals=marks_refusals
+    )
     return [
         (
             event,
@@ -130,7 +132,7 @@ def did_nothing(reader: Reader, run: Run, request: ChildRequested, *, is_retried
     if (
         data is None and is_retried
     ):  # That retry has recorded every child of the run that did start.
-        is_own = child_ids.is_own(request, run.id, run.keys)
+        is_own = child_ids.is_own(request, run.id, run.key_generation)
         return is_own and runs.rules_of(reader, run).retries_undo_end
     return data == _NEVER_STARTED
 
@@ -163,7 +165,7 @@ def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cu
 def on_refused(context: CommandContext, begin: Begin, parent: children.Parent) -> None:
     """Note that the start of a child was refused, so that a retry of its parent may start it."""
     run = runs.find(context.txn, RunId(parent.id))
-    if run is None or run.keys != parent.generation or begin.policy == commands.REVIVE:
+    if run is None or run.key_generation != parent.generation or begin.policy == commands.REVIVE:
         return
     mark_never_started(context, run, parent.path, parent.asked)
 

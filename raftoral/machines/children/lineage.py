@@ -104,7 +104,9 @@ def of_start(reader: Reader, start: StartRun) -> str:
     if start.policy == JOIN:
         return of_run(run)
     # If the first child was purged, the one that a retry starts must not find the rows of compensated steps.
-    retried_as = run.generation if run.keys == parent.generation else run.keys - 1
+    retried_as = (
+        run.generation if run.key_generation == parent.generation else run.key_generation - 1
+    )
     return f"{of_run(run)}+{retried_as}"
 
 

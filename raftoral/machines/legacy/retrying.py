@@ -36,16 +36,16 @@ def retry(context: CommandContext, command: RetryRun) -> None:
         if isinstance(event, history.SignalReceived | history.UpdateAnswered):
             mail.restore(context.txn, run.id, event)
     transitions.clear_keys(context, Transition.RETRY, run)
-    outbox.drop(context.txn, run.untold)
+    outbox.drop(context.txn, run.end_message)
     generation = run.generation + 1
     new = transitions.next_record(
         Transition.RETRY,
         run,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
-        losses=(),
-        planned=(),
+        owner_losses=(),
+        planned_losses=(),
         **owners.owner_fields(context, owners.default_owner(context.txn, run.id), run.paused),
-    )._replace(keys=generation, ended_age=run.ended_age)
+    )._replace(key_generation=generation, ended_age=run.ended_age)
     waiting = open_steps(events)
     for position, event in enumerate(events):
         if isinstance(event, history.RunStarted):

@@ -90,9 +90,9 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
         length=Position(len(events)),
         size=sum(map(len, events)),
         chain=history.extend_chain(b"", events),
-        warned=False,
+        warned_of_length=False,
         reason=(run.paused or "") if run.owner else reason,
-        keys=run.generation,
+        key_generation=run.generation,
         ended_age=run.ended_at,
     )
     yield keyspace.record_key(run.id), run.encode()

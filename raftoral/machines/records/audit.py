@@ -39,7 +39,9 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
     """Record a change of owner or generation. Nothing is stored for a run that has had only one owner."""
     if txn.get(KEEPS_OWNERS) is None:
         return
-    is_new_history = new.keys != old.keys  # Continue-as-new changes `keys`; a retry does not.
+    is_new_history = (
+        new.key_generation != old.key_generation
+    )  # Continue-as-new changes `keys`; a retry does not.
     entries = (
         []
         if is_new_history

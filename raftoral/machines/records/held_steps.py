@@ -41,7 +41,7 @@ _LAST_RESOLVED: Final = b"L"
 
 
 class Hold(NamedTuple):
-    """A step that has needed a verdict ``since`` that time. ``keys`` is its generation, as in `Run.keys`."""
+    """A step that has needed a verdict ``since`` that time. ``keys`` is its generation, as in `Run.key_generation`."""
 
     path: str
     keys: int
@@ -56,12 +56,12 @@ class Hold(NamedTuple):
 
     def name(self, run: Run) -> str:
         """Return the name by which operators know the step."""
-        return self.path if self.keys == run.keys else f"{self.path}@{self.keys}"
+        return self.path if self.keys == run.key_generation else f"{self.path}@{self.keys}"
 
 
 def find(reader: Reader, run: Run, name: str) -> Hold | None:
     """Return the record with this `Hold.name`, or None."""
-    keys = [_open_key(run, name), _ended_key(run, run.keys, name)]
+    keys = [_open_key(run, name), _ended_key(run, run.key_generation, name)]
     path, _, generation = name.rpartition("@")
     if generation.isdecimal() and len(generation) < 19:
         keys.append(_ended_key(run, int(generation), path))
@@ -104,12 +104,16 @@ def summarized(reader: Reader, run: Run) -> Run:
 
 def add(txn: Transaction, run: Run, event: AttemptFailed, now: int) -> Run:
     """Record a hold. If a saga was asking for the outcome of a step, the hold replaces that step's record."""
-    txn.delete(_ended_key(run, run.keys, _subject(event.path)))
+    txn.delete(_ended_key(run, run.key_generation, _subject(event.path)))
     name, _, details, *_ = event.error
     in_doubt = isinstance(details, dict) and details.get("outcome") == AttemptOutcome.UNKNOWN
     # A verdict names its hold by this time, so the step's next hold needs a later one, even if the clock stands still.
     since = max(now, _last_resolved(txn, run) + 1)
-    _put(txn, run, Hold(event.path, run.keys, event.held, str(name), since, in_doubt, event.once))
+    _put(
+        txn,
+        run,
+        Hold(event.path, run.key_generation, event.held, str(name), since, in_doubt, event.once),
+    )
     return summarized(txn, run)
 
 
@@ -149,7 +153,11 @@ def add_failed_compensation(
     """Record that a step's work was not undone, unless the compensation has a record already."""
     if find(txn, run, path) is None:
         since = max(now, _last_resolved(txn, run) + 1)
-        _put(txn, run, Hold(path, run.keys, activity, error, since, False, False, has_ended=True))
+        _put(
+            txn,
+            run,
+            Hold(path, run.key_generation, activity, error, since, False, False, has_ended=True),
+        )
     return summarized(txn, run)
 
 

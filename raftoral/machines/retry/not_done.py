@@ -35,7 +35,7 @@ NO_VERDICTS: Final = Verdicts()
 
 def record(context: CommandContext, run: Run, hold: held_steps.Hold) -> None:
     """Store the verdict with the length of the history, so that it covers no later attempt."""
-    if hold.keys == run.keys and context.supports("retry.not_done"):
+    if hold.keys == run.key_generation and context.supports("retry.not_done"):
         context.txn.put(keyspace.not_done_key(run.id, hold.path), keyspace.u64(run.length))
 
 
@@ -50,7 +50,9 @@ def stored(reader: Reader, run: Run) -> dict[str, int]:
 def find(reader: Reader, run: Run, events: Sequence[Event]) -> Verdicts:
     """Return the verdicts on a run that has ended with these events."""
     lengths = stored(reader, run)
-    listed = {each.path for each in held_steps.listed(reader, run) if each.keys == run.keys}
+    listed = {
+        each.path for each in held_steps.listed(reader, run) if each.keys == run.key_generation
+    }
     if not (lengths or listed):
         return NO_VERDICTS
     with_parts = {each.path for each in events if isinstance(each, Remembered)}

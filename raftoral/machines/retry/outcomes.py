@@ -270,7 +270,7 @@ class _Recorder:
 
     def _is_own(self, path: str) -> bool:
         """Return whether a child belongs to this run, rather than to the source of a fork."""
-        return child_ids.is_own(self._request(path), self._run.id, self._run.keys)
+        return child_ids.is_own(self._request(path), self._run.id, self._run.key_generation)
 
     def _record_child(self, end: ChildEnded | ChildAbandoned, at: int) -> None:
         path = end.path

@@ -8,8 +8,8 @@ Invariants:
 - A different call never reuses an idempotency key, unless the code has chosen that key or is *marked* with
   `Compute.allow_changed_arguments`.
 
-An idempotency key includes a generation. `Run.keys` is the generation to use by default; if it equals the current
-one, the run reuses nothing. A *part* is a result that an activity recorded with `remember` before it ended.
+An idempotency key includes a generation. `Run.key_generation` is the generation to use by default; if it equals the
+current one, the run reuses nothing. A *part* is a result that an activity recorded with `remember` before it ended.
 """
 
 from __future__ import annotations
@@ -111,11 +111,11 @@ def key_generation(
     reader: Reader, run: Run, path: str, call: bytes, *, is_marked: bool = False
 ) -> int:
     """Return the generation to use in the idempotency key of a step that makes ``call``."""
-    if run.keys == run.generation:
-        return run.keys
+    if run.key_generation == run.generation:
+        return run.key_generation
     record = find(reader, run.id, path) or find(reader, run.id, DEFAULT_PATH)
     if record is None:
-        return run.keys
+        return run.key_generation
     return record.keys if record.is_same_work(call, is_marked=is_marked) else record.other
 
 
@@ -149,7 +149,7 @@ def renew_compensation(context: CommandContext, run: Run, path: str) -> bool:
 
 def call_of(reader: Reader, run: Run, path: str) -> bytes:
     """Return the call that a step made before the retry; empty if there is no record."""
-    record = None if run.keys == run.generation else find(reader, run.id, path)
+    record = None if run.key_generation == run.generation else find(reader, run.id, path)
     return b"" if record is None else record.call
 
 
@@ -160,7 +160,7 @@ def was_dropped(reader: Reader, run: Run, path: str) -> bool:
 
 def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
     """Return the event that ended a step before the retry; empty if it cannot be reused for ``call``."""
-    if run.keys == run.generation:
+    if run.key_generation == run.generation:
         return b""
     record = find(reader, run.id, path)
     if record is None or not record.answer:
@@ -227,7 +227,7 @@ def other_call_in_doubt(reader: Reader, run: Run, path: str, call: bytes) -> Reu
 
 def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
     """Return the encoded events of a step's parts that were recorded before the retry, by name."""
-    if run.keys == run.generation:
+    if run.key_generation == run.generation:
         return {}
     prefix = _parts_prefix(run, path)
     return {key[len(prefix) :].decode(): data for key, data in reader.scan(prefix)}
@@ -235,7 +235,7 @@ def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
 
 def events_of(reader: Reader, run: Run) -> list[bytes]:
     """Return all events that `answer_of` and `parts_of` can return."""
-    if run.keys == run.generation:
+    if run.key_generation == run.generation:
         return []
     prefix = keyspace.dropped_step_key(run.id, "")
     events = (
@@ -389,7 +389,7 @@ def record_cleanup(
 
 def must_restart(reader: Reader, run: Run, path: str) -> bool:
     """Return whether the child of a step must start again."""
-    return run.keys != run.generation and call_of(reader, run, path) == _RESTART
+    return run.key_generation != run.generation and call_of(reader, run, path) == _RESTART
 
 
 def take_restart(context: CommandContext, run: Run, path: str) -> bool:
@@ -428,7 +428,7 @@ def renew_keys(
     for path in _steps_between_attempts(interrupted, runs.end_time(context.txn, run)):
         put(context, run, path, new_key)
     if not has_new_keys(context.txn, run):
-        put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.keys))
+        put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.key_generation))
 
 
 def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:

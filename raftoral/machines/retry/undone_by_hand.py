@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 def record(context: CommandContext, run: Run, hold: Hold) -> None:
     """Store the verdict, if it is about a compensation of the run's current steps."""
-    is_current_compensation = hold.path.startswith(UNDO) and hold.keys == run.keys
+    is_current_compensation = hold.path.startswith(UNDO) and hold.keys == run.key_generation
     if is_current_compensation and context.supports("failed_compensations"):
         context.txn.put(keyspace.undone_by_hand_key(run.id, hold.path.removeprefix(UNDO)), b"")
 

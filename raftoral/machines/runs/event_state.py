@@ -4,7 +4,7 @@ These functions run when a run's owner appends events, and when the state is reb
 `check_timer_due` can refuse an event.
 
 To keep histories short, heartbeats and some failed attempts are stored outside ("beside") the history, under the
-step's path, until the step ends. `Run.beside` counts them, and the refused updates that the history omits.
+step's path, until the step ends. `Run.events_beside` counts them, and the refused updates that the history omits.
 """
 
 from __future__ import annotations
@@ -82,11 +82,11 @@ def record_heartbeat(context: CommandContext, run: Run, event: HeartbeatNoted) -
 
 def _store_outside_history(txn: Transaction, run: Run, path: str, events: list[bytes]) -> Run:
     txn.put(keyspace.attempts_key(run.id, path), pack_record(events))
-    return run._replace(beside=run.beside + 1)
+    return run._replace(events_beside=run.events_beside + 1)
 
 
 def clear_attempts(context: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
     """Delete the events of a step that are stored outside the history."""
-    if run.beside:
+    if run.events_beside:
         context.txn.delete(keyspace.attempts_key(run.id, event.path))
     return run

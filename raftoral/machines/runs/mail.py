@@ -786,6 +786,6 @@ def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Valu
 
 def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
     seen = UPDATE.find(reader, run.id, update_id)
-    if seen is None or seen.response is None or run.behind == update_id:
+    if seen is None or seen.response is None or run.catching_up == update_id:
         return None
     return bool(seen.ok), seen.response

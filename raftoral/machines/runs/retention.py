@@ -187,8 +187,8 @@ def due_children(
 ) -> dict[RunId, list[tuple[RunId, int]]]:
     """Return the children among the next ``limit`` expired histories, with the runs that keep each while they live.
 
-    Those are its parent and its top-level run, each with the `Run.keys` under which it has started that branch. So a
-    run that continues as new forever does not keep all its children.
+    Those are its parent and its top-level run, each with the `Run.key_generation` under which it has started that
+    branch. So a run that continues as new forever does not keep all its children.
     """
     now, due = _age_at(reader, log_time), {}
     for at, generation, run_id in islice(runs.expiring_histories(reader), limit):

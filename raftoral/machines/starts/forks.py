@@ -113,7 +113,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     existing = runs.find(context.txn, command.run_id)
     if existing is not None:
         same = (source, command.name, command.version)
-        if (existing.source, existing.name, existing.version) != same:
+        if (existing.forked_from, existing.name, existing.version) != same:
             raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
         return ok_result(*results.Started("joined", existing.version))
     check_capacity(context.txn)
@@ -145,10 +145,10 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         catalog_index=command.catalog_index,
         started_at=context.now,
         generation=command.generation + 1,
-        keys=command.generation + 1,
+        key_generation=command.generation + 1,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
         search=tuple(command.search),
-        source=source,
+        forked_from=source,
         labels=command.labels,
         encrypted=bool(history.sealed_in(started.input)),
         retention=command.retention,

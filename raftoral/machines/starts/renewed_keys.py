@@ -74,7 +74,7 @@ def relatives(reader: Reader, run_id: RunId) -> list[str]:
     children.sort(key=lambda each: each.path in completed)
     prefix = keyspace.fork_key(run_id, "")
     forks = [key[len(prefix) :].decode() for key, _ in reader.scan(prefix)]
-    source = [run.source.rpartition("@")[0]] if run.source else []
+    source = [run.forked_from.rpartition("@")[0]] if run.forked_from else []
     return [*source, *forks, *(each.id for each in children)]
 
 

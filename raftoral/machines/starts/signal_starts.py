@@ -181,7 +181,7 @@ def _restart_ended(
     mail.refuse_updates(context.txn, run.id, of_any_format=True)
     mail.refuse_late_signals(context, run)
     by_ask = lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
-    given = {"newest": False, "restarted_at": by_ask or context.log_time}
+    given = {"wants_newest": False, "restarted_at": by_ask or context.log_time}
     if history.sealed_in(unpack_value(start.input)) and not mail.describe_unread(
         context.txn, run, 1
     ):
@@ -202,10 +202,13 @@ def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -
     start = commands.decode(stored.start)
     assert isinstance(start, commands.StartRun), "checked when it was stored"
     # The signal may be old, so the owner looks up the version for new runs again.
-    restarted = _restart(context, run, replace(start, owner=run.owner), newest=not stored.pinned)
+    restarted = _restart(
+        context, run, replace(start, owner=run.owner), wants_newest=not stored.pinned
+    )
     if start.defaults:
         txn.put(
-            keyspace.restart_defaults_key(run.id), pack_record([restarted.keys, start.defaults])
+            keyspace.restart_defaults_key(run.id),
+            pack_record([restarted.key_generation, start.defaults]),
         )
     if pause is not None:
         lifecycle.pause(context, commands.Pause(run.id, pause, separate=True))
@@ -214,18 +217,20 @@ def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -
 
 def provisional_defaults(reader: Reader, run: Run) -> list[str]:
     """Return `StartRun.defaults` of a restarted run whose owner has yet to choose its version; otherwise none."""
-    data = reader.get(keyspace.restart_defaults_key(run.id)) if run.newest else None
+    data = reader.get(keyspace.restart_defaults_key(run.id)) if run.wants_newest else None
     if data is None:
         return []
     keys, names = unpack_record(data)
-    return [*names] if keys == run.keys else []  # Continuing as new supplies another input.
+    return (
+        [*names] if keys == run.key_generation else []
+    )  # Continuing as new supplies another input.
 
 
 def _restart(context: CommandContext, old: Run, start: commands.StartRun, **given: Any) -> Run:
     """Store the next generation of a completed run, with the settings of ``start`` and the fields ``given``."""
     transitions.clear_keys(context, Transition.RESTART, old)
     open_updates.reopen(context.txn, old.id, ())
-    outbox.drop(context.txn, old.untold)
+    outbox.drop(context.txn, old.end_message)
     run = transitions.next_record(
         Transition.RESTART,
         old,

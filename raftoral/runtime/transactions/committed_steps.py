@@ -81,7 +81,7 @@ def of_events(
         if path.endswith(OUTCOME):  # A saga has found the row of a step in doubt.
             path = path.removeprefix(UNDO).removesuffix(OUTCOME)
         record = reuse.find(reader, run.id, path) if run.retried else None
-        is_of_source = start + offset < copied or (run.source and record and record.answer)
+        is_of_source = start + offset < copied or (run.forked_from and record and record.answer)
         if not (end.ok and end.outcome) or is_of_source:
             continue
         is_sealed = run.encrypted and not decrypt and may_be_sealed(end.call)
@@ -91,7 +91,7 @@ def of_events(
             Committed(
                 run_id=run.id,
                 lineage=lineage.of_run(run),
-                first_generation=record.other if record and not record.call else run.keys,
+                first_generation=record.other if record and not record.call else run.key_generation,
                 last_generation=run.generation,
                 path=path,
                 activity="" if is_sealed else step_name(end),
@@ -129,10 +129,10 @@ def completed_children(
 
 def _count_copied(reader: Reader, run: Run) -> int:
     """Return how many events a fork has copied from its source; 0 once it has continued as new."""
-    if not run.source:
+    if not run.forked_from:
         return 0
     first: Any = decode(runs.event(reader, run, 0))
-    return int(run.source.rpartition("@")[2]) if first.at <= run.started_at else 0
+    return int(run.forked_from.rpartition("@")[2]) if first.at <= run.started_at else 0
 
 
 def page(reader: Reader, after: bytes) -> tuple[list[Committed], bytes]:

@@ -274,7 +274,7 @@ class RestoredPaths:
                 self._unreached(cached, replay, rows)
             self._on_progress([cached.id])
 
-        query = ListQuery(cached.core.run.keys, after, sorted(rows.tables))
+        query = ListQuery(cached.core.run.key_generation, after, sorted(rows.tables))
         self._fences.list_rows(cached, called, [*query], on_response)
 
     def _unreached(
@@ -338,7 +338,7 @@ def _add(run: runs.Run, rows: LostRows, row: ListedRow) -> None:
         generation = int(number) if number.isdecimal() else -1
     if generation > run.generation:
         rows.later = row if row.has_result else rows.later
-    elif generation < run.keys:
+    elif generation < run.key_generation:
         pass
     elif not child:
         # In MariaDB, a step may have a result under one form of its key, and a bar under the other.

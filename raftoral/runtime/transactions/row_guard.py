@@ -110,7 +110,7 @@ class RowGuard:
         if any(map(committed_steps.may_have_row, events)):
             times = [runs.clock(reader) - run.clock_offset] * len(events)
             # The state may be ahead of these events, and so lack the first and the last one of their generation.
-            current = run._replace(source="", status=runs.RUNNING)
+            current = run._replace(forked_from="", status=runs.RUNNING)
             steps = committed_steps.of_events(reader, current, base, events, times)
             for watch in self._all:
                 watch.new += watch.candidates(steps)
@@ -134,7 +134,7 @@ class RowGuard:
             wait.path.startswith(UNDO)
             or fences.is_transactional(wait)
             # Another member, or this node before a restart, may have parked the run.
-            or run.refused
+            or run.refused_by
             or any(each.suspects(run.id) or self._group in each.unscanned for each in self._all)
         )
         if not is_guarded:

@@ -15,7 +15,7 @@ def on_newest_waits_for_idle():
     def make(right):
         def move_to_newest(self, cached):
             core = cached.core
-            if core.run.newest and core.run.owner == self._node and not core.idle():
+            if core.run.wants_newest and core.run.owner == self._node and not core.idle():
                 return True
             return right(self, cached)
 

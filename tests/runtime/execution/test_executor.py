@@ -757,7 +757,7 @@ async def test_a_diverging_replica_stops_and_hands_over() -> None:
         await made.until(lambda: made.find("r").length == 2 and made.find("r").owner in (1, 2))
         made.commit(HandOver(RunId("r"), made.find("r").epoch, "", NodeId(3)).encode())
         await made.until(lambda: made.find("r").owner not in (0, 3))
-        assert made.find("r").refused == (3,)
+        assert made.find("r").refused_by == (3,)
         _, problem = made.members[2].executor.problem("r")  # type: ignore[arg-type]
         assert "history has ActivityEnded one = double(1)" in problem
         assert "the code yields compute one = double(2)" in problem
@@ -776,7 +776,7 @@ async def test_a_run_that_nobody_can_own_is_parked_and_goes_on_when_one_can() ->
         made.start("r", steps, number=1)
         await made.until(lambda: made.find("r").status == runs.PARKED)
         assert "not registered here" in made.find("r").reason
-        assert made.find("r").refused == (1, 2, 3) or set(made.find("r").refused) == {1, 2, 3}
+        assert made.find("r").refused_by == (1, 2, 3) or set(made.find("r").refused_by) == {1, 2, 3}
         made.members[1].registry.add_workflow(steps)
         made.members[1].executor.load()
         made.commit(runs_publish(2))

@@ -416,8 +416,8 @@ async def test_a_generation_that_has_just_begun_says_that_its_cells_are_to_come(
         await made.until(lambda: made.find("r").generation == 1)
         run_ = made.find("r")
         assert not any(isinstance(decode(data), CellSet) for data in made.history("r"))
-        assert run_.behind is not None
-        await made.until(lambda: made.find("r").behind is None)
+        assert run_.catching_up is not None
+        await made.until(lambda: made.find("r").catching_up is None)
         assert events(made, "r")[1] == CellSet("balance", 10)
 
 

@@ -48,7 +48,7 @@ class KeptChildren:
         return Forget(limit, spares_children=True, kept=kept, released=released)
 
     async def _live_keys(self, run_ids: Iterable[RunId]) -> dict[RunId, int | None]:
-        """Return `Run.keys` of each live run, and None for the others. It omits those that cannot be read now."""
+        """Return `Run.key_generation` of each live run, and None for the others. It omits unreadable ones."""
         by_group: defaultdict[GroupId, list[RunId]] = defaultdict(list)
         found: dict[RunId, int | None] = {}
 
@@ -73,4 +73,4 @@ class KeptChildren:
         await self._routing.barrier(group)
         self._routing.check_here([group])
         found = (runs.find(self._routing.state(group), each) for each in run_ids)
-        return [run.keys if run is not None and run.live else None for run in found]
+        return [run.key_generation if run is not None and run.live else None for run in found]

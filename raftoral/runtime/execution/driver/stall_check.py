@@ -69,7 +69,7 @@ class StallCheck:
             if cached is None or not (neglected := _neglected_work(cached)):
                 continue
             run = cached.core.run
-            state = (run.epoch, run.length, run.beside, cached.retries, neglected)
+            state = (run.epoch, run.length, run.events_beside, cached.retries, neglected)
             previous, sightings = suspects.get(run_id, (None, 0))
             sightings = sightings + 1 if state == previous else 1
             if sightings < SIGHTINGS_MIN:
