@@ -87,12 +87,12 @@ class Rung(NamedTuple):
 class Permits(NamedTuple):
     """The result of `AskPermits` for a session that has not ended. A call is named by its number in the session."""
 
-    held: list[int]
+    granted: list[int]
     """The calls that hold a permit: among those requested, or among all of the session's if none was."""
     other_sessions: list[str]
     """The node's other sessions, in response to a session's first request."""
     unstarted: Sequence[int] = ()
-    """Those of ``held`` whose start must be reported."""
+    """Those of ``granted`` whose start must be reported."""
 
 
 class Retried(NamedTuple):

@@ -10,7 +10,7 @@ Code yields *effects*, a history holds *events*, and a replay matches the two. A
 - `compensations`, `callbacks`, `lockstep`: the state of a replay's compensations; of its callbacks; of the debugger.
 - `calls/`, `recorded_calls`, `removed_timeouts`: copying, encoding and comparing a step's values; replays on edited
   code.
-- `messages`, `handlers`, `held_updates`: the messages that a branch reacts to; what update handlers change; updates
+- `messages`, `handlers`, `accepted_updates`: the messages that a branch reacts to; what update handlers change; updates
   that await a response.
 - `asks`, `child_ids`, `transactional`: steps on other runs; the ids of children; steps that commit in a database.
 - `errors/`, `stored_failures`, `attempt_outcomes`: classifying and storing errors; whether an attempt did its work.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.replay.bytecode.escapes import bug_in_flight
 from raftoral.replay.display.text import CLEANUP_HAS_RUN, CLEANUP_WAITS
 from raftoral.replay.effects.sagas import Broken
-from raftoral.replay.pending_events import Outbox
+from raftoral.replay.pending_events import PendingEvents
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.waits import CallbackWait
 
@@ -51,7 +51,7 @@ class BugTracker:
         self.body: Body | None = None
         self.bugs: dict[Branch, tuple[str, BaseException]] = {}
         """The branches that a bug has stopped, each with a description and the exception."""
-        self._pending = Outbox()
+        self._pending = PendingEvents()
         self._branch_of: dict[str, Branch] = {}
         self._unwindings: dict[Branch, _Unwinding] = {}
         self._slips: list[UsageError] = []
@@ -167,5 +167,9 @@ class BugTracker:
     def _release_if_recorded(self, branch: Branch) -> None:
         """Release a branch's clean-up if its oldest pending event, which the history has next, is a part of that."""
         unwinding = self._unwindings.get(branch)
-        if unwinding is not None and branch.outbox and branch.outbox[0] >= unwinding.withheld_from:
+        if (
+            unwinding is not None
+            and branch.uncommitted
+            and branch.uncommitted[0] >= unwinding.withheld_from
+        ):
             self._release_cleanup(branch)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from raftoral.replay.history import Event
     from raftoral.replay.joins import Branch
-    from raftoral.replay.pending_events import Outbox
+    from raftoral.replay.pending_events import PendingEvents
 
 
 class Lockstep:
@@ -25,7 +25,9 @@ class Lockstep:
 
     __slots__ = ("_branch_of", "_next", "_pending", "_released", "_root")
 
-    def __init__(self, pending: Outbox, root: Branch, branch_of: Mapping[str, Branch]) -> None:
+    def __init__(
+        self, pending: PendingEvents, root: Branch, branch_of: Mapping[str, Branch]
+    ) -> None:
         self._pending, self._root, self._branch_of = pending, root, branch_of
         self._released = 0
         """The sequence number of the last yielded event that the code does not wait for."""
@@ -55,10 +57,10 @@ class Lockstep:
         path: str = getattr(event, "path", "")
         branch = self._branch_of.get(path) if path else self._root
         if type(event) is Logged:
-            return branch is not None and bool(branch.outbox)
+            return branch is not None and bool(branch.uncommitted)
         if branch is None:
             # If it has yielded something else, the code diverges, and the debugger shows that statement.
             branch = branch_around(self._root, path)
         elif not isinstance(event, Yielded) or is_forced_end(event):
             return False
-        return any(each not in self._pending.logs for each in branch.outbox)
+        return any(each not in self._pending.logs for each in branch.uncommitted)

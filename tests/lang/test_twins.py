@@ -86,8 +86,8 @@ def story(
 
     feed(RunStarted("order", 1, "", checked({"order": order}), Millis(0), "", 0))
     while True:
-        while replay.outbox:
-            feed(replay.outbox[0])
+        while replay.uncommitted:
+            feed(replay.uncommitted[0])
         match replay.waiting:
             case None:
                 return [decode_event(data) for data in events[1:]], asked

@@ -141,8 +141,8 @@ def test_random_calls_and_limits_keep_the_limits_and_leave_nothing(seed):
         random.shuffle(group.running)
         group.finish(random.randrange(3))
         queue = queues.find(group.state, "q")
-        assert queue.held == len(group.running)
-        if queue.held < queue.limits.concurrency:
+        assert queue.granted == len(group.running)
+        if queue.granted < queue.limits.concurrency:
             held = Counter(group.calls[each].lower() for each in group.running)
             for key in Counter(group.calls.values()) - Counter(group.order):
                 assert key != "_"

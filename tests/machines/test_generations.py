@@ -506,7 +506,9 @@ def family_group() -> Group:
     group.apply(commands.StartRun(R, "family", Version(1), "m", pack({"n": 1}), Index(0)))
     replay = replayed(runs.history(group.state, R), "r")
     group.apply(
-        commands.Settle(R, group.run().epoch, group.run().length, group.run().chain, replay.outbox)
+        commands.Settle(
+            R, group.run().epoch, group.run().length, group.run().chain, replay.uncommitted
+        )
     )
     group.apply(commands.ChildEnded(R, 0, "called", Index(group.index), True, pack("yes")))
     call = call_bytes(Compute("use", shout, "r/0/loose"))
@@ -521,14 +523,16 @@ def test_the_code_follows_a_retried_history() -> None:
     group = family_group()
     replay = replayed(runs.history(group.state, R), "r")
     group.apply(
-        commands.Settle(R, group.run().epoch, group.run().length, group.run().chain, replay.outbox)
+        commands.Settle(
+            R, group.run().epoch, group.run().length, group.run().chain, replay.uncommitted
+        )
     )
     assert group.run().status == runs.FAILED
     assert retry(group)[0] == "ok"
     again = replayed(runs.history(group.state, R), "r")
     assert again.started is not None
     assert again.started.generation == 0
-    assert [history.decode(data) for data in again.outbox] == [
+    assert [history.decode(data) for data in again.uncommitted] == [
         RunEnded("failed", ["Told", "to fail", {}], edition=2)
     ]
 
@@ -540,7 +544,7 @@ def test_the_code_follows_a_forked_history() -> None:
     result = adopt(group, len(events) - 1, name="family")
     assert result[:2] == ["ok", "started"]
     again = replayed(runs.history(group.state, RunId("f")), "f")
-    assert again.outbox == []
+    assert again.uncommitted == []
     assert again.cells["id"].value == "r/0/loose"
     assert [type(wait).__name__ for wait in again.waits.values()] == ["SignalWait"]
 

@@ -62,7 +62,7 @@ class Holds(Runs):
     def queue(self) -> tuple[int, int]:
         """Return how many runs have a permit, and how many wait."""
         found = queues.find(self.state, "q")
-        return found.held, found.waiting
+        return found.granted, found.waiting
 
 
 def pause(run_id: RunId, reason: str = "audit") -> Pause:

@@ -36,7 +36,7 @@ def test_who_waits_gets_a_permit_once_one_is_given_back() -> None:
     assert group.held() == [4]
     queue = queues.find(group.state, "q")
     assert queue is not None
-    assert (queue.held, queue.waiting) == (2, 1)
+    assert (queue.granted, queue.waiting) == (2, 1)
 
 
 def test_a_turn_counts_once_and_a_session_that_ended_is_told() -> None:

@@ -24,7 +24,7 @@ def test_failed_compensations_replay_as_they_were_recorded(name, lockstep):
     for events in HISTORIES[name]:
         replay = Replay("f", begin_of(FLOWS[name]), lockstep=lockstep)
         replay.feed_all(map(legacy.upgrade_event, events))
-        assert (replay.position, replay.ended, replay.outbox) == (len(events), True, [])
+        assert (replay.position, replay.ended, replay.uncommitted) == (len(events), True, [])
         replay.close()
 
 

@@ -61,8 +61,8 @@ def run_to_end(loader: Loader, definition: Definition, given: Any) -> list[bytes
         value = loader.checked_result(definition, "tools.double", 2 * given["number"])
         history.append(encode(ActivityEnded(waiting.path, waiting.call, True, value, 1)))
         replay.feed(history[-1])
-        while replay.outbox:
-            history.append(replay.outbox[0])
+        while replay.uncommitted:
+            history.append(replay.uncommitted[0])
             replay.feed(history[-1])
     replay.close()
     return history

@@ -349,13 +349,13 @@ class Gambler:
         """Run to the end of this generation and return the history."""
         self.settle(first)
         while True:
-            outbox = self.replay.outbox
-            if outbox and self.chooser.random() < 0.7:
+            uncommitted = self.replay.uncommitted
+            if uncommitted and self.chooser.random() < 0.7:
                 # What was yielded is settled in its order, a part at a time.
-                for data in outbox[: self.chooser.randint(1, len(outbox))]:
+                for data in uncommitted[: self.chooser.randint(1, len(uncommitted))]:
                     self.settle(data)
             elif self.replay.ended:
-                if not outbox:
+                if not uncommitted:
                     return self.history
             else:
                 self.happen()
@@ -370,7 +370,7 @@ class Gambler:
             self.settle(encode(self.chooser.choice([Paused("coffee"), Resumed()])))
         elif arrivals and self.chooser.random() < 0.06:
             self.settle(self.arrival(self.chooser.choice(arrivals)))
-        elif not self.replay.outbox:
+        elif not self.replay.uncommitted:
             event = self.answer(self.chooser.choice(list(self.replay.waits.values())))
             if event is not None:
                 self.settle(encode(event, floats=True))
@@ -384,7 +384,7 @@ class Gambler:
         """Tell whether what is waited for comes by itself."""
         if isinstance(wait, ChildWait):
             # Its group hears of it once it is in the history.
-            return not any(wait.path.encode() in data for data in self.replay.outbox)
+            return not any(wait.path.encode() in data for data in self.replay.uncommitted)
         return isinstance(wait, CallbackWait)
 
     def arrival(self, wait: Wait) -> bytes:

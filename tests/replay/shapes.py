@@ -327,9 +327,9 @@ class Owner:
         """Feed an event, and then what the code ran ahead by."""
         self.history.append(data)
         self.replay.feed(data)
-        while self.replay.outbox:
-            self.history.append(self.replay.outbox[0])
-            self.replay.feed(self.replay.outbox[0])
+        while self.replay.uncommitted:
+            self.history.append(self.replay.uncommitted[0])
+            self.replay.feed(self.replay.uncommitted[0])
 
     def answer(self) -> bytes:
         """Return the next event that answers what the run waits for."""

@@ -161,7 +161,7 @@ def test_cleanup_finishes_and_nothing_else_starts(source, body, at):
     assert world.status("run") == expected[source]
     stepwise = Replay(RunId("run"), world.begin(world.definition_of("run")), lockstep=True)
     stepwise.feed_all(world.history("run"))  # As the debugger does.
-    assert (stepwise.ended, stepwise.outbox) == (True, [])
+    assert (stepwise.ended, stepwise.uncommitted) == (True, [])
 
 
 @pytest.mark.sampled

@@ -334,10 +334,10 @@ def test_a_timer_that_started_after_it_had_lost_is_no_difference() -> None:
 
     replay = Replay(RUN, code("kept"))
     replay.feed(HISTORY[0])
-    history = [HISTORY[0], *replay.outbox]
+    history = [HISTORY[0], *replay.uncommitted]
     signal, timer = replay.waits
     history += [encode(SignalReceived(signal, "s", None)), encode(TimerStarted(timer, Millis(9)))]
     replay.feed_all(history[1:])
-    history += replay.outbox
+    history += replay.uncommitted
     assert explain(RUN, code("kept"), history) is None
     assert "`added`" in explain(RUN, code("added", "kept"), history).words

@@ -41,7 +41,7 @@ def state(replay: Replay) -> Any:
     """Return all that can be seen of a replay."""
     return (
         replay.position,
-        replay.outbox,
+        replay.uncommitted,
         replay.ended,
         replay.restarting,
         sorted((path, type(wait).__name__) for path, wait in replay.waits.items()),
@@ -83,7 +83,7 @@ def test_lockstep_goes_the_same_way(flow: Workflow[Any, Any]) -> None:
     for history in histories(flow):
         slow = Replay(RUN, start_of(flow), lockstep=True)
         slow.feed_all(history)
-        assert (slow.position, slow.ended, slow.outbox) == (len(history), True, [])
+        assert (slow.position, slow.ended, slow.uncommitted) == (len(history), True, [])
         slow.close()
 
 

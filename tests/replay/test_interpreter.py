@@ -87,7 +87,7 @@ def bug_of(replay: Replay) -> str:
 def end_of(body: Callable[[], Flow[Any]]) -> RunEnded:
     """Return how a workflow ends that computes nothing."""
     replay = begun(body)
-    last = decode(replay.outbox[-1])
+    last = decode(replay.uncommitted[-1])
     assert isinstance(last, RunEnded), replay.waiting
     replay.close()
     return last
@@ -220,8 +220,8 @@ def test_code_that_runs_ahead_is_bounded_in_events(monkeypatch: pytest.MonkeyPat
             yield from cell.set(cell.get() + 1)
 
     replay = begun(body)
-    assert len(replay.outbox) == 98
-    assert decode(replay.outbox[-1]).value[0] == "HistoryTooLong"  # type: ignore[union-attr,index]
+    assert len(replay.uncommitted) == 98
+    assert decode(replay.uncommitted[-1]).value[0] == "HistoryTooLong"  # type: ignore[union-attr,index]
     replay.close()
 
 
@@ -397,7 +397,7 @@ def test_an_answer_that_does_not_fit_is_an_error_of_that_step() -> None:
 
     replay = begun(body)
     replay.feed(encode(SignalReceived("say#0", "s1", "text")))
-    assert decode(replay.outbox[-1]) == RunEnded("completed", "Expected `int`, got `str`")
+    assert decode(replay.uncommitted[-1]) == RunEnded("completed", "Expected `int`, got `str`")
     replay.close()
 
 
@@ -438,7 +438,7 @@ def test_a_start_that_raises_anything_fails_the_run() -> None:
 
     replay = Replay(RUN, start)
     replay.feed(started())
-    assert decode(replay.outbox[0])[:2] == ("failed", ["TypeError", "no such argument", {}])
+    assert decode(replay.uncommitted[0])[:2] == ("failed", ["TypeError", "no such argument", {}])
     replay.close()
 
 
@@ -712,10 +712,10 @@ def test_groups_are_nested_so_deep_that_a_cancellation_gets_down(levels: int) ->
     else:
         assert "nested at most 100 levels deep" in next(iter(replay.bugs.values()))[0]
     replay.feed(encode(CancelRequested("enough")))
-    end = decode(replay.outbox[-1])
+    end = decode(replay.uncommitted[-1])
     assert isinstance(end, RunEnded)
     assert end.status == "cancelled"
-    assert len(replay.outbox) == 2 * NESTED_MAX + 1
+    assert len(replay.uncommitted) == 2 * NESTED_MAX + 1
     replay.close()
 
 
@@ -735,7 +735,7 @@ def test_whoever_waits_for_a_callback_is_answered() -> None:
     replay = begun(body)
     replay.feed(encode(CallbackOpened("token", "t", Millis(0), 0)))
     replay.feed(encode(CallbackEnded("token", True, [7])))
-    assert [decode(data) for data in replay.outbox] == [
+    assert [decode(data) for data in replay.uncommitted] == [
         BranchesOpened("both", 2),
         BranchesClosed("both", [0, 1]),
         RunEnded("completed", [[7, "one"], [7]]),
@@ -761,7 +761,7 @@ def test_a_callback_outlives_a_branch_that_waited_for_it() -> None:
     replay.feed(encode(TimerStarted("both[1]/first[0]/sleep#0", Millis(5))))
     replay.feed(encode(TimerFired("both[1]/first[0]/sleep#0")))
     replay.feed(encode(CallbackEnded("token", True, 7)))
-    assert decode(replay.outbox[-1]) == RunEnded("completed", 7)
+    assert decode(replay.uncommitted[-1]) == RunEnded("completed", 7)
     replay.close()
 
 
@@ -794,10 +794,10 @@ def test_a_cancellation_is_not_lost_with_a_restart() -> None:
         for data in history:
             replay.feed(data)
         assert not replay.restarting
-        assert [decode(data) for data in replay.outbox] == [RunEnded("completed", "enough 7")]
+        assert [decode(data) for data in replay.uncommitted] == [RunEnded("completed", "enough 7")]
         again = begun(loop)
         again.feed_all(history)
-        assert (again.outbox, again.position) == (replay.outbox, replay.position)
+        assert (again.uncommitted, again.position) == (replay.uncommitted, replay.position)
         replay.close()
         again.close()
 
@@ -812,6 +812,6 @@ def test_what_arrives_before_the_end_is_settled_is_passed_over() -> None:
     replay = begun(body)
     replay.feed(encode(CallbackOpened("token", "t", Millis(0), 0)))
     replay.feed(encode(CallbackEnded("token", True, 7)))
-    assert [decode(data) for data in replay.outbox] == [RunEnded("completed", 1)]
+    assert [decode(data) for data in replay.uncommitted] == [RunEnded("completed", 1)]
     replay.feed(encode(RunEnded("completed", 1)))
     replay.close()

@@ -101,7 +101,7 @@ def test_an_update_is_abandoned_only_if_its_branch_gives_no_result(case):
     assert ends == [h.UpdateResponded if case in KEPT else h.UpdateAbandoned]
     replay = Replay(RunId("run"), begin_of(holder), lockstep=True)
     replay.feed_all(tested.history)
-    assert (replay.ended, replay.outbox) == (True, [])
+    assert (replay.ended, replay.uncommitted) == (True, [])
 
 
 def edited(response=1, check=None, *, later=True):

@@ -37,7 +37,7 @@ def state(replay: Replay) -> Any:
     waiting = replay.waiting
     return (
         replay.position,
-        list(replay.outbox),
+        list(replay.uncommitted),
         replay.ended,
         None if waiting is None else (type(waiting).__name__, waiting.path),
         getattr(waiting, "call", None),
@@ -97,7 +97,7 @@ def test_what_a_prefix_yields_is_what_the_history_holds_next(flow: Workflow[Any,
     for cut in range(1, len(history) + 1):
         replay = Replay(RUN, start_of(flow))
         replay.feed_all(history[:cut])
-        ahead = list(replay.outbox)
+        ahead = list(replay.uncommitted)
         assert ahead == history[cut : cut + len(ahead)]
         replay.close()
 
@@ -108,7 +108,7 @@ def test_lockstep_goes_the_same_way(flow: Workflow[Any, Any]) -> None:
     history = recorded(flow)
     slow = Replay(RUN, start_of(flow), lockstep=True)
     slow.feed_all(history)
-    assert (slow.position, slow.ended, list(slow.outbox)) == (len(history), True, [])
+    assert (slow.position, slow.ended, list(slow.uncommitted)) == (len(history), True, [])
     slow.close()
 
 

@@ -60,8 +60,8 @@ def test_lockstep_asks_for_the_same_events_as_a_node() -> None:
     for event in EVENTS:
         ahead.feed(encode(event))
         step.feed(encode(event))
-        assert list(step.outbox) == list(ahead.outbox)[:1]
-        if not step.outbox:
+        assert list(step.uncommitted) == list(ahead.uncommitted)[:1]
+        if not step.uncommitted:
             assert isinstance(step.waiting, ComputeWait) or step.ended
     assert step.ended
     assert ahead.ended
@@ -72,4 +72,4 @@ def test_code_that_runs_ahead_sees_the_checkpoint_that_it_stood_at() -> None:
     step = Replay("r", _start(count), lockstep=True)  # type: ignore[arg-type]
     step.feed_all(map(encode, EVENTS[:2]))
     step.run_ahead()
-    assert step.outbox == [encode(event) for event in EVENTS[2:5]]
+    assert step.uncommitted == [encode(event) for event in EVENTS[2:5]]

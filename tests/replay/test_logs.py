@@ -153,7 +153,7 @@ def test_random_programs_replay_after_edits_of_their_log_lines(seeds):
             for lockstep in False, True:
                 with closing(Replay(RUN, start_of(flow), lockstep=lockstep)) as replay:
                     replay.feed_all(events)
-                    assert (replay.position, replay.ended, replay.outbox) == (
+                    assert (replay.position, replay.ended, replay.uncommitted) == (
                         len(events),
                         True,
                         [],

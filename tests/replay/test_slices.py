@@ -17,7 +17,7 @@ def state(replay):
         (path, type(wait), [getattr(wait, name, None) for name in ("call", "due", "attempt")])
         for path, wait in replay.waits.items()
     ]
-    return replay.position, replay.outbox, replay.ended, waits
+    return replay.position, replay.uncommitted, replay.ended, waits
 
 
 @pytest.mark.sampled

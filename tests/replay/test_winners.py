@@ -43,8 +43,8 @@ def play(body, *script, rules=CURRENT):
             else:
                 event = h.ActivityEnded(wait.path, wait.call, True, None, 1)
         replay.feed(h.encode(event))
-        events += [h.encode(event), *replay.outbox]
-        replay.feed_all(replay.outbox)
+        events += [h.encode(event), *replay.uncommitted]
+        replay.feed_all(replay.uncommitted)
     debugged = Replay("r", begin, lockstep=True)
     debugged.feed_all(events)
     assert [*debugged.waits] == [*replay.waits]

@@ -49,7 +49,7 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
         return Plan(started, why_later, waits)
     with replayed(run_id, own, [*events[:at], h.encode(check._replace(value=True))]) as replay:
         takes_step = "its code takes a step between `HistoryIsLong` and `ContinueAsNew`"
-        match [*map(h.decode, replay.outbox)]:
+        match [*map(h.decode, replay.uncommitted)]:
             case [*before, h.ContinuedAsNew(new_input)]:
                 why_later = why_later or ("" if all(map(_is_no_work, before)) else takes_step)
                 return Plan(started._replace(input=new_input), why_later, waits)
@@ -80,7 +80,7 @@ def _why_busy(replay: Replay, since_check: Sequence[h.Event]) -> str:
             return f"it is in the middle of an iteration, at step `{wait.path}`"
         if isinstance(wait, TimerWait) and wait.has_other_date:
             return f"its code now computes another date for `{wait.path}` than the timer that has started"
-    for event in (*since_check, *map(h.decode, replay.outbox)):
+    for event in (*since_check, *map(h.decode, replay.uncommitted)):
         if not _is_no_work(event):
             step = f", after step `{path}`" if (path := getattr(event, "path", "")) else ""
             return f"it is in the middle of an iteration{step}"
@@ -96,11 +96,11 @@ def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event
     timers = [(span, due) for span, due in timers if span is not None]
     if not timers:
         return []
-    events = new.outbox
+    events = new.uncommitted
     if isinstance(check := new.waiting, ValueWait) and isinstance(check.effect, HistoryIsLong):
         events = [*events, h.encode(h.ValueRecorded(check.path, check.kind, False))]
         new.feed_all(events)
-        events += new.outbox
+        events += new.uncommitted
     first, unused = [*map(h.decode, events)], {**new.waits}
     for span, due in timers:
         paths = [path for path, each in unused.items() if _span(each) == span]

@@ -284,7 +284,7 @@ class _Lookahead:
             return Yielded([], False, {})
         try:
             self._replay.feed(encode(first, floats=True))
-            while not self._replay.ended or self._replay.outbox:
+            while not self._replay.ended or self._replay.uncommitted:
                 if not (self._feed_yielded() or self._feed_answer() or self._feed_arrival()):
                     break
         except NonDeterminismError:

@@ -306,7 +306,7 @@ class RestoredPaths:
         rows.position += len(events)
         reaching: list[Any] = [
             decode(data)
-            for data in (*events, *replay.outbox)
+            for data in (*events, *replay.uncommitted)
             if any(is_kind(data, kind) for kind in _REACHING)
         ]
         paths = {event.path for event in reaching}

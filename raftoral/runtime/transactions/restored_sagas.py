@@ -84,7 +84,7 @@ class RestoredSagas:
         if repeats is None:
             return ""
         # Not even a cancellation withdraws the request for a child that the code has made.
-        advice = _TERMINATE if any(map(is_child, replay.outbox)) else _CANCEL
+        advice = _TERMINATE if any(map(is_child, replay.uncommitted)) else _CANCEL
         return _reason(undone, f"the run would now continue as if it held. {advice}")
 
     def _repeats_failure(

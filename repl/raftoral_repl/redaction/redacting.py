@@ -161,7 +161,7 @@ def _produced(event: h.Event) -> object:
 def _diverged(replay: Replay, position: int) -> _DivergedError:
     """Return the error for a replay that differs from the history, with the exception that caused that, if any."""
     errors = [f"{type(error).__name__}: {error}" for _, error in replay.bugs.values()]
-    for event in map(h.decode, replay.outbox):
+    for event in map(h.decode, replay.uncommitted):
         match event:
             case h.RunEnded("failed", [name, message, *_]):
                 errors.append(f"{name!s}: {message!s}")
@@ -182,7 +182,7 @@ def _regenerate(event: h.Event, replay: Replay, masker: Masker) -> bytes:
     """Encode an event, taking the parts that the code produces from the current replay."""
     wait = replay.waits.get(path_of(event))
     if isinstance(event, h.Yielded):
-        for data in replay.outbox:
+        for data in replay.uncommitted:
             if _kind(h.decode(data)) == _kind(event):
                 return data
         if isinstance(event, h.Logged):

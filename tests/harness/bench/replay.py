@@ -65,9 +65,9 @@ def history(begin: Callable[[RunStarted], Body] = start) -> list[bytes]:
         data = encode(event)
         replay.feed(data)
         events.append(data)
-        while replay.outbox:
-            events.append(replay.outbox[0])
-            replay.feed(replay.outbox[0])
+        while replay.uncommitted:
+            events.append(replay.uncommitted[0])
+            replay.feed(replay.uncommitted[0])
 
     feed(RunStarted("bench.order", 1, "0" * 64, {"customer": "c-1"}, Millis(0), "", 0))
     while not replay.ended:

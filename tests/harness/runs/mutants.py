@@ -344,7 +344,7 @@ def _compensate_twice(right):
 
 
 def _ignore_the_concurrency(right):
-    return lambda reader, queue, now: right(reader, queue._replace(held=0), now)
+    return lambda reader, queue, now: right(reader, queue._replace(granted=0), now)
 
 
 def _oldest_first(right):
@@ -354,7 +354,7 @@ def _oldest_first(right):
 def _keep_permits(right):
     def store(context, queue):
         before = queues.find(context.txn, queue.name)
-        right(context, queue._replace(held=max(queue.held, before.held if before else 0)))
+        right(context, queue._replace(granted=max(queue.granted, before.granted if before else 0)))
 
     return store
 

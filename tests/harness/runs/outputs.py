@@ -50,7 +50,7 @@ def replay_of(run, history, code, *, lockstep):
             replay.position,
             replay.ended,
             [*replay.waits],
-            replay.outbox,
+            replay.uncommitted,
             len(replay.bugs),
         )
 

@@ -140,7 +140,7 @@ def test_the_history_replays_whatever_the_code_does_first(first, lockstep):
     with closing(Replay(R, lambda at: start_python(moor, at), lockstep=lockstep)) as replay:
         replay.feed_all(runs.history(group.state, R))
         assert (replay.ended, replay.position) == (True, 4)
-        assert not any((replay.outbox, replay.waits, replay.bugs, replay.restarting))
+        assert not any((replay.uncommitted, replay.waits, replay.bugs, replay.restarting))
 
 
 @pytest.mark.parametrize("options", [{"rules": RELEASE_0_5}, {"restored": True}])

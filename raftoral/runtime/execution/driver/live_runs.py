@@ -7,8 +7,8 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftoral.runtime.execution.driver.step_counts import attempt_states
+from raftoral.runtime.execution.remote.backlogs import SlotPermit
 from raftoral.runtime.execution.remote.sessions import RemoteJob
-from raftoral.runtime.execution.remote.turns import Turn
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -38,8 +38,10 @@ def waits_for(executor: Executor, run_id: RunId, path: str) -> str:
     cached = executor.cached.get(run_id)
     if cached is not None and cached.core.is_unrunnable(path):
         return "node that can run it"
-    turn = None if cached is None else cached.permits.get(path)
-    if isinstance(turn, Turn) and not (turn.held or turn in turn.backlog.queued):
+    slot_permit = None if cached is None else cached.permits.get(path)
+    if isinstance(slot_permit, SlotPermit) and not (
+        slot_permit.is_granted or slot_permit in slot_permit.backlog.queued
+    ):
         return "worker"
     attempt = None if cached is None else cached.attempts.get(path)
     return "" if attempt is None else attempt.waits_for
@@ -58,8 +60,8 @@ def wait_reason(executor: Executor, run_id: RunId, path: str) -> str:
     if waits_for(executor, run_id, path) != "worker":
         return ""
     cached = executor.cached[run_id]
-    turn = cached.permits.get(path) or cached.attempts[path].permit
-    return turn.backlog.wait_reason() if isinstance(turn, Turn) else ""
+    slot_permit = cached.permits.get(path) or cached.attempts[path].permit
+    return slot_permit.backlog.wait_reason() if isinstance(slot_permit, SlotPermit) else ""
 
 
 def missing_fields(executor: Executor, run_id: RunId) -> list[str]:

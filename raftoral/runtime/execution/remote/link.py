@@ -71,7 +71,7 @@ class Link:
         self.is_leaving = False
         """Whether to end the session once all reports are sent."""
         self._news = protocol.News(0, [], False, [(0, 0), (0, 0)], [])
-        self._outbox = protocol.Outbox()
+        self._send_buffer = protocol.SendBuffer()
         self._unacknowledged: deque[tuple[str, str] | None] = deque()
         """An entry for each report that is queued or in flight: the run and the step if it is finished work."""
         self._known: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
@@ -150,7 +150,7 @@ class Link:
 
     def send(self, report: protocol.Report | protocol.Checked, delay_s: float = 0.0) -> None:
         """Queue a report, and start an exchange within ``delay_s``."""
-        self._outbox.add(report)
+        self._send_buffer.add(report)
         step: tuple[str, str] | None = None
         if isinstance(report, protocol.Done | protocol.Part):
             context = self.jobs[report.job].attempt.context
@@ -165,7 +165,7 @@ class Link:
             self.wake()
 
     def on_items(self, job: TakenJob, delay_s: float) -> None:
-        """Send a job's items soon. They stay in its bounded buffer while the outbox is full."""
+        """Send a job's items soon. They stay in its bounded buffer while the send buffer is full."""
         self._with_items[job] = None
         self.loop.call_later(delay_s, self.wake)
 
@@ -304,20 +304,20 @@ class Link:
 
     def _next_exchange(self, number: int, last_state: str) -> protocol.Exchange | None:
         """Build the next exchange and reserve its slots, or return None if there is no reason for one."""
-        while self._with_items and self._outbox.size < protocol.BATCH_BYTES:
+        while self._with_items and self._send_buffer.size < protocol.BATCH_BYTES:
             del self._with_items[job := next(iter(self._with_items))]
             job.flush_items()
-        reports, take = self._outbox.take(), (0, 0)
+        reports, take = self._send_buffer.take(), (0, 0)
         # A job that is given but did not fit into the last response still has its reservation.
         has_orders = self._news.has_orders or any(self.reserved)
-        if not (self._outbox.size or any(self.reserved)):
+        if not (self._send_buffer.size or any(self.reserved)):
             take = self.reserved = self.taker.share_for(self, self._just_freed)
         lingers, self._just_freed = any(self._just_freed) and not self.jobs, [0, 0]
         state: Literal["open", "draining", "closed"] = (
             "draining" if self.taker.is_draining else "open"
         )
         is_idle = not self.jobs and self.loop.time() - self._used_at > self.taker.idle_s
-        if (self.is_leaving or is_idle) and not (self._outbox.size or has_orders or any(take)):
+        if (self.is_leaving or is_idle) and not (self._send_buffer.size or has_orders or any(take)):
             state = "closed"
         if reports or any(take) or has_orders or state != last_state:
             return protocol.Exchange(self.session, number, reports, take, lingers, state)

@@ -1,6 +1,6 @@
-"""Track which branch *holds* each accepted update, so that no sender waits for a branch that is gone.
+"""Track which branch *owns* each accepted update, so that no sender waits for a branch that is gone.
 
-A branch holds the updates that it has accepted. If it succeeds, they pass to its parent along with its result. If it
+A branch owns the updates that it has accepted. If it succeeds, they pass to its parent along with its result. If it
 loses or fails, or its group fails, they are *abandoned*. A cancellation of the parent abandons none, because the
 parent's clean-up may still respond.
 """
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from raftoral.replay.joins import Branch, Join
 
 
-class HeldUpdates:
+class AcceptedUpdates:
     """The accepted updates of one replay's branches. Those of the workflow itself stay open until its end."""
 
     __slots__ = ("_by_group",)

@@ -1,7 +1,7 @@
 """The steps that wait for a taker at one owner.
 
-A step needs a *turn* before it becomes an attempt, and there are as many turns as takers have slots. To its run a turn
-is a permit, so the step is not claimed while it waits, and the run can be evicted.
+A step needs a *slot permit* before it becomes an attempt, and there are as many as takers have slots. Its run treats it
+like a queue's permit, so the step is not claimed while it waits, and the run can be evicted.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ class Backlog:
         self.slots = 0
         self.without_taker_since: float | None = now
         self.is_inviting = False
-        """Whether it grants no turn yet, because invited nodes are opening their sessions."""
-        self.queued: dict[Turn, None] = {}
+        """Whether it grants no slot permit yet, because invited nodes are opening their sessions."""
+        self.queued: dict[SlotPermit, None] = {}
         """The steps that still wait for the permit of a queue."""
         self.waiting = 0
-        """How many steps wait for their turn."""
+        """How many steps wait for their slot permit."""
         self.granted = 0
-        """How many steps have their turn. Most of them are running."""
+        """How many steps have their slot permit. Most of them are running."""
         self.jobs: OrderedDict[RemoteJob, None] = OrderedDict()
         """The jobs that any session may take."""
         self.probes: OrderedDict[RemoteJob, None] = OrderedDict()
-        self._heap: list[tuple[int, int, Turn]] = []
+        self._heap: list[tuple[int, int, SlotPermit]] = []
         self._entered = 0
 
     @property
@@ -63,21 +63,21 @@ class Backlog:
         self.slots = sum(each.slots[each.pool_of(self.shape)] for each in sessions)
         self.on_change()
 
-    def enter(self, turn: Turn) -> None:
-        """Let a step wait for its turn."""
-        del self.queued[turn]
+    def enter(self, slot_permit: SlotPermit) -> None:
+        """Let a step wait for its slot permit."""
+        del self.queued[slot_permit]
         self.waiting += 1
         self._entered += 1
-        heapq.heappush(self._heap, (turn.since, self._entered, turn))
+        heapq.heappush(self._heap, (slot_permit.since, self._entered, slot_permit))
         self.on_change()
 
-    def leave(self, turn: Turn) -> None:
-        """Remove a turn that has been released."""
-        if turn in self.queued:
-            del self.queued[turn]
-        elif turn.held:
+    def leave(self, slot_permit: SlotPermit) -> None:
+        """Remove a slot permit that has been released."""
+        if slot_permit in self.queued:
+            del self.queued[slot_permit]
+        elif slot_permit.is_granted:
             self.granted -= 1
-            turn.count_at(None)
+            slot_permit.count_at(None)
         else:
             self.waiting -= 1
             if len(self._heap) > 2 * self.waiting:
@@ -90,31 +90,35 @@ class Backlog:
         return self._heap[0][0]
 
     def grant_next(self) -> bool:
-        """Give the oldest step its turn. Return False if no session has a slot for it."""
+        """Give the oldest step its slot permit. Return False if no session has a slot for it."""
         session = next((each for each in self.sessions if each.has_slot(self.shape)), None)
         if session is None:
             return False
         self.oldest()
-        turn = heapq.heappop(self._heap)[2]
-        self.waiting, self.granted, turn.held = self.waiting - 1, self.granted + 1, True
-        turn.count_at(session)
-        turn.on_change(turn, True)
+        slot_permit = heapq.heappop(self._heap)[2]
+        self.waiting, self.granted, slot_permit.is_granted = (
+            self.waiting - 1,
+            self.granted + 1,
+            True,
+        )
+        slot_permit.count_at(session)
+        slot_permit.on_change(slot_permit, True)
         return True
 
     def revoke(self) -> None:
         """Return the steps that wait to their runs, which decide again where they go."""
-        for turn in [*self.queued, *(each[2] for each in self._heap)]:
-            if not turn.is_released:
-                turn.release()
-                turn.on_change(turn, False)
+        for slot_permit in [*self.queued, *(each[2] for each in self._heap)]:
+            if not slot_permit.is_released:
+                slot_permit.release()
+                slot_permit.on_change(slot_permit, False)
 
 
-class Turn:
-    """One step's request for a turn, with the interface of a `Permit`. A step in a queue gets its ``permit`` first."""
+class SlotPermit:
+    """One step's request for a slot, with the interface of a `Permit`. A step in a queue gets its ``permit`` first."""
 
     __slots__ = (
         "backlog",
-        "held",
+        "is_granted",
         "is_released",
         "on_change",
         "permit",
@@ -124,11 +128,11 @@ class Turn:
     )
 
     def __init__(
-        self, backlog: Backlog, since: int, on_change: Callable[[Turn, bool], None]
+        self, backlog: Backlog, since: int, on_change: Callable[[SlotPermit, bool], None]
     ) -> None:
         """``since`` is when the step was requested."""
         self.backlog, self.since, self.on_change = backlog, since, on_change
-        self.held = self.is_released = False
+        self.is_granted = self.is_released = False
         self.permit: Permit | None = None
         self.session: Session | None = None
         self.token: Any = None
@@ -144,7 +148,7 @@ class Turn:
         earlier, self.session = self.session, session
         for each, change in (earlier, -1), (session, 1):
             if each is not None:
-                each.turns[each.pool_of(self.backlog.shape)] += change
+                each.slot_permits[each.pool_of(self.backlog.shape)] += change
         if earlier not in (None, session):
             self.backlog.on_change()
 
@@ -173,7 +177,7 @@ class Turn:
             self.permit.report_end(run, activity)
 
     def release(self) -> None:
-        """Release the turn and the permit, or withdraw their requests. Idempotent."""
+        """Release the slot and the queue's permit, or withdraw their requests. Idempotent."""
         if not self.is_released:
             self.is_released = True
             self.backlog.leave(self)
