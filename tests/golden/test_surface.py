@@ -47,6 +47,26 @@ REMOVED = {
 GAINED_FIELDS = r"no longer so: .* is schema EmptyRequest"
 """A request without fields gets a schema of its own with its first optional one."""
 
+RENAMED_FIELDS = {
+    "machines.queues:Queue": {"held": "granted"},
+    "machines.runs:Run": {
+        "refused": "refused_by",
+        "warned": "warned_of_length",
+        "untold": "end_message",
+        "origin": "start_message",
+        "source": "forked_from",
+        "full": "is_full",
+        "behind": "catching_up",
+        "losses": "owner_losses",
+        "beside": "events_beside",
+        "keys": "key_generation",
+        "newest": "wants_newest",
+        "planned": "planned_losses",
+        "turn": "awaited_grant",
+    },
+}
+"""The fields of stored records that have a new name. A record stores only positions, which are still compared."""
+
 
 def unexplained(losses):
     """Return the losses that have no upgrade step, one a line."""
@@ -117,9 +137,13 @@ def test_grpc_methods_and_field_numbers(release) -> None:
 def test_stored_records_only_grow_at_their_end(release) -> None:
     """This also covers the fields that no stored folder happens to use."""
     now = surface.layouts()
+    recorded = {
+        name: [RENAMED_FIELDS.get(name, {}).get(each, each) for each in fields]
+        for name, fields in read(release, "layouts.json").items()
+    }
     losses = [
         f"{name} had the fields {fields}, and has {now.get(name)}"
-        for name, fields in read(release, "layouts.json").items()
+        for name, fields in recorded.items()
         if now.get(name, [])[: len(fields)] != fields or name not in now
     ]
     assert not (lost := unexplained(losses)), lost

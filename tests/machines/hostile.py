@@ -151,8 +151,8 @@ def retry(chance: Random, reader: Reader, run_id: RunId) -> commands.RetryRun:
 def fork(chance: Random, reader: Reader, run_id: RunId) -> bytes:
     """Return a fork of a run, at some event; sometimes one that was made before."""
     made = runs.find(reader, chance.choice(FORKS))
-    if made is not None and made.source and chance.random() < 0.2:
-        source, at = made.source.rsplit("@", 1)
+    if made is not None and made.forked_from and chance.random() < 0.2:
+        source, at = made.forked_from.rsplit("@", 1)
         run_id, events, position = RunId(source), [], Position(int(at))
         target, name, generation = made.id, made.name, made.generation
     else:
