@@ -98,3 +98,16 @@ def test_what_can_be_stored_passes():
     sizes.check_size(vectors)
     # A call leaves out the fields that Pydantic excludes.
     sizes.check_arguments([[Row(cache=DOCUMENT)] * 400], {})
+
+
+@dataclasses.dataclass
+class Parcel:
+    number: int
+    zones: tuple[int, ...] = (*range(3_000),)
+
+
+def test_a_call_is_not_charged_for_the_defaults_that_it_omits():
+    parcels = [*map(Parcel, range(400))]
+    sizes.check_arguments([parcels], {})
+    with pytest.raises(LimitExceeded):
+        sizes.check_size(parcels)
