@@ -109,6 +109,23 @@ async def test_only_cpu_time_is_charged(cpu_s, rests):
     assert made.is_resting(KEY) == rests
 
 
+@pytest.mark.parametrize(
+    ("blocks", "calls", "rests"), [(1, 10, True), (1, 1, False), (0, 10, False)]
+)
+@run
+async def test_calls_that_keep_blocking_are_charged(blocks, calls, rests):
+    """One may be a pause of the process, and many that never block show only a busy host."""
+    made, now = guard.Guard(Watchdog(10, uses_threads=True)), [time.monotonic(), 0]
+    made.clock, made.cpu_clock, made.count_waits = lambda: now[0], lambda: 0, lambda: now[1]
+
+    def call():
+        now[:] = now[0] + 0.05, now[1] + blocks
+
+    for _ in range(calls):
+        made.run(KEY, call, is_final=True)
+    assert made.is_resting(KEY) == rests
+
+
 @run
 async def test_a_long_call_does_not_queue_the_whole_backlog_again():
     """A call is queued a few times, however many others wait."""
