@@ -117,3 +117,25 @@ def test_other_files_are_downloaded_and_a_title_is_used_once(send):
     assert ('test "again"' in added["source"], added["downloads"]) == (True, [])
     ((name, data),) = send("command", added["source"], "export run.rhx")["downloads"]
     assert b64decode(data) == Path(name).read_bytes()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "edits",
+    [
+        {"START = 1": "START = 9", "  compute more": "  sleep 1s  compute more"},
+        {
+            "(n: int) -> int {": "(n: int, m: int) -> int {",
+            "n: START": "n: 9, m: 2",
+            "n: 50": "n: 5, m: 2",
+        },
+    ],
+)
+def test_the_replay_follows_an_edit_of_both_the_test_and_its_workflow(send, edits):
+    """The old run diverges, or does not even start."""
+    send("open", edited := COUNTING)
+    send("command", COUNTING, 'open "counts"')
+    for old, new in edits.items():
+        edited = edited.replace(old, new)
+    send("reload", edited)
+    assert dict(send("command", edited, "goto :5")["position"]["variables"])["n"] == "9"
