@@ -9,6 +9,7 @@ import sys
 import threading
 import weakref
 from contextvars import ContextVar
+from logging.handlers import MemoryHandler
 
 import pytest
 
@@ -95,11 +96,9 @@ def test_a_blocked_handler_stalls_no_run_and_no_exit(tmp_path, blocked):
             node.kill()
     text, console = folder.read("app.log"), folder.read("console")
     assert CARD not in text + console
-    if blocked == "for good":
-        assert "a slow log handler has held back" in console
-    else:
-        assert "acme shop-error\nacme order [{'items': 1}]\nacme {'order': {'items': 1}}\n" in text
-        assert "is held" in text
+    assert ("a slow log handler has held back" in console) == (blocked == "for good")
+    assert "acme shop-error\nacme order [{'items': 1}]\nacme {'order': {'items': 1}}\n" in text
+    assert "is held" in text
 
 
 class Gate(logging.Handler):
@@ -153,11 +152,23 @@ def test_a_lagging_record_keeps_no_frame(blocked, monkeypatch):
     assert re.fullmatch(r"failed: too large\n.*in fail\n.*ValueError: too large", text, re.DOTALL)
 
 
+class Remote(logging.Handler):
+    """Writes to a stream, but waits in the queue like a handler for mail or HTTP."""
+
+    def __init__(self, stream):
+        super().__init__()
+        self.stream = stream
+
+    def emit(self, record):
+        """Write one line."""
+        print(self.format(record), file=self.stream, flush=True)
+
+
 @pytest.fixture
 def late(blocked):
     """Return a logger, a handler behind the blocked one, and a function that releases that and returns the text."""
     log, gate, queue = blocked
-    handler = logging.StreamHandler(stream := io.StringIO())
+    handler = Remote(stream := io.StringIO())
     log.logger.addHandler(handler)
 
     def written():
@@ -254,6 +265,31 @@ def test_a_redaction_gets_the_arguments(late, where):
     assert written().splitlines() == ["***", "***", "***", "{'card': '***'}"]
 
 
+@pytest.mark.parametrize("kind", [logging.StreamHandler, Remote])
+def test_a_handler_may_redact_plain_data_in_its_emit(blocked, kind):
+    """Whether it writes at once or waits."""
+    log, gate, queue = blocked
+
+    class Redacting(kind):
+        def emit(self, record):
+            super().emit(_redact(record))
+
+    log.logger.addHandler(Redacting(stream := io.StringIO()))
+    log.error("%s", {"card": CARD, "items": ["rye"]})
+    gate.is_open.set()
+    queue.stop()
+    assert stream.getvalue() == "{'card': '***', 'items': ['rye']}\n"
+
+
+def test_a_buffer_uses_the_redacting_formatter_of_its_target(blocked, late):
+    """Its own formatter would put the object's text into the message."""
+    log, handler, written = late
+    handler.setFormatter(_Redacting())
+    log.logger.handlers[-1] = MemoryHandler(1, target=handler)
+    log.error("%s", ValueError(CARD))
+    assert written() == "***\n"
+
+
 @pytest.mark.parametrize("lag", [-1, 1e6])
 @pytest.mark.parametrize("where", ["filter", "formatter"])
 def test_an_omitted_traceback_stays_out(late, monkeypatch, where, lag):
@@ -306,7 +342,7 @@ def test_caplog_gets_the_records(caplog):
 def test_a_fork_writes_at_once(blocked, tmp_path):
     """It has no listener, and does not wait for its parent's records."""
     log, _, queue = blocked
-    log.logger.handlers = [handler := logging.FileHandler(tmp_path / "log")]
+    log.logger.handlers = [handler := Remote((tmp_path / "log").open("a"))]
     log.error("of the parent")
     if (child := os.fork()) == 0:
         try:
@@ -318,7 +354,7 @@ def test_a_fork_writes_at_once(blocked, tmp_path):
     assert (tmp_path / "log").read_text() == "of the child\n"
     blocked[1].is_open.set()
     queue.stop()
-    handler.close()
+    handler.stream.close()
 
 
 def test_a_full_queue_drops_and_counts(blocked, monkeypatch, capsys):

@@ -1,8 +1,9 @@
 """Passes the records of Raftoral and of workflows to the application's handlers through a queue.
 
 A handler that sends mail or writes to a database would stall the node's event loop, and Django refuses queries there.
-So each record goes to a *stand-in* for its logger, which has a `_Deferred` in the place of each handler. Levels and
-filters apply at once, since they may redact by what is true only now. The listener's thread does the writing.
+So each record goes to a *stand-in* for its logger, which has a `_Deferred` in the place of each handler but a
+`StreamHandler`. Levels and filters apply at once, since they may redact by what is true only now. The listener's thread
+does the writing.
 
 The application's loggers and handlers are not changed, except by `LogQueue.abandon` at the exit.
 """
@@ -19,12 +20,11 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from copy import copy
 from dataclasses import dataclass, field
-from logging.handlers import QueueHandler, QueueListener
+from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from queue import SimpleQueue
 from typing import Any, Final, cast
 
 from raftoral.replay.muting import current_log_fields
-from raftoral.runtime.base.console_log import ConsoleHandler
 from raftoral.system.loggers import OwnLogger, report_failure
 
 RECORDS_MAX: Final = 10_000
@@ -105,9 +105,11 @@ class LogQueue(QueueHandler):
             handlers += logger.handlers
         if self._process != os.getpid():  # A fork has no listener.
             return handlers
-        # Our own handler writes at once, so that a crash loses none of its lines.
+        # Files and consoles write at once, so that neither a crash nor a slow neighbour loses their lines.
         return [
-            each if type(each) is ConsoleHandler else cast("logging.Handler", _Deferred(each, self))
+            each
+            if isinstance(each, logging.StreamHandler)
+            else cast("logging.Handler", _Deferred(each, self))
             for each in handlers
         ]
 
@@ -204,18 +206,30 @@ def _write(handler: logging.Handler, record: logging.LogRecord) -> None:
         handler.release()
 
 
+def _copy_plain(value: Any, others: list[object]) -> Any:
+    """Copy built-in containers, and share all else. ``others`` gets the shared objects that may change."""
+    kind = type(value)
+    if kind is dict:
+        return {key: _copy_plain(each, others) for key, each in [*value.items()]}
+    if kind in (list, tuple):
+        return kind(_copy_plain(each, others) for each in [*value])
+    if kind not in _CONSTANTS:
+        others.append(value)
+    return value
+
+
 def _freeze_message(record: logging.LogRecord, handler: logging.Handler) -> None:
-    """Replace a message whose objects may change by its text, as the handler's formatter makes it.
+    """Keep a message from changing while it waits. Unless it is plain data, it becomes its formatted text.
 
     A formatter may redact arguments, so `getMessage` is not enough. One that sets no ``message`` reads the objects.
     """
-    arguments = record.args if isinstance(record.args, tuple) else (record.args,)
-    if all(type(each) in _CONSTANTS for each in (record.msg, *arguments)):
-        return
-    if type(record.msg) is dict:
-        record.msg = record.msg.copy()  # In case it stays a dict.
-    if isinstance(record.msg, dict) and not isinstance(handler, logging.StreamHandler):
-        return  # Its `emit` may read the fields.
+    others: list[object] = []
+    with suppress(RecursionError):  # A container has itself, which its text can show.
+        record.msg, record.args = _copy_plain((record.msg, record.args), others)
+        if isinstance(record.msg, dict) or not others:
+            return  # The handler's `emit` may read or redact the fields.
+    while isinstance(handler, MemoryHandler) and handler.target is not None:
+        handler = handler.target  # It does the formatting.
     sample = copy(record)
     sample.message, sample.exc_info = "", None
     with suppress(Exception):  # The handler reports a wrong format.
