@@ -4,12 +4,13 @@ The modules of each item import only those of later items.
 
 - `execution`, `rebootstrap`, `reused_ids`: the machine of an execution group; a new cluster from the states of
   another.
-- `settling`, `migrating`, `ask_delivery`, `legacy/`: an owner's settlements; migrations; asks at their target; states
-  and entries of release 0.1.0.
+- `settling`, `migrating`, `ask_delivery`, `topic_delivery`, `legacy/`: an owner's settlements; migrations; asks and
+  events at their target; states and entries of release 0.1.0.
 - `starts/`: start, continue as new, retry, fork, messages with start; the table of what each keeps.
 - `schedules/`: schedules and their runs.
 - `runs/`: an existing run: history, messages, callbacks, owner, retention, deletion.
 - `children/`, `asks/`, `queues/`: parents and children; steps on other runs; limits and permits.
+- `topics/`: the events and subscribers of each key.
 - `retry/`: what a retry keeps and what it repeats.
 - `outbox`, `deduplication`: messages between groups; request ids.
 - `context`, `reasons`: what a handler receives; the reasons of runs that commands read too.

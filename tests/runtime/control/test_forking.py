@@ -131,9 +131,9 @@ async def book(what: str) -> None:
 
 
 def booking():
-    """Keep a saga open for a day."""
+    """Keep a saga open for ten minutes."""
     yield from Compute("book", book, "book").compensate(book, "release")
-    yield from Sleep("1d")
+    yield from Sleep("10m")
 
 
 @durable
@@ -163,7 +163,7 @@ async def test_a_fork_shares_no_open_saga_with_a_live_source():
         await node.cancel("f")
         await node.reaches("f", "cancelled")
         assert undone == ["f"]
-        await asyncio.sleep(90_000)
+        await asyncio.sleep(700)
         await node.fork("taken", (await node.show("taken")).events, new_id="after-the-saga")
 
 
