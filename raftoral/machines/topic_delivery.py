@@ -35,7 +35,10 @@ def receive(
     if not isinstance(command, commands.SignalWithStart) or command.name != topic_ids.EVENT:
         raise mail.hub_error(hub.id)
     packed = kept_packed(context, command.payload)
-    check_sealed(hub, packed or unpack_canonical(command.payload, "the payload of an event"))
+    payload = packed or unpack_canonical(command.payload, "the payload of an event")
+    # A hub from before the encryption may never end. It takes encrypted events, since its code reads none.
+    if hub.encrypted:
+        check_sealed(hub, payload)
     mail.record_event_id(context.txn, hub.id, command.signal_id)
     if hubs.add_event(context, hub.id, command.signal_id, command.payload).events == 1:
         asks.wake_hub(context, hub)

@@ -234,15 +234,25 @@ def deliver_event(
 ) -> None:
     """Add a topic's event to a mailbox, beyond its limit, and also after the run's end: a retry receives it."""
     seen = _MessageRecord(name, 0, log_index=context.index)
+    if run.generation:  # See `set_aside_events`.
+        context.txn.delete(_aside_prefix(run.id) + event_id.encode())
     _deliver(context, run, SIGNAL, seen, event_id, payload, bounded=False, needs_live=False)
 
 
-def forget_events(txn: Transaction, run_id: RunId) -> None:
-    """Delete the events of topics from a run's mailboxes, and free the ids of all that it has had."""
-    for key, data in [*txn.scan(SIGNAL.seen_key(run_id, topic_ids.DELIVERED))]:
+def set_aside_events(context: CommandContext, run: Run, *, forgets_read: bool) -> None:
+    """Set aside the unread events of a run that starts anew. It gets a kept one again if it subscribes to its key.
+
+    If it ``forgets_read`` events, it gets those again too.
+    """
+    txn = context.txn
+    for key, data in [*txn.scan(SIGNAL.seen_key(run.id, topic_ids.DELIVERED))]:
         seen = _MessageRecord(*unpack_record(data))
-        txn.delete(SIGNAL.mail_key(run_id, seen.name, seen.number))
-        txn.delete(key)
+        is_unread = txn.get(SIGNAL.mail_key(run.id, seen.name, seen.number)) is not None
+        if is_unread:
+            reason = "it was published to a subscription that the run had before it started anew"
+            _move_aside(context, run, seen.name, seen.number, reason)
+        if is_unread or forgets_read:
+            txn.delete(key)
 
 
 def update(context: CommandContext, command: commands.Update) -> Result:

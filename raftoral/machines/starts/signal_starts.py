@@ -91,13 +91,18 @@ def send(context: CommandContext, command: _Message) -> Result:
             note_progress(txn, run)
         else:
             outcome, run = "restarted", _restart_ended(context, run, start, command, is_hub=is_hub)
-    check_sealed(run, unpack_value(start.input))
+    given = unpack_value(start.input)
+    # A hub from before the encryption takes encrypted events, and keeps the start that it has.
+    keeps_start = is_hub and not run.encrypted and history.sealed_in(given) is not None
+    if not keeps_start:
+        check_sealed(run, given)
     if not run.restartable:
         runs.put(txn, run._replace(restartable=True), run)
         run = get_run(context, run.id)
     is_pinned = not isinstance(command, commands.AddSubscriber) and command.pinned
-    next_start = _NextStart(command.start, is_pinned, marked_at)
-    txn.put(keyspace.next_start_key(run.id), pack_record(next_start))
+    if not keeps_start:
+        next_start = _NextStart(command.start, is_pinned, marked_at)
+        txn.put(keyspace.next_start_key(run.id), pack_record(next_start))
     if is_hub:
         topic_delivery.receive(context, run, command)
     elif isinstance(command, commands.AddSubscriber):
@@ -228,6 +233,8 @@ def provisional_defaults(reader: Reader, run: Run) -> list[str]:
 
 def _restart(context: CommandContext, old: Run, start: commands.StartRun, **given: Any) -> Run:
     """Store the next generation of a completed run, with the settings of ``start`` and the fields ``given``."""
+    if old.subscribes:
+        mail.set_aside_events(context, old, forgets_read=False)
     transitions.clear_keys(context, Transition.RESTART, old)
     open_updates.reopen(context.txn, old.id, ())
     outbox.drop(context.txn, old.end_message)

@@ -567,3 +567,100 @@ def test_a_topic_has_the_same_definition_whatever_its_type_and_keep():
     one, other = map(python_definition, (MOVES, Topic("moved", Paid, keep="1d")))
     assert one == other
     assert one.meaning_hash == "364808dfbbbcbf0fdcdd301b9f87d94715c8902ad152b879b0625d71d314ceff"
+
+
+@durable
+def only_new() -> Flow[list[int]]:
+    """Like `fragile`, without the earlier events."""
+    yield from Subscribe(MOVES, "k", since=(yield from Now()))
+    first = yield from ReceiveSignal(MOVES)
+    yield from Compute("declare", declare, "fragile")
+    return [first, *(yield from _collect("0s"))]
+
+
+@durable
+def one_event() -> Flow[int]:
+    """Take one event of the key that a signal names."""
+    yield from Subscribe(MOVES, (yield from ReceiveSignal("key", str)))
+    return (yield from ReceiveSignal(MOVES))
+
+
+def _subscribe_and_receive():
+    yield from Subscribe(MOVES, "k")
+    return (yield from ReceiveSignal(MOVES))
+
+
+@durable
+def subscribing_in_race() -> Flow[str]:
+    """Subscribe while the timer is already due."""
+    return (yield from Race("first", event=_subscribe_and_receive(), late=Sleep("0s"))).name
+
+
+@virtual
+async def test_an_unread_event_is_listed_unless_the_replacing_run_gets_it():
+    """The first run's `since` omits it."""
+    async with virtual_node(registry()) as node:
+        broken.add("fragile")
+        for workflow in (only_new, fragile):
+            await started(node, workflow, id=workflow.name)
+        await publish(node, 1, 2)
+        await asyncio.sleep(1)
+        broken.clear()
+        for workflow in (only_new, fragile):
+            await node.start_run(workflow, id=workflow.name, policy="retry_failed")
+        await asyncio.sleep(1)
+        assert [len((await node.show(each)).set_aside) for each in ("only_new", "fragile")] == [
+            1,
+            0,
+        ]
+
+
+@virtual
+async def test_a_restarted_run_gets_only_unread_events_of_its_present_key():
+    """Those of its earlier key wait until it subscribes to that again."""
+    async with virtual_node(registry()) as node:
+        await publish(node, 1, 2)
+        await node.publish(MOVES, "other", 100)
+        results = []
+        for key in ("k", "other", "k"):
+            await node.signal("r", "key", key, start=one_event)
+            results.append((await node.wait("r", 60)).result)
+        assert results == [1, 100, 2]
+
+
+@virtual
+async def test_an_earlier_event_beats_a_timer_that_is_due_during_the_subscription():
+    """Without an event, the timer wins."""
+    async with virtual_node(registry()) as node:
+        assert await node.run(subscribing_in_race) == "late"
+        await publish(node, 1)
+        assert await node.run(subscribing_in_race) == "event"
+
+
+@virtual
+async def test_a_fork_that_would_get_no_events_is_refused():
+    """The advised one gets them. No fork takes the id of a key's run, or copies that run."""
+    async with virtual_node(registry()) as node:
+        await started(node, ship)
+        with pytest.raises(UsageError, match=r"would get none.*`raftoral fork r --at 1`"):
+            await node.fork("r", (await node.show("r")).events, new_id="f")
+        for source, new_id in (("r", "topic.moved:other"), (HUB, "copy")):
+            with pytest.raises(InvalidInput, match="topic"):
+                await node.fork(source, 1, new_id=new_id)
+        await node.fork("r", 1, new_id="f")
+        await publish(node, 1)
+        assert (await node.wait("f", 60)).result == [1]
+
+
+@virtual
+async def test_a_key_from_before_the_encryption_stores_new_events_encrypted():
+    """Its run may never end."""
+    store = MemoryNodeStore()
+    store.close = lambda: None
+    async with virtual_node(registry(), store=store) as node:
+        await node.publish(NOTES, "k", "earlier")
+    async with virtual_node(registry(), store=store, encryption=_key_ring()) as node:
+        await node.publish(NOTES, "k", "a secret note")
+        await asyncio.sleep(1)
+        stored = b"".join(data for _, data in node.engine.host.groups[GroupId(1)].state.scan(b""))
+        assert (b"earlier" in stored, b"a secret note" in stored) == (True, False)
