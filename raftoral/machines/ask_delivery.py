@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.codec import pack
 from raftoral.errors import InvalidInput, UsageError
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.asks import waiters
 from raftoral.machines.asks.waiters import Waiter
 from raftoral.machines.base import (
@@ -91,9 +91,9 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
         check_slot(context.txn, ask.run_id, fenced=True)
     except Refused:
         # An ask that was handled here must not follow its target's id, and neither must its withdrawal.
-        if not outbox.has_receipt(context.txn, group, ask.withdraws or number):
+        if not send_queue.has_receipt(context.txn, group, ask.withdraws or number):
             raise
-    if not outbox.record_receipt(context.txn, group, number):
+    if not send_queue.record_receipt(context.txn, group, number):
         return ok_result("seen")
     waiter = Waiter(
         ask.run_id, ask.verb, ask.id, ask.sender, ask.path, ask.encrypted, ask.withdraws or number
@@ -169,7 +169,7 @@ def _withdraw(
     """Remove an unread update, and its waiter unless the sender ``awaits`` the response to one that was read."""
     stored = waiters.find(context.txn, waiter.target, waiter.id)
     # A full mailbox may have delayed the ask itself. With a receipt it is never delivered.
-    has_overtaken = outbox.record_receipt(context.txn, group, waiter.number)
+    has_overtaken = send_queue.record_receipt(context.txn, group, waiter.number)
     if stored is not None and stored.number > waiter.number:
         return  # The sender was retried, and has asked again.
     is_unknown = has_overtaken and not _follow_earlier(context, waiter, apply)

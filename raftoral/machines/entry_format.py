@@ -4,7 +4,7 @@ An execution group cannot read the cluster's format, which is in group 0. So fro
 puts it before the command. Handlers ask `CommandContext.supports`, and need no flag in the command.
 
 An entry's format is at least that for which its command was built. It says what every node can read, not which
-fields the command has: a command may have waited in an outbox since before an upgrade. Nodes learn of an upgrade at
+fields the command has: a command may have waited in a send queue since before an upgrade. Nodes learn of an upgrade at
 different times, so an entry may follow one of a newer format.
 """
 

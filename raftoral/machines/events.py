@@ -98,8 +98,8 @@ class Forgotten:
 
 
 @dataclass(frozen=True, slots=True)
-class OutboxGrew:
-    """A message was added to the outbox, for the leader to deliver."""
+class SendQueueGrew:
+    """A message was added to the send queue, for the leader to deliver."""
 
     number: int
 
@@ -165,7 +165,7 @@ Event: TypeAlias = (
     | Answered
     | Emitted
     | Forgotten
-    | OutboxGrew
+    | SendQueueGrew
     | ScheduleChanged
     | AlarmSet
     | Permitted

@@ -12,7 +12,7 @@ from itertools import chain, combinations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.ids import GroupId, RunId
-from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.children.children import parent_of
 from raftoral.machines.placement import chains, slot_of
 from raftoral.machines.records import generation_counters, heirs, purged_runs, runs, search
@@ -74,13 +74,15 @@ def _drop(txn: Transaction, run_ids: Collection[RunId]) -> None:
         generation_counters.drop(txn, run_id)
     for history in [each for each in runs.expiring_histories(txn) if each[2] in run_ids]:
         txn.delete(keyspace.removable_key(*history))
-    for number in [number for number, each in outbox.messages(txn) if _is_outdated(each, run_ids)]:
-        outbox.drop(txn, number)
+    for number in [
+        number for number, each in send_queue.messages(txn) if _is_outdated(each, run_ids)
+    ]:
+        send_queue.drop(txn, number)
 
 
-def _is_outdated(message: outbox.Message, run_ids: Collection[RunId]) -> bool:
+def _is_outdated(message: send_queue.Message, run_ids: Collection[RunId]) -> bool:
     """Return whether a message starts a child of one of these runs, or closes one of them or of their descendants."""
-    if isinstance(message, outbox.Begin):
+    if isinstance(message, send_queue.Begin):
         parent = parent_of(message.parent)
         return parent is not None and bool(parent.path) and parent.id in run_ids
     if message.to not in run_ids and message.to.partition("/")[0] not in run_ids:

@@ -28,7 +28,7 @@ def receive(
     """Give a live hub a new event or a subscriber."""
     if isinstance(command, commands.AddSubscriber):
         if context.origin is None:
-            raise UsageError("a subscription comes from an outbox")
+            raise UsageError("a subscription comes from a send queue")
         runs.check_known_id(command.subscriber)
         hubs.add_subscriber(context, command, token=context.origin[1])
         return

@@ -60,7 +60,7 @@ class MockRuns:
     def reply(
         self, number: int, ask: commands.AskRun, request: RunAsked, choose: Choose
     ) -> tuple[Span, commands.ReplyToAsk] | None:
-        """Return the delay of the reply to an outbox message, and that reply; None if its target is not mocked."""
+        """Return the delay of the reply to a message, and that reply; None if its target is not mocked."""
         if ask.id not in self._outcomes:
             if (function := choose(ask.sender, request)) is None:
                 return None

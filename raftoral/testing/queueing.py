@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines.command_codec import Command
     from raftoral.machines.commands import StartRun
-    from raftoral.machines.outbox import Begin
+    from raftoral.machines.send_queue import Begin
     from raftoral.replay.effects.queues import Place, Queue
     from raftoral.replay.waits import ComputeWait
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, Unavailable
-from raftoral.machines.outbox import CLOSED
+from raftoral.machines.send_queue import CLOSED
 from raftoral.replay import history as h
 from raftoral.replay.errors.failures import as_error
 from raftoral_repl.output import Line

@@ -8,7 +8,7 @@ import pytest
 
 from raftoral.interface import park_codes
 from raftoral.interface.operations import lanes
-from raftoral.machines import deduplication, outbox, reasons
+from raftoral.machines import deduplication, reasons, send_queue
 from raftoral.machines.asks import asks
 from raftoral.machines.legacy import state
 from raftoral.machines.queues import queued_runs
@@ -55,7 +55,7 @@ STORED = [
     (queued_runs.REASON, "it waits in queue "),
     (held_runs.TURN_REASON, "it waits for its turn after a hold"),
     (refusals.REPLACED, "it was replaced by its fork "),
-    (outbox.CLOSED, "its parent ended, or waits for it no longer"),
+    (send_queue.CLOSED, "its parent ended, or waits for it no longer"),
     (
         plans.PAST_WORK_PREFIX + effectless.REFUSAL,
         "in edition 2, a retry never goes back past work",

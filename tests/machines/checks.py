@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.codec import unpack_record
 from raftoral.ids import RunId
-from raftoral.machines import keyspace, outbox
+from raftoral.machines import keyspace, send_queue
 from raftoral.machines.children import children
 from raftoral.machines.queues import queues
 from raftoral.machines.records import parent_index, runs, search
@@ -42,7 +42,7 @@ def check_indexes(state: MemoryKeyValue) -> None:
     records = [run_id(key) for key, _ in state.scan(b"r/") if section_of(key) == b"s"]
     expected: set[bytes] = set()
     statuses: Counter[str] = Counter()
-    waiting = dict(outbox.messages(state))
+    waiting = dict(send_queue.messages(state))
     past: set[tuple[int, RunId]] = set()
     left_over = state.get(keyspace.PARTIAL_DELETE)
     for each in records:
@@ -71,7 +71,7 @@ def check_indexes(state: MemoryKeyValue) -> None:
             assert state.get(keyspace.started_by_key(group, number, run.id)) is not None
         if run.end_message:
             message = waiting[run.end_message]
-            assert isinstance(message, outbox.Say)
+            assert isinstance(message, send_queue.Say)
             assert message.about == run.id
         if not run.live:
             assert not list(state.scan(keyspace.run_prefix(run.id) + b"t/"))
@@ -99,7 +99,7 @@ def check_indexes(state: MemoryKeyValue) -> None:
     assert all(data or each.decode() in records for each, data in counters.items())
     counts = listing.counts(state)
     assert {status: n for status, n in counts.runs.items() if n} == statuses
-    assert counts.outbox == len(waiting)
+    assert counts.send_queue == len(waiting)
 
 
 def generations(state: MemoryKeyValue, run_id: RunId) -> list[int]:

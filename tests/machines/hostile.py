@@ -10,13 +10,13 @@ import msgpack
 
 from raftoral.codec import pack, pack_record
 from raftoral.ids import SLOTS, Epoch, GroupId, Index, Millis, NodeId, Position, RunId, Version
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.children.children import Parent
-from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.queues import queues
 from raftoral.machines.records import runs
 from raftoral.machines.runs import callbacks, listing
 from raftoral.machines.schedules import schedules
+from raftoral.machines.send_queue import Begin, Say
 from raftoral.replay import history
 from raftoral.replay.effects.queues import NO_LIMIT
 
@@ -91,17 +91,17 @@ def plausible(chance: Random, reader: Reader) -> bytes:
         case 25:
             return fork(chance, reader, run_id)
         case 26:
-            numbers = [number for number, _ in outbox.messages(reader)]
+            numbers = [number for number, _ in send_queue.messages(reader)]
             if chance.random() < 0.3:
                 return commands.NotBegun(chance.choice([*numbers, 3])).encode()
-            return commands.OutboxDone([*numbers[: chance.randrange(4)], 3]).encode()
+            return commands.MessagesDone([*numbers[: chance.randrange(4)], 3]).encode()
         case 27:
             return queueing(chance, reader)
         case _:
             if chance.random() < 0.7:
                 return commands.Forget(10_000).encode()
             if chance.random() < 0.5:
-                low = max(0, outbox.oldest_number(reader) - chance.randrange(3))
+                low = max(0, send_queue.oldest_number(reader) - chance.randrange(3))
                 return commands.Passed(1, low).encode()
             return commands.OwnSlots(b"\xff" * (SLOTS // 8)).encode()
 
@@ -282,9 +282,9 @@ def callback(chance: Random, reader: Reader, run_id: RunId) -> bytes:
 
 
 def delivery(chance: Random, reader: Reader) -> bytes:
-    """Return a message of the group's own outbox, or one that was in it long ago."""
-    low = outbox.oldest_number(reader)
-    waiting = list(outbox.messages(reader))
+    """Return a message of the group's own send queue, or one that was in it long ago."""
+    low = send_queue.oldest_number(reader)
+    waiting = list(send_queue.messages(reader))
     if waiting and chance.random() < 0.8:
         number, message = chance.choice(waiting)
         match message:

@@ -16,10 +16,10 @@ from raftoral.errors import UsageError
 from raftoral.machines import commands
 from raftoral.machines.children.children import Parent, parent_of
 from raftoral.machines.context import Refused
-from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.runs.callbacks import token_of
 from raftoral.machines.schedules import schedules
 from raftoral.machines.schedules.schedules import Spec
+from raftoral.machines.send_queue import Begin, Say
 from raftoral.replay import history
 from raftoral.replay.rules import RELEASE_0_5
 
@@ -158,7 +158,7 @@ class Model:
         self.now = 0
         self.index = 0
         self.slots = False
-        self.outbox: dict[int, Begin | Say] = {}
+        self.send_queue: dict[int, Begin | Say] = {}
         self.posted = 0
         self.expected: dict[int, int] = {}
         self.schedules: dict[str, ModelSchedule] = {}
@@ -538,7 +538,7 @@ class Model:
                     name = run.answers[mail_id][0]
                     run.answers[mail_id] = (name, None)
                     run.updates.setdefault(name, []).insert(0, (mail_id, pack(value)))
-        self.outbox.pop(run.untold, None)
+        self.send_queue.pop(run.untold, None)
         run.untold, run.end, run.ended, run.refused = 0, "", None, []
         run.past[run.generation] = (run.events, run.ended_age + run.retention)
         run.generation, run.epoch = run.generation + 1, self.index
@@ -766,7 +766,7 @@ class Model:
 
     def notbegun(self, command: commands.NotBegun) -> None:
         """Count one run less."""
-        message = self.outbox.get(command.number)
+        message = self.send_queue.get(command.number)
         if isinstance(message, Begin):
             parent = parent_of(message.parent)
             assert parent is not None
@@ -923,9 +923,9 @@ class Model:
 
     # ------------------------------------------------------------------ children and messages
     def post(self, message: Begin | Say) -> int:
-        """Put a message into the outbox."""
+        """Put a message into the send queue."""
         self.posted += 1
-        self.outbox[self.posted] = message
+        self.send_queue[self.posted] = message
         return self.posted
 
     def ask(self, run: ModelRun, event: history.ChildRequested) -> None:
@@ -951,9 +951,9 @@ class Model:
 
     def close_begun(self, run_id: str, number: int, how: str) -> None:
         """Close a run, but not before it is known to have begun."""
-        begin = self.outbox.get(number)
+        begin = self.send_queue.get(number)
         if isinstance(begin, Begin):
-            self.outbox[number] = replace(begin, then=how)
+            self.send_queue[number] = replace(begin, then=how)
         else:
             self.close(run_id, how)
 
@@ -970,7 +970,7 @@ class Model:
             return
         if event is None:
             event = history.decode(run.events[-1])
-        self.outbox.pop(run.untold, None)
+        self.send_queue.pop(run.untold, None)
         if not parent.path:
             over = commands.ScheduledEnded(parent.id, run.id)  # type: ignore[arg-type]
             run.untold = self.post(Say(parent.id, over.encode(), run.id))
@@ -994,13 +994,13 @@ class Model:
             return
         if child.awaited and child.asked == command.asked:
             del run.children[command.path]
-            self.outbox.pop(child.number, None)
+            self.send_queue.pop(child.number, None)
             self.append(run, history.ChildEnded(command.path, command.ok, value))
 
-    def outboxdone(self, command: commands.OutboxDone) -> None:
-        """Take messages out of the outbox."""
+    def messagesdone(self, command: commands.MessagesDone) -> None:
+        """Take messages out of the send queue."""
         for number in command.numbers:
-            message = self.outbox.pop(number, None)
+            message = self.send_queue.pop(number, None)
             if isinstance(message, Begin) and message.then:
                 asked = parent_of(message.parent)
                 known = self.runs[asked.id].children if asked and asked.id in self.runs else {}
@@ -1012,7 +1012,7 @@ class Model:
                     run.untold = 0
 
     def delivered(self, command: commands.Delivered) -> str:
-        """Take a command that comes out of an outbox, if no copy of it was dealt with."""
+        """Take a command that comes out of a send queue, if no copy of it was dealt with."""
         if command.low > command.number:
             return "usage"
         if command.number < self.expected.get(command.group, 0):

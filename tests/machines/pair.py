@@ -1,6 +1,6 @@
 """Two execution groups and a network between them that loses, repeats, delays and reorders.
 
-Each group has a leader that carries its outbox, as dumb as it may be: it sends any message at any
+Each group has a leader that carries its send queue, as dumb as it may be: it sends any message at any
 time, hears of an answer or not, and acts on it now or much later. Owners settle what their runs ask
 for. `Pair` notes everything that ever happened, also of runs that were forgotten.
 """
@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 from raftoral.codec import pack
 from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, events, outbox
+from raftoral.machines import commands, events, send_queue
 from raftoral.machines.children import children
 from raftoral.machines.execution import Execution
-from raftoral.machines.outbox import Begin
 from raftoral.machines.placement import slot_of
 from raftoral.machines.records import runs
 from raftoral.machines.runs import listing
+from raftoral.machines.send_queue import Begin
 from raftoral.replay import history
 from raftoral.replay.history import ChildEnded, ChildRequested, ContinuedAsNew, RunEnded, encode
 from tests.machines.checks import check_indexes, make_old
@@ -107,13 +107,13 @@ class Pair:
 
     # ------------------------------------------------------------------ the network
     def send(self, side: Side) -> None:
-        """Put any message of an outbox on its way, with what its sender knows by now."""
-        waiting = list(outbox.messages(side.state))
+        """Put any message of a send queue on its way, with what its sender knows by now."""
+        waiting = list(send_queue.messages(side.state))
         if not waiting:
             return
         number, message = self.chance.choice(waiting)
         to = self.home(message.run_id if isinstance(message, Begin) else message.to)
-        low = outbox.oldest_number(side.state)
+        low = send_queue.oldest_number(side.state)
         packet = commands.Delivered(side.number, number, low, command_of(message))
         self.packets.append((to, number, packet))
 
@@ -141,12 +141,12 @@ class Pair:
         side, number = self.acknowledged[place]
         if not self.copies or self.chance.random() < 0.7:
             del self.acknowledged[place]
-        self.apply(side, commands.OutboxDone([number]))
+        self.apply(side, commands.MessagesDone([number]))
 
     def pass_on(self, side: Side) -> None:
         """Tell both groups what a group has dealt with; it may be old by the time it comes."""
         for other in self.sides:
-            self.apply(other, commands.Passed(side.number, outbox.oldest_number(side.state)))
+            self.apply(other, commands.Passed(side.number, send_queue.oldest_number(side.state)))
 
     # ------------------------------------------------------------------ owners and users
     def start(self, run_id: str) -> None:
@@ -245,7 +245,7 @@ class Pair:
             for _ in range(4):
                 self.arrive()
                 self.acknowledge()
-            waiting = sum(outbox.count(side.state) for side in self.sides)
+            waiting = sum(send_queue.count(side.state) for side in self.sides)
             if not (self.packets or self.acknowledged or waiting):
                 return
         raise AssertionError("it does not come to rest")

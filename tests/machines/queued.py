@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.codec import pack
 from raftoral.ids import Index, NodeId, RunId, Version
-from raftoral.machines import outbox
+from raftoral.machines import send_queue
 from raftoral.machines.commands import (
     AskPermits,
     Delivered,
-    OutboxDone,
+    MessagesDone,
     PutQueue,
     StartRun,
 )
@@ -71,9 +71,9 @@ class Runs(Queues):
         while waiting := self.waiting():
             for number, message in waiting.items():
                 self.apply(
-                    Delivered(1, number, outbox.oldest_number(self.state), command_of(message))
+                    Delivered(1, number, send_queue.oldest_number(self.state), command_of(message))
                 )
-                self.apply(OutboxDone([number]))
+                self.apply(MessagesDone([number]))
 
     def statuses(self) -> list[str]:
         """Return how the runs stand."""

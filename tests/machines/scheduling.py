@@ -7,7 +7,7 @@ from typing import Any
 
 from raftoral.codec import pack
 from raftoral.ids import Index, Millis
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.schedules import schedules
 from raftoral.machines.schedules.schedules import Schedule, Spec
 from tests.machines.group import Group, command_of
@@ -54,6 +54,6 @@ def carry(group: Group) -> None:
     """Carry all messages, until none is left."""
     while group.waiting():
         for number, message in group.waiting().items():
-            low = outbox.oldest_number(group.state)
+            low = send_queue.oldest_number(group.state)
             group.apply(commands.Delivered(1, number, low, command_of(message)))
-            group.apply(commands.OutboxDone([number]))
+            group.apply(commands.MessagesDone([number]))

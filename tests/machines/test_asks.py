@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftoral.codec import pack
-from raftoral.machines import ask_delivery, commands, outbox
+from raftoral.machines import ask_delivery, commands, send_queue
 from raftoral.machines.asks import asks
 from raftoral.machines.context import CommandContext
 from raftoral.machines.rebootstrap import reconcile
@@ -23,15 +23,15 @@ def groups(verb):
 
 
 def sent(group):
-    """Empty an outbox, and return the commands that deliver its messages."""
+    """Empty a send queue, and return the commands that deliver its messages."""
     found = []
     for number, message in group.waiting().items():
         command = commands.decode(message.command)
-        if isinstance(message, outbox.Ask) and message.event:
+        if isinstance(message, send_queue.Ask) and message.event:
             inner = ask_delivery.command_for(decode(message.event), pack(1), None)
             command = replace(command, command=inner)
         found.append(commands.Delivered(2, number, 1, command.encode()))
-    group.apply(commands.OutboxDone([*group.waiting()]))
+    group.apply(commands.MessagesDone([*group.waiting()]))
     return found
 
 

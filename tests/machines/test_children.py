@@ -8,11 +8,11 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.children import children
 from raftoral.machines.children.children import Parent, parent_of
-from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.records import runs
+from raftoral.machines.send_queue import Begin, Say
 from raftoral.replay.history import (
     ChildAbandoned,
     ChildEnded,
@@ -29,10 +29,10 @@ DONE = RunEnded("completed", "fine")
 def deliver(group: Group, number: int, *, low: int | None = None, done: bool = True) -> Any:
     """Deliver a message to the same group, and acknowledge it."""
     command = command_of(group.waiting()[number])
-    first = outbox.oldest_number(group.state) if low is None else low
+    first = send_queue.oldest_number(group.state) if low is None else low
     result = group.apply(commands.Delivered(1, number, first, command))
     if done:
-        group.apply(commands.OutboxDone([number]))
+        group.apply(commands.MessagesDone([number]))
     return result
 
 
@@ -47,11 +47,11 @@ def parent_and_child(**options: Any) -> Group:
 
 # ------------------------------------------------------------------ asking
 def test_a_child_is_asked_for_by_one_message() -> None:
-    """The request puts one start into the outbox, which names the parent."""
+    """The request puts one start into the send queue, which names the parent."""
     group = Group()
     group.start()
     assert group.ask() == ["ok", 2]
-    assert group.told() == ["OutboxGrew", "Settled"]
+    assert group.told() == ["SendQueueGrew", "Settled"]
     (begin,) = group.waiting().values()
     assert isinstance(begin, Begin)
     assert (begin.run_id, begin.name, begin.version) == (KID, "w", 0)
@@ -119,9 +119,9 @@ def test_a_failed_child_tells_its_failure() -> None:
 
 
 def test_a_child_is_kept_until_its_end_is_told() -> None:
-    """Retention keeps a child while its end is in the outbox, and deletes it afterwards."""
+    """Retention keeps a child while its end is in the send queue, and deletes it afterwards."""
     group = parent_and_child()
-    group.apply(commands.Passed(1, outbox.oldest_number(group.state)))
+    group.apply(commands.Passed(1, send_queue.oldest_number(group.state)))
     group.settle(DONE, run_id=KID)
     assert len(group.forget()) == 0
     deliver(group, 2)
@@ -130,7 +130,7 @@ def test_a_child_is_kept_until_its_end_is_told() -> None:
 
 
 def test_the_start_needs_no_answer_once_the_end_is_there() -> None:
-    """A child's end proves that it was started: its start leaves the outbox with it."""
+    """A child's end proves that it was started: its start leaves the send queue with it."""
     group = Group()
     group.start()
     group.ask()
@@ -146,7 +146,7 @@ def test_a_start_repeated_after_the_end_tells_it_again() -> None:
     group = parent_and_child()
     group.settle(DONE, run_id=KID)
     parent = group.run(KID).parent
-    group.apply(commands.OutboxDone([2]))
+    group.apply(commands.MessagesDone([2]))
     assert group.waiting() == {}
     again = commands.StartRun(KID, "w", Version(1), "m", pack({"n": 1}), Index(0), parent=parent)
     assert group.apply(again)[:2] == ["ok", "joined"]
@@ -214,8 +214,8 @@ def test_a_start_that_is_refused_for_good_fails_the_call() -> None:
 @pytest.mark.parametrize(
     ("close", "said"),
     [
-        ("cancel", [commands.Cancel(KID, outbox.CLOSED)]),
-        ("terminate", [commands.Terminate(KID, outbox.CLOSED)]),
+        ("cancel", [commands.Cancel(KID, send_queue.CLOSED)]),
+        ("terminate", [commands.Terminate(KID, send_queue.CLOSED)]),
         ("abandon", []),
     ],
 )
@@ -242,7 +242,7 @@ def test_a_child_is_closed_only_once_it_is_known_to_have_begun() -> None:
     group.settle(RunEnded("completed", 1))
     assert group.said() == []
     deliver(group, 1)
-    assert group.said() == [commands.Cancel(KID, outbox.CLOSED)]
+    assert group.said() == [commands.Cancel(KID, send_queue.CLOSED)]
     assert deliver(group, 2) == ["ok", "cancelling"]
 
 
@@ -295,7 +295,7 @@ def test_a_late_copy_begins_nothing_in_place_of_a_retried_run() -> None:
 
 def test_what_is_let_go_in_parts_is_let_go_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """However many runs were started by messages, cleanup continues without further messages."""
-    monkeypatch.setattr(outbox, "RELEASED_AT_ONCE", 2)
+    monkeypatch.setattr(send_queue, "RELEASED_AT_ONCE", 2)
     group = Group()
     group.start()
     for number in range(1, 8):
@@ -322,11 +322,11 @@ def test_messages_are_numbered_on_and_done_once() -> None:
     group.start()
     for path in ("a", "b", "c"):
         group.ask(path)
-    assert outbox.oldest_number(group.state) == 1
-    assert group.apply(commands.OutboxDone([1, 2, 2, 9])) == ["ok", 2]
-    assert outbox.oldest_number(group.state) == 3
-    assert group.apply(commands.OutboxDone([3])) == ["ok", 1]
-    assert outbox.oldest_number(group.state) == 4
+    assert send_queue.oldest_number(group.state) == 1
+    assert group.apply(commands.MessagesDone([1, 2, 2, 9])) == ["ok", 2]
+    assert send_queue.oldest_number(group.state) == 3
+    assert group.apply(commands.MessagesDone([3])) == ["ok", 1]
+    assert send_queue.oldest_number(group.state) == 4
     group.ask("d")
     assert sorted(group.waiting()) == [4]
 
@@ -348,9 +348,9 @@ def test_a_message_below_the_first_that_waits_is_no_message() -> None:
     ]
 
 
-def test_a_full_outbox_holds_up_asking_and_not_ending(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_send_queue_holds_up_asking_and_not_ending(monkeypatch: pytest.MonkeyPatch) -> None:
     """While other groups do not respond, runs wait before new children, but may still end."""
-    monkeypatch.setattr(outbox, "OUTBOX_MAX", 2)
+    monkeypatch.setattr(send_queue, "SEND_QUEUE_MAX", 2)
     group = parent_and_child()
     group.ask("a")
     group.ask("b")

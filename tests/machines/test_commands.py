@@ -56,7 +56,7 @@ EVERY: list[Command] = [
     commands.MarkCallback(RunId("r-1"), Epoch(9), "reply", True),
     commands.Delivered(1, 7, 5, b"x"),
     commands.Passed(1, 7),
-    commands.OutboxDone([1, 2]),
+    commands.MessagesDone([1, 2]),
     commands.ChildEnded(RunId("r-1"), 2, "call", Index(9), False, b"\x93"),
     commands.PutSchedule("nightly", b"spec", Index(0), Millis(1_000)),
     commands.PauseSchedule("nightly", "because", "q-1"),

@@ -8,7 +8,7 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
-from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.records import counters, purged_runs, runs
 from raftoral.machines.runs import deletion
 from raftoral.replay.history import CellSet, ContinuedAsNew, RunEnded
@@ -19,14 +19,14 @@ DAY = 86_400_000
 
 
 def deliver(group, count=1_000):
-    """Carry messages of the outbox to the group itself, and raise its watermark if none is left."""
+    """Carry messages of the send queue to the group itself, and raise its watermark if none is left."""
     for _ in range(count):
         if not (waiting := group.waiting()):
-            group.apply(commands.Passed(1, outbox.oldest_number(group.state)))
+            group.apply(commands.Passed(1, send_queue.oldest_number(group.state)))
             return
         number = min(waiting)
         group.apply(commands.Delivered(1, number, number, command_of(waiting[number])))
-        group.apply(commands.OutboxDone([number]))
+        group.apply(commands.MessagesDone([number]))
 
 
 def survey(group, request="d"):
@@ -179,7 +179,7 @@ def test_a_family_is_not_quiescent_while_a_start_may_arrive():
     group.start()
     group.ask(close="abandon", detached=True)
     group.settle(DONE)
-    assert (survey(group).runs, survey(group).is_quiescent) == (1, False), "it is in the outbox"
+    assert (survey(group).runs, survey(group).is_quiescent) == (1, False), "it is in the send queue"
     deliver(group, 1)
     assert survey(group).live == "r/0/kid"
     group.settle(DONE, run_id="r/0/kid")

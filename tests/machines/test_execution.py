@@ -11,7 +11,7 @@ import pytest
 from raftoral.codec import pack, unpack_record
 from raftoral.ids import NO_NODE, SLOTS, Epoch, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, execution, keyspace, outbox
+from raftoral.machines import commands, execution, keyspace, send_queue
 from raftoral.machines.children import children
 from raftoral.machines.execution import Execution
 from raftoral.machines.placement import preferred_owner, slot_of
@@ -192,8 +192,8 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
     assert [each.id for each in schedules.by_id(state)] == sorted(model.schedules)
     due = sorted((s.next, s.id) for s in model.schedules.values() if s.next and not s.paused)
     assert list(schedules.by_due(state)) == due
-    assert dict(outbox.messages(state)) == model.outbox
-    assert outbox.oldest_number(state) == min(model.outbox, default=model.posted + 1)
+    assert dict(send_queue.messages(state)) == model.send_queue
+    assert send_queue.oldest_number(state) == min(model.send_queue, default=model.posted + 1)
 
 
 # ------------------------------------------------------------------ starting

@@ -7,7 +7,7 @@ import pytest
 
 from raftoral.codec import pack_record
 from raftoral.ids import Index, Millis
-from raftoral.machines.commands import OutboxDone, TendQueues
+from raftoral.machines.commands import MessagesDone, TendQueues
 from raftoral.machines.context import CommandContext
 from raftoral.machines.events import Permitted
 from raftoral.machines.queues import queues
@@ -161,7 +161,7 @@ def test_a_restore_requests_a_lost_child_in_its_queue():
     group = Group()
     group.start()
     group.settle(CHILD)
-    group.apply(OutboxDone([*group.waiting()]))
+    group.apply(MessagesDone([*group.waiting()]))
     reconcile(CommandContext(group.state, Index(group.index + 1), Millis(group.now)))
     (begin,) = group.waiting().values()
     assert (begin.queue, begin.key, begin.priority) == ("q", "ann", 3)
@@ -169,7 +169,7 @@ def test_a_restore_requests_a_lost_child_in_its_queue():
 
 @pytest.mark.parametrize("wrong", [{"queue": "a/b"}, {"priority": 0}, {"limits": "1"}, {"key": 7}])
 def test_a_child_with_an_invalid_place_is_refused(wrong):
-    """Nothing reaches the outbox."""
+    """Nothing reaches the send queue."""
     group = Group()
     group.start()
     assert group.settle(CHILD._replace(**wrong))[:2] == ["refused", "usage"]

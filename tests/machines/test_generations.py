@@ -20,7 +20,7 @@ from raftoral import (
 )
 from raftoral.codec import pack
 from raftoral.ids import Epoch, Index, Millis, Position, RunId, Version
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.records import runs
 from raftoral.machines.retry import reuse, truncation
 from raftoral.machines.runs import mail
@@ -289,20 +289,20 @@ def test_an_open_child_is_asked_for_again_and_an_ended_one_is_not() -> None:
     retry(group)
     children = [event for event in group.history() if isinstance(event, ChildRequested)]
     assert [child.id for child in children] == ["r/0/done", "r/0/open"]
-    begins = [each for each in group.waiting().values() if isinstance(each, outbox.Begin)]
+    begins = [each for each in group.waiting().values() if isinstance(each, send_queue.Begin)]
     assert [(begin.run_id, begin.then, begin.policy) for begin in begins] == [
         ("r/0/open", "cancel", "join"),
         ("r/0/open", "", "resume"),
     ]
     first, again = group.waiting()
     assert carry(group, first)[:2] == ["ok", "started"]
-    group.apply(commands.OutboxDone([first]))
+    group.apply(commands.MessagesDone([first]))
     assert not group.said(), "its parent waits for it again, so it is not stopped"
     assert carry(group, again)[:2] == ["ok", "joined"]
 
 
 def carry(group: Group, number: int) -> Any:
-    """Deliver a message of the outbox."""
+    """Deliver a message of the send queue."""
     data = command_of(group.waiting()[number])
     return group.apply(commands.Delivered(1, number, min(group.waiting()), data))
 
@@ -313,7 +313,7 @@ def test_a_child_goes_on_with_its_parent() -> None:
     group.ask("kid")
     kid = RunId("r/0/kid")
     carry(group, 1)
-    group.apply(commands.OutboxDone([1]))
+    group.apply(commands.MessagesDone([1]))
     group.settle(OK, run_id=kid)
     group.settle(BROKEN, FAILING)
     carry(group, 2)
@@ -333,13 +333,13 @@ def test_a_child_that_is_asked_for_something_else_begins_anew() -> None:
     group.ask("kid")
     kid = RunId("r/0/kid")
     carry(group, 1)
-    group.apply(commands.OutboxDone([1]))
+    group.apply(commands.MessagesDone([1]))
     group.settle(RunEnded("completed", 1), run_id=kid)
     group.apply(commands.Terminate(R, "x"))
     retry(group)
     number = max(group.waiting())
     begin = group.waiting()[number]
-    assert isinstance(begin, outbox.Begin)
+    assert isinstance(begin, send_queue.Begin)
     other = commands.decode(command_of(replace(begin, input=pack({"n": 2}))))
     assert group.apply(other)[:2] == ["ok", "started"]
     assert group.run(kid).generation == 1

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from raftoral.ids import Index, Millis, RunId
-from raftoral.machines import outbox
+from raftoral.machines import send_queue
 from raftoral.machines.commands import (
     Cancel,
     Delivered,
     Grant,
-    OutboxDone,
+    MessagesDone,
     Park,
     Pause,
     Resume,
@@ -49,8 +49,8 @@ class Holds(Runs):
     def carry_one(self, number: int) -> None:
         """Carry one message."""
         command = self.convert(self.waiting()[number].command)
-        self.apply(Delivered(1, number, outbox.oldest_number(self.state), command))
-        self.apply(OutboxDone([number]))
+        self.apply(Delivered(1, number, send_queue.oldest_number(self.state), command))
+        self.apply(MessagesDone([number]))
 
     def do(self, *commands) -> None:
         """Apply commands and their messages."""
@@ -152,7 +152,7 @@ def marked(group: Group) -> None:
 
 
 def test_a_restore_marks_live_runs_and_their_children(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also children whose start was still in the outbox, in batches of any size."""
+    """Also children whose start was still in the send queue, in batches of any size."""
     monkeypatch.setattr(restored_runs, "BATCH", 2)
     group = Group()
     for run_id in ("a", "b", "c", "done", "r"):

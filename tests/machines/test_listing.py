@@ -10,7 +10,7 @@ import pytest
 from raftoral.codec import pack
 from raftoral.ids import SLOTS, Index, Millis, RunId, Version
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.execution import Execution
 from raftoral.machines.records import runs, search
 from raftoral.machines.runs import listing
@@ -127,6 +127,6 @@ def test_a_group_counts_what_it_holds() -> None:
         "running": 3, "paused": 1, "parked": 0, "completed": 1, "failed": 1, "cancelled": 0,
         "terminated": 0,
     }  # fmt: skip
-    assert (counts.live, counts.outbox, counts.schedules) == (4, 1, 0)
-    assert outbox.count(group.state) == 1
+    assert (counts.live, counts.send_queue, counts.schedules) == (4, 1, 0)
+    assert send_queue.count(group.state) == 1
     assert runs.find(group.state, R) is None

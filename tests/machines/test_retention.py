@@ -12,9 +12,9 @@ from raftoral.machines import commands, keyspace
 from raftoral.machines.children import children
 from raftoral.machines.children.children import Parent
 from raftoral.machines.commands import ID_RETENTION_MS, JOIN, REJECT, RETENTION_MS, RETRY_FAILED
-from raftoral.machines.outbox import Begin
 from raftoral.machines.records import runs
 from raftoral.machines.runs import retention
+from raftoral.machines.send_queue import Begin
 from raftoral.replay.history import ActivityEnded, AttemptFailed, ContinuedAsNew, RunEnded
 from tests.machines.checks import generations
 from tests.machines.group import FAILED, Group, R
@@ -291,7 +291,7 @@ def test_a_time_of_a_schedule_runs_once_also_after_its_run_was_removed() -> None
         assert start(group, "s@1", parent=parent, retention=Millis(1)) == answer
         if asked == 5:
             group.settle(DONE, run_id="s@1")
-            group.apply(commands.OutboxDone([1]))
+            group.apply(commands.MessagesDone([1]))
             group.now += MINUTE
             group.apply(commands.Forget(100))
     begin = Begin(RunId("s@1"), parent, "w", 0, pack({}))

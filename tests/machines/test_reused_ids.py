@@ -20,7 +20,7 @@ def parent(group):
     """A live run that has one child to start, and one to close."""
     group.start(REUSED)
     group.ask("closed", REUSED)
-    group.apply(commands.OutboxDone([*group.waiting()]))
+    group.apply(commands.MessagesDone([*group.waiting()]))
     group.settle(RunEnded("failed", FAILED), run_id=REUSED)
     again = commands.StartRun(REUSED, "w", 1, "m", b"\x80", 0, commands.RETRY_FAILED)
     assert group.apply(again)[1] == "started"

@@ -3,7 +3,7 @@
 import pytest
 
 from raftoral.formats import NEWEST
-from raftoral.machines import commands, outbox, rebootstrap
+from raftoral.machines import commands, rebootstrap, send_queue
 from raftoral.machines.context import CommandContext
 from raftoral.machines.runs import held_runs
 from raftoral.machines.schedules.schedules import run_id_of
@@ -62,10 +62,10 @@ def test_a_repeated_report_of_a_hold_frees_no_place():
     pending = group.waiting()
     for number, message in [*pending.items(), *[*pending.items()][:1]]:
         group.apply(commands.Delivered(1, number, min(pending), command_of(message)))
-    group.apply(commands.OutboxDone([*pending]))
+    group.apply(commands.MessagesDone([*pending]))
     group.now += DAY
     fire(group)
-    assert not any(isinstance(each, outbox.Begin) for each in group.waiting().values())
+    assert not any(isinstance(each, send_queue.Begin) for each in group.waiting().values())
 
 
 def test_a_restore_asks_for_a_lost_turn_again():
@@ -73,7 +73,7 @@ def test_a_restore_asks_for_a_lost_turn_again():
     group = two_held_nights()
     mark(group, FIRST)
     mark(group, SECOND)
-    group.apply(commands.OutboxDone([*group.waiting()]))
+    group.apply(commands.MessagesDone([*group.waiting()]))
     rebootstrap.reconcile(CommandContext(group.state, group.index, group.now, format=NEWEST))
     carry(group)
     assert sorted(statuses(group)) == ["paused", "running"]

@@ -1,8 +1,8 @@
 """The sender's side of an *ask*, a step that signals, updates, cancels or awaits another run.
 
-`RunAsked` posts the ask to the outbox. The target's group replies through its own, and the reply waits in the step's
-record until the owner settles it as `AskEnded`. A reply names the number of the message that it belongs to, so one
-from before a retry or a recovery is dropped.
+`RunAsked` posts the ask to the send queue. The target's group replies through its own, and the reply waits in the
+step's record until the owner settles it as `AskEnded`. A reply names the number of the message that it belongs to, so
+one from before a retry or a recovery is dropped.
 
 The steps of topics are asks too. The group itself replies to a hub's own step, and to a repeated `Subscribe`.
 """
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.codec import pack, pack_record, unpack_record, unpack_trusted
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import RunId
-from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.asks import waiters
 from raftoral.machines.base import ok_result
 from raftoral.machines.context import Refused, is_too_large_for, unpack_value
@@ -96,7 +96,7 @@ def request(context: CommandContext, run: Run, event: history.RunAsked) -> Run:
     """Post an ask."""
     if find(context.txn, run.id, event.path) is not None:
         raise Refused("stale", f"step `{event.path}` was sent already")
-    outbox.check_capacity(context.txn)
+    send_queue.check_capacity(context.txn)
     _post(context, run, event)
     if subscriptions.step_name(event) == topic_ids.SUBSCRIBE and context.supports("topics"):
         return run._replace(subscribes=True)
@@ -114,8 +114,8 @@ def _send(context: CommandContext, run: Run, event: history.RunAsked) -> int:
     """Store the record of an ask and post its message. Return the number of that."""
     ask = OpenAsk(event.verb, event.target, event.id, 0)
     command = _command(run, event.path, ask).encode()
-    message = outbox.Ask(event.target, command, event=history.encode(event, floats=True))
-    number = outbox.post(context, message)
+    message = send_queue.Ask(event.target, command, event=history.encode(event, floats=True))
+    number = send_queue.post(context, message)
     _put(context.txn, run, event.path, ask._replace(number=number))
     return number
 
@@ -193,7 +193,7 @@ def _post_again(context: CommandContext, run: Run, lost: dict[str, OpenAsk]) -> 
     events = map(history.decode, runs.history(context.txn, run.id))
     requests = {each.path: each for each in events if isinstance(each, history.RunAsked)}
     for path in sorted(lost, key=lambda path: lost[path].number):
-        outbox.drop(context.txn, lost[path].number)
+        send_queue.drop(context.txn, lost[path].number)
         _post(context, run, requests[path])
 
 
@@ -251,4 +251,4 @@ def _post_withdrawal(
 ) -> None:
     if ask.verb in ("update", "result") and not ask.value:
         command = replace(_command(run, path, ask), withdraws=ask.number, awaits=awaits)
-        outbox.post(context, outbox.Say(ask.target, command.encode()))
+        send_queue.post(context, send_queue.Say(ask.target, command.encode()))

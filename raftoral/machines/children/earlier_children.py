@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.codec import is_tagged, pack_record, trim_defaults, unpack, unpack_record
 from raftoral.ids import Index, Millis, RunId
 from raftoral.kv import Overlay
-from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.children import children
-from raftoral.machines.outbox import Begin
 from raftoral.machines.records import runs
 from raftoral.machines.retry import deferred, outcomes, truncation
 from raftoral.machines.retry.refused_children import START_ERRORS
+from raftoral.machines.send_queue import Begin
 from raftoral.replay import child_ids
 from raftoral.replay.history import ChildEnded, ChildRequested, encode
 
@@ -232,7 +232,7 @@ def first_generation(reader: Reader, begin: Begin) -> int:
 
 
 def retry_time(reader: Reader, begin: Begin) -> Millis:
-    """Return the `StartRun.retried_at` for a start from this group's outbox; 0 unless it may retry a child."""
+    """Return the `StartRun.retried_at` for a start from this group's send queue; 0 unless it may retry a child."""
     if begin.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.REVIVE):
         return Millis(0)
     parent = children.parent_of(begin.parent)
@@ -241,9 +241,9 @@ def retry_time(reader: Reader, begin: Begin) -> Millis:
 
 
 def first_starts(reader: Reader) -> dict[str, int]:
-    """Return the number of the oldest start in the outbox for each run that has one."""
+    """Return the number of the oldest start in the send queue for each run that has one."""
     numbers: dict[str, int] = {}
-    for number, message in outbox.messages(reader):
+    for number, message in send_queue.messages(reader):
         if isinstance(message, Begin):
             numbers.setdefault(message.run_id, number)
     return numbers

@@ -14,7 +14,7 @@ from raftoral.codec import unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.ids import RunId
 from raftoral.kv import Overlay
-from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.children.children import parent_of
 from raftoral.machines.context import CommandContext, Refused
 from raftoral.machines.legacy import retrying, state
@@ -76,7 +76,7 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
             for each in many:
                 _apply(context, each, handlers, depth=1)
         case commands.Delivered(group, number, low, inner) if depth <= 1:
-            if outbox.accept(context, group, number, low):
+            if send_queue.accept(context, group, number, low):
                 _apply(replace(context, origin=(group, number)), inner, handlers, depth=2)
         case commands.Settle():
             _settle(context, command, handlers)
@@ -89,9 +89,9 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
                 handlers[commands.Adopt](
                     context, replace(command, events=[*map(legacy.upgrade_event, events)])
                 )
-        case commands.OutboxDone(numbers):
+        case commands.MessagesDone(numbers):
             for number in numbers:
-                _outbox_done(context, number)
+                _send_queue_done(context, number)
         case commands.Fired():
             _fire(context, command)
         case _ if type(command) in handlers:
@@ -149,14 +149,14 @@ def _start(context: CommandContext, command: commands.StartRun, handlers: Handle
         starting.join(context, existing, command, parent)
 
 
-def _outbox_done(context: CommandContext, number: int) -> None:
+def _send_queue_done(context: CommandContext, number: int) -> None:
     """Remove a handled message. Release 0.1.0 closed the child even if its parent had requested it again."""
-    message = outbox.find(context.txn, number)
-    if isinstance(message, outbox.Begin) and message.then:
-        outbox.drop(context.txn, number)
-        outbox.close(context, number, message.run_id, message.then)
+    message = send_queue.find(context.txn, number)
+    if isinstance(message, send_queue.Begin) and message.then:
+        send_queue.drop(context.txn, number)
+        send_queue.close(context, number, message.run_id, message.then)
     else:
-        outbox.acknowledge(context, commands.OutboxDone([number]))
+        send_queue.acknowledge(context, commands.MessagesDone([number]))
 
 
 def _fire(context: CommandContext, command: commands.Fired) -> None:
@@ -172,7 +172,7 @@ def _fire(context: CommandContext, command: commands.Fired) -> None:
 def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None:
     """Purge up to ``limit`` runs that ended before the time ``before`` or are not among the ``keep`` newest."""
     txn = context.txn
-    outbox.release_runs(context)
+    send_queue.release_runs(context)
     surplus = (
         sum(keyspace.number_of(txn.get(keyspace.count_key(each))) for each in runs.ENDED) - keep
     )

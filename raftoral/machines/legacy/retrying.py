@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.codec import pack
 from raftoral.errors import UsageError
-from raftoral.machines import outbox
+from raftoral.machines import send_queue
 from raftoral.machines.children import children
 from raftoral.machines.context import get_run
 from raftoral.machines.records import runs
@@ -36,7 +36,7 @@ def retry(context: CommandContext, command: RetryRun) -> None:
         if isinstance(event, history.SignalReceived | history.UpdateAnswered):
             mail.restore(context.txn, run.id, event)
     transitions.clear_keys(context, Transition.RETRY, run)
-    outbox.drop(context.txn, run.end_message)
+    send_queue.drop(context.txn, run.end_message)
     generation = run.generation + 1
     new = transitions.next_record(
         Transition.RETRY,

@@ -12,7 +12,7 @@ from raftoral.codec import unpack_record
 from raftoral.errors import CorruptionError
 from raftoral.formats import MIGRATED_TO
 from raftoral.ids import Position, RunId
-from raftoral.machines import commands, group_time, keyspace, outbox
+from raftoral.machines import commands, group_time, keyspace, send_queue
 from raftoral.machines.cluster import management
 from raftoral.machines.records import runs
 from raftoral.machines.records.runs import NOBODY_YET
@@ -102,9 +102,9 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
 
 
 def _convert_message(data: bytes) -> bytes:
-    """Re-encode a stored outbox message, and the command inside it, in the current format."""
+    """Re-encode a stored message, and the command inside it, in the current format."""
     kind, *fields = unpack_record(data)
     if kind == "begin":
-        return outbox.encode(outbox.Begin(*fields))
-    say = outbox.Say(*fields)
-    return outbox.encode(replace(say, command=commands.decode(say.command).encode()))
+        return send_queue.encode(send_queue.Begin(*fields))
+    say = send_queue.Say(*fields)
+    return send_queue.encode(replace(say, command=commands.decode(say.command).encode()))

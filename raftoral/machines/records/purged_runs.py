@@ -2,7 +2,7 @@
 
 A tombstone holds digests of the id, the workflow and the input, and the run's final status. It guarantees that an
 id names one run for the whole ``id_retention`` that the run started with. Children have no tombstones: only a
-message from the parent can start a child, and `raftoral.machines.outbox` drops late duplicates of those.
+message from the parent can start a child, and `raftoral.machines.send_queue` drops late duplicates of those.
 """
 
 from __future__ import annotations

@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import InvalidInput, RunConflict, UnknownRun, UsageError
 from raftoral.ids import Index, RunId
-from raftoral.machines import commands, deduplication, keyspace, outbox, results
+from raftoral.machines import commands, deduplication, keyspace, results, send_queue
 from raftoral.machines.base import ok_result
 from raftoral.machines.context import Refused, check_slot
-from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.records import generation_counters, notes, purged_runs, runs
 from raftoral.machines.runs import retention
+from raftoral.machines.send_queue import Begin, Say
 from raftoral.machines.topics import hubs
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class Survey(NamedTuple):
     - ``descendant``: the id of one descendant; empty if there is none.
     - ``live``, ``status``: the id and the status of one live member; empty if there is none.
     - ``is_quiescent``: whether no message about the members is in flight.
-    - ``is_deleting``: whether a `DeleteDescendants` is in the outbox.
+    - ``is_deleting``: whether a `DeleteDescendants` is in the send queue.
     - ``generation``: that of the top-level run, if it is here. ``has_tombstone``: it was here, and is gone.
     - ``receipt``: how many runs the request has deleted, if it has taken effect.
     """
@@ -109,7 +109,7 @@ def survey(
 ) -> Iterator[Survey]:
     """Survey a family in one group, yielding after each step so that the caller can pause. The last item counts.
 
-    Without ``members``, only the outbox is read.
+    Without ``members``, only the send queue is read.
     """
     found = Survey(applied)
     if members:
@@ -123,7 +123,7 @@ def survey(
             if found.live:
                 break
             yield (found := found.with_member(descendant))
-    for _, message in outbox.messages(reader) if outbox.count(reader) else ():
+    for _, message in send_queue.messages(reader) if send_queue.count(reader) else ():
         if _is_about(message, run_id):
             is_deleting = isinstance(message, Say) and isinstance(
                 commands.decode(message.command), commands.DeleteDescendants
@@ -133,7 +133,7 @@ def survey(
     yield found
 
 
-def _is_about(message: outbox.Message, run_id: RunId) -> bool:
+def _is_about(message: send_queue.Message, run_id: RunId) -> bool:
     """Return whether a message starts a member of a family, is for a descendant, or reports a member's end."""
     if isinstance(message, Begin):
         return top_level_id(message.run_id) == run_id
@@ -149,7 +149,7 @@ def ancestors(reader: Reader, run_ids: Sequence[str]) -> Iterator[str]:
         prefix = keyspace.run_prefix(f"{run_id}/")[:-1]
         yield "" if next(reader.scan(prefix), None) is None else run_id
     wanted = {*run_ids}
-    for _, message in outbox.messages(reader) if outbox.count(reader) else ():
+    for _, message in send_queue.messages(reader) if send_queue.count(reader) else ():
         receiver = message.run_id if isinstance(message, Begin) else message.to
         run_id, is_descendant, _ = receiver.partition("/")
         yield run_id if is_descendant and run_id in wanted else ""
@@ -238,7 +238,7 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         groups = chain(command.groups, repeat(0))
         for descendant, index in zip(command.descendants, command.indexes, strict=True):
             rest = commands.DeleteDescendants(run_id, Index(index), group=next(groups))
-            outbox.post(context, Say(descendant, rest.encode()))
+            send_queue.post(context, Say(descendant, rest.encode()))
     state = UNFINISHED if retention.is_being_removed(txn, run_id) else DONE
     return ok_result(*results.Deleted(state, command.runs if earlier is None else earlier.number))
 
@@ -259,7 +259,7 @@ def delete_descendants(context: CommandContext, command: commands.DeleteDescenda
         is_due = _is_as_surveyed(run, command.index)
         budget -= retention.delete_now(context, run, budget) if is_due else 1
     if budget <= 0 and here:
-        outbox.post(context, Say(here, replace(command, after=after).encode()))
+        send_queue.post(context, Say(here, replace(command, after=after).encode()))
         return ok_result(UNFINISHED)
     notes.drop(txn, notes.lock(run_id))
     return ok_result(DONE)

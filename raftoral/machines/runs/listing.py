@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.codec import normalize_packed
 from raftoral.ids import Millis, RunId
-from raftoral.machines import keyspace, outbox
+from raftoral.machines import keyspace, send_queue
 from raftoral.machines.base import ok_result
 from raftoral.machines.records import counters, parent_index, runs, search
 from raftoral.replay import topic_ids
@@ -130,10 +130,10 @@ def runs_in(
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """A group's totals. ``runs`` has a count per status, and ``outbox`` counts pending messages."""
+    """A group's totals. ``runs`` has a count per status, and ``send_queue`` counts pending messages."""
 
     runs: dict[str, int]
-    outbox: int
+    send_queue: int
     schedules: int
 
     @property
@@ -149,7 +149,7 @@ def counts(reader: Reader) -> Counts:
         return keyspace.number_of(reader.get(keyspace.count_key(name)))
 
     by_status = {each: read_count(each) for each in (*runs.LIVE, *runs.ENDED)}
-    return Counts(by_status, outbox.count(reader), read_count("schedules"))
+    return Counts(by_status, send_queue.count(reader), read_count("schedules"))
 
 
 def count_runs(context: CommandContext, command: CountRuns) -> Result:

@@ -10,7 +10,7 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import Millis, RunId
-from raftoral.machines import group_time, keyspace, outbox
+from raftoral.machines import group_time, keyspace, send_queue
 from raftoral.machines.base import ok_result
 from raftoral.machines.children import lineage
 from raftoral.machines.children.children import parent_of
@@ -124,7 +124,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     Runs that another group still depends on are not in the expiry index: a child whose end has not been reported
     yet, and a run whose start message may arrive again.
     """
-    outbox.release_runs(context)
+    send_queue.release_runs(context)
     now = age(context)
     context.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(context.log_time))
     budget = command.limit - continue_deletion(context.txn, command.limit)

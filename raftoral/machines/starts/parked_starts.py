@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftoral.errors import RaftoralError
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
-    from raftoral.machines.outbox import Begin
+    from raftoral.machines.send_queue import Begin
 
 MESSAGE_LENGTH_MAX: Final = 1_800
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import pack
 from raftoral.errors import RunConflict
 from raftoral.ids import NO_NODE, Epoch, Index, Millis, Position, RunId, Version
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.base import ok_result
 from raftoral.machines.children import children
 from raftoral.machines.context import check_slot, unpack_value
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
-    from raftoral.machines.outbox import Begin
+    from raftoral.machines.send_queue import Begin
 
 MESSAGE_REFUSED: Final = "MessageRefused"
 UNDELIVERED: Final = "undelivered"
@@ -46,7 +46,7 @@ MESSAGE_LENGTH_MAX: Final = 2_000
 def command_for(
     reader: Reader, begin: Begin, error: RaftoralError, keep: Millis
 ) -> commands.RefuseStart | None:
-    """Return the `RefuseStart` for the outbox message ``begin``, which was refused with ``error``.
+    """Return the `RefuseStart` for the message ``begin``, which was refused with ``error``.
 
     ``keep`` is the retention of the record. Return None if a parent awaits the run and so receives the error, or if
     the message only revives an existing child.
@@ -80,18 +80,18 @@ def command_for(
 
 
 def command_for_message(
-    name: str, message: outbox.Message, error: RaftoralError, keep: Millis
+    name: str, message: send_queue.Message, error: RaftoralError, keep: Millis
 ) -> commands.RefuseStart:
     """Return the record of any refused message. ``name`` tells it from other messages."""
     what = "start"
-    if isinstance(message, outbox.Say):
+    if isinstance(message, send_queue.Say):
         command = commands.decode(message.command)
         about = message.about or getattr(command, "run_id", message.to)
         what = f"message `{command.tag}`"
         if about != message.to:
             what += f" about run {about}"
     cause, why, _ = failure_of(error)
-    text = f"the {what} for {outbox.receiver_of(message):.1000} was refused: {why!s}"
+    text = f"the {what} for {send_queue.receiver_of(message):.1000} was refused: {why!s}"
     return commands.RefuseStart(
         RunId(f"{UNDELIVERED}-{name}"),
         UNDELIVERED,

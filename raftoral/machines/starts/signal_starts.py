@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import Index
-from raftoral.machines import commands, keyspace, outbox, results, topic_delivery
+from raftoral.machines import commands, keyspace, results, send_queue, topic_delivery
 from raftoral.machines.base import ok_result
 from raftoral.machines.children import lineage
 from raftoral.machines.context import (
@@ -237,7 +237,7 @@ def _restart(context: CommandContext, old: Run, start: commands.StartRun, **give
         mail.set_aside_events(context, old, forgets_read=False)
     transitions.clear_keys(context, Transition.RESTART, old)
     open_updates.reopen(context.txn, old.id, ())
-    outbox.drop(context.txn, old.end_message)
+    send_queue.drop(context.txn, old.end_message)
     run = transitions.next_record(
         Transition.RESTART,
         old,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.base import refused_result
 from raftoral.machines.children import children
 from raftoral.machines.runs import lifecycle
@@ -36,5 +36,5 @@ def is_superseded(context: CommandContext, child: Run, start: commands.StartRun)
 def cancel(context: CommandContext, child: Run) -> Result:
     """Cancel a superseded child once, and return the temporary refusal of the start that replaces it."""
     if not child.cancel_asked:
-        lifecycle.cancel(context, commands.Cancel(child.id, outbox.CLOSED))
+        lifecycle.cancel(context, commands.Cancel(child.id, send_queue.CLOSED))
     return refused_result("unavailable", f"run {child.id} is still being cancelled")

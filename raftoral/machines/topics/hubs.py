@@ -1,8 +1,8 @@
 """What a *hub*, the run of one key of a topic, stores: its kept events and its subscribers.
 
 The entry that adds an event also posts it to each subscriber, and the one that adds a subscriber posts it the kept
-events. The outbox keeps the order of the messages to one run, and no subscriber refuses one. So a hub has no cursors,
-and an event may leave it as soon as it is posted.
+events. The send queue keeps the order of the messages to one run, and no subscriber refuses one. So a hub has no
+cursors, and an event may leave it as soon as it is posted.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import RunId
-from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.context import Refused
 from raftoral.replay import topic_ids
 from raftoral.values import instant_of
@@ -94,7 +94,7 @@ def add_event(context: CommandContext, hub_id: str, event_id: str, payload: byte
     txn, hub = context.txn, find(context.txn, hub_id)
     event = _Event(context.now, topic_ids.delivered_id(hub_id, event_id), payload)
     if hub.subscribers:
-        outbox.check_capacity(txn)
+        send_queue.check_capacity(txn)
         _forward(context, hub_id, event, [*subscribers(txn, hub_id)])
     txn.put(_event_key(hub_id, hub.end), pack_record(event))
     hub = hub._replace(end=hub.end + 1, size=hub.size + len(payload))
@@ -108,13 +108,13 @@ def add_event(context: CommandContext, hub_id: str, event_id: str, payload: byte
 def _forward(
     context: CommandContext, hub_id: str, event: _Event, receivers: list[tuple[RunId, Subscriber]]
 ) -> None:
-    shared = outbox.share_payload(context.txn, event.payload, len(receivers))
+    shared = send_queue.share_payload(context.txn, event.payload, len(receivers))
     for run_id, each in receivers:
         command = commands.DeliverEvent(run_id, RunId(hub_id), each.token, event.delivered_id)
-        message = outbox.Forward(
+        message = send_queue.Forward(
             run_id, command.encode(), "", shared, len(event.payload), each.encrypted
         )
-        last = outbox.post(context, message)
+        last = send_queue.post(context, message)
         context.txn.put(_subscriber_key(hub_id, run_id), pack_record(each._replace(last=last)))
 
 
@@ -221,8 +221,8 @@ def check_no_subscribers(reader: Reader, run_id: str) -> None:
 def undelivered(reader: Reader, hub_id: str, run_id: str) -> str:
     """Return the mailbox id of the newest event that is on its way to a subscriber, or "" if none is."""
     subscriber = _subscriber(reader, hub_id, run_id)
-    message = None if subscriber is None else outbox.find(reader, subscriber.last)
-    if not isinstance(message, outbox.Forward):
+    message = None if subscriber is None else send_queue.find(reader, subscriber.last)
+    if not isinstance(message, send_queue.Forward):
         return ""
     command = commands.decode(message.command)
     assert isinstance(command, commands.DeliverEvent)

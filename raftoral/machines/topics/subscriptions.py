@@ -1,6 +1,6 @@
 """A run's own records of the keys that it subscribes to. Only a run with `Run.subscribes` has any.
 
-A subscription's *token* is the number of the outbox message that has requested it. The hub sends it with each event, so
+A subscription's *token* is the number of the message that has requested it. The hub sends it with each event, so
 a later run with the same id gets nothing that was meant for an earlier one.
 
 A subscription lasts until the run unsubscribes, completes, or is replaced or purged. A run that has failed keeps it,
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import RunId
-from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines import commands, keyspace, send_queue
 from raftoral.replay import history, topic_ids
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def end_all(context: CommandContext, run: Run) -> None:
 
 def tell_hub(context: CommandContext, command: commands.RemoveSubscriber) -> None:
     """Post the end of a subscription."""
-    outbox.post(context, outbox.Say(command.run_id, command.encode()))
+    send_queue.post(context, send_queue.Say(command.run_id, command.encode()))
 
 
 def request_again(context: CommandContext, run: Run) -> None:
@@ -115,5 +115,7 @@ def request_again(context: CommandContext, run: Run) -> None:
     for hub_id, each in of_run(context.txn, run.id).items():
         if each.is_confirmed:
             ask = commands.AskRun(hub_id, "signal", "renewal", run.id, RENEWAL_PATH, run.encrypted)
-            token = outbox.post(context, outbox.Ask(hub_id, ask.encode(), event=each.request))
+            token = send_queue.post(
+                context, send_queue.Ask(hub_id, ask.encode(), event=each.request)
+            )
             add(context.txn, run.id, hub_id, each._replace(token=token))

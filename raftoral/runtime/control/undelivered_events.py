@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import GroupId
-from raftoral.machines import outbox
+from raftoral.machines import send_queue
 from raftoral.machines.runs import mail
 from raftoral.machines.topics import hubs, subscriptions
 
@@ -51,7 +51,7 @@ class UndeliveredEvents:
         """Wait until a hub has the request for a subscription. After a recovery, no step waits for that."""
         pause_s = PAUSE_FIRST_S
         self._routing.check_here([group])
-        while outbox.is_pending(self._routing.state(group), number):
+        while send_queue.is_pending(self._routing.state(group), number):
             await asyncio.sleep(pause_s := min(2 * pause_s, PAUSE_MAX_S))
             self._routing.check_here([group])
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, TypeAlias
 
 from raftoral.errors import NonDeterminismError
-from raftoral.machines.outbox import CLOSED
+from raftoral.machines.send_queue import CLOSED
 from raftoral.replay import history as h
 from raftoral.replay.checking.divergence import explain
 from raftoral.replay.interpreter import Replay

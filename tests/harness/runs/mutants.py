@@ -23,7 +23,7 @@ from raftoral.interface.facade import RunCalls
 from raftoral.interface.operations import cluster, runs
 from raftoral.interface.operations.deletion import Delete
 from raftoral.interface.operations.schedules import PauseSchedule, ShowSchedule
-from raftoral.machines import deduplication, keyspace, outbox, settling
+from raftoral.machines import deduplication, keyspace, send_queue, settling
 from raftoral.machines.children import children, earlier_children, waiting_children
 from raftoral.machines.queues import queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
@@ -328,7 +328,7 @@ def _forget_the_order(right):
 
 def _start_only_awaited(right):
     def post(context, message):
-        is_start = isinstance(message, outbox.Begin)
+        is_start = isinstance(message, send_queue.Begin)
         detached = is_start and not children.parent_of(message.parent).awaited
         return 0 if detached else right(context, message)
 
@@ -489,7 +489,7 @@ MUTANTS = (
     _handling("accounting/a callback's history contradicts its response", "ignore fail_callback",
               runs.FailCallback, _ignore, "callback reject"),
     _bug("accounting/a started child does not exist", "start no detached child",
-         outbox, "post", _start_only_awaited, "abandon"),
+         send_queue, "post", _start_only_awaited, "abandon"),
     _bug("accounting/a child belongs to an earlier run", "reuse: count generations from 0 again",
          generation_counters, "add", _returning(None), "reuse_id signal"),
     _bug("accounting/a replacement drops an unread signal", "replace: keep no signals",

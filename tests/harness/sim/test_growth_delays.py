@@ -6,10 +6,10 @@ from unittest.mock import patch
 import pytest
 
 from raftoral import CallWorkflow, ForEach, Registry, durable
-from raftoral.machines import commands, execution, keyspace, outbox
+from raftoral.machines import commands, execution, keyspace, send_queue
 from raftoral.machines.placement import owned_slots
 from raftoral.runtime.control.delivery import forwarding
-from raftoral.runtime.control.delivery.outbox import _Lane, _Outbox
+from raftoral.runtime.control.delivery.send_queues import _Lane, _SendQueue
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 
@@ -57,15 +57,15 @@ async def late_starts(node):
         await node.run(parent, 6)
     await asyncio.sleep(25)
     before, services = await _ids(node), node.engine.services
-    source = services._outboxes._led[1]
+    source = services._send_queues._led[1]
     # No low-water mark has reached the new group, and the sender has yet to learn that its messages are done.
     with (
-        patch.object(_Outbox, "_report_low_mark", _nothing),
-        patch.object(_Outbox, "low", return_value=min(held)),
+        patch.object(_SendQueue, "_report_low_mark", _nothing),
+        patch.object(_SendQueue, "low", return_value=min(held)),
     ):
         await node.grow_groups(2)
         for number, message in held.items():
-            if await services.routing.find_group(run_id := outbox.receiver_of(message)) == 2:
+            if await services.routing.find_group(run_id := send_queue.receiver_of(message)) == 2:
                 lane = _Lane(source, 2)
                 lane.close()
                 lane.put(number, run_id, is_new=True)
@@ -111,7 +111,7 @@ def _erase_seal(context, command):
 
 
 def _route_by_id(routing, _number, message):
-    return forwarding.Route(to := outbox.receiver_of(message), routing.locator.chain(to))
+    return forwarding.Route(to := send_queue.receiver_of(message), routing.locator.chain(to))
 
 
 @pytest.mark.parametrize(

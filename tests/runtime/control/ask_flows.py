@@ -27,8 +27,8 @@ from raftoral import (
     activity,
     durable,
 )
-from raftoral.machines import outbox
-from raftoral.runtime.control.delivery.outbox import _Lane
+from raftoral.machines import send_queue
+from raftoral.runtime.control.delivery.send_queues import _Lane
 from tests.runtime.virtual_node import virtual_node
 
 LEDGER: list[str] = []
@@ -154,7 +154,7 @@ async def cluster(*broken, registry=REGISTRY, **settings):
         yield node
         await asyncio.sleep(3)
         state = node.engine.services.routing.state(1)
-        assert not outbox.count(state)
+        assert not send_queue.count(state)
         assert not [*state.scan(b"v/")]
         assert not [key for key, _ in state.scan(b"r/") if re.match(b"r/[^/]+/[rs]/", key)]
 

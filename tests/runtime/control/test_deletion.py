@@ -29,7 +29,7 @@ from raftoral import (
 )
 from raftoral.machines import commands
 from raftoral.runtime.base.routing import Routing
-from raftoral.runtime.control.delivery.outbox import _Lane
+from raftoral.runtime.control.delivery.send_queues import _Lane
 from raftoral.testing import World
 from tests.harness.runs.cluster_stage import ClusterStage
 

@@ -9,12 +9,12 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.errors import CodecFailed, Unavailable
-from raftoral.machines import outbox
+from raftoral.machines import send_queue
 from raftoral.machines.children import lineage
 from raftoral.machines.context import CommandContext
-from raftoral.runtime.control.delivery.outbox import BATCH_MAX, RETRY_MAX_S
 from raftoral.runtime.control.delivery.preparation import BATCH_WAIT_S
-from tests.runtime.control.outbox_refusals import Refusing
+from raftoral.runtime.control.delivery.send_queues import BATCH_MAX, RETRY_MAX_S
+from tests.runtime.control.send_queue_refusals import Refusing
 from tests.virtual import run
 
 CAUSES = pytest.mark.parametrize(
@@ -42,8 +42,8 @@ class Failing(Refusing):
         """Send a start, and return its number."""
         if broken:
             self.broken.add(run_id)
-        message = outbox.Begin(run_id, b"", "flow", 0, pack({}))
-        number = outbox.post(CommandContext(self.state(1), 0, 0), message)
+        message = send_queue.Begin(run_id, b"", "flow", 0, pack({}))
+        number = send_queue.post(CommandContext(self.state(1), 0, 0), message)
         self.leaders[1].poll(1)
         return number
 
@@ -82,7 +82,7 @@ def test_other_messages_pass_and_later_ones_to_its_run_wait(seconds, error, coun
         assert sorted(world.accepted) == sorted(starts + later + others)
         for start, message in zip(starts, later, strict=True):
             assert world.accepted.index(start) < world.accepted.index(message)
-        assert not outbox.count(world.state(1))
+        assert not send_queue.count(world.state(1))
 
     run(main())
     logged = [each for each in caplog.records if each.levelno >= logging.WARNING]
@@ -114,7 +114,7 @@ def test_a_dropped_start_releases_its_run_and_a_former_leader_stops(seconds, err
         world = Failing(seconds, error)
         dropped, later, _ = world.begin("a"), world.post("a"), world.begin("b")
         await asyncio.sleep(7)
-        outbox.drop(world.state(1), dropped)
+        send_queue.drop(world.state(1), dropped)
         await asyncio.sleep(RETRY_MAX_S)
         assert world.accepted == [later]
         world.begin("c")

@@ -10,7 +10,7 @@ from raftoral import Interceptor
 from raftoral.errors import ResultExpired
 from raftoral.interface.operations.runs import WaitForAny
 from raftoral.interface.pagination import cursor_of
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.children import lineage
 from raftoral.machines.placement import sealed_slots
 from raftoral.machines.records import generation_counters
@@ -291,22 +291,22 @@ async def test_messages_that_a_seal_overtakes_follow_their_ids_in_order():
             await node.reaches(each, "completed")
         assert sorted(LEDGER) == ["bye"] * 6 + ["hello"] * 7
         assert {each.group for each in await node.list("completed", "desk")} == {1, 2}
-        await eventually(lambda: not any(outbox.count(routing.state(each)) for each in (1, 2)))
+        await eventually(lambda: not any(send_queue.count(routing.state(each)) for each in (1, 2)))
 
 
 @in_virtual_time
 async def test_an_ask_that_has_failed_does_not_follow_its_id():
     """Its message is sent again, after the id has left and a run has taken it."""
     async with virtual_node(registry()) as node:
-        with holding(node, commands.OutboxDone) as held:
+        with holding(node, commands.MessagesDone) as held:
             await node.start(asker, NEW, ["signal"], id=HOME)
             await eventually(lambda: held)
-            outboxes = node.engine.services._outboxes
-            outboxes.on_leadership(1, is_leader=False)
+            send_queues = node.engine.services._send_queues
+            send_queues.on_leadership(1, is_leader=False)
         await node.grow_groups(2)
         await node.start(desk, id=NEW)
-        outboxes.on_leadership(1, is_leader=True)
+        send_queues.on_leadership(1, is_leader=True)
         assert (await node.reaches(HOME, "failed")).error.name == "UnknownRun"
         await asyncio.sleep(2)
         assert LEDGER == []
-        assert not outbox.count(node.engine.services.routing.state(1))
+        assert not send_queue.count(node.engine.services.routing.state(1))

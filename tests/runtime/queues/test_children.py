@@ -22,7 +22,7 @@ from raftoral import (
     durable,
 )
 from raftoral.errors import UsageError
-from raftoral.machines import outbox
+from raftoral.machines import send_queue
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
@@ -202,9 +202,9 @@ async def test_a_waiting_child_can_be_migrated_paused_and_resumed():
 
 @pytest.mark.warns("has no effect in queue")
 @run
-async def test_an_outbox_that_is_full_of_queued_children_drains(monkeypatch):
-    """Each start adds a request for a permit to that same outbox."""
-    monkeypatch.setattr(outbox, "OUTBOX_MAX", 2)
+async def test_a_send_queue_that_is_full_of_queued_children_drains(monkeypatch):
+    """Each start adds a request for a permit to that same send queue."""
+    monkeypatch.setattr(send_queue, "SEND_QUEUE_MAX", 2)
     async with started("both") as node:
         assert await counts(node) == (1, 1)
 

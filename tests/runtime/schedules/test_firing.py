@@ -13,10 +13,10 @@ from raftoral.codec import pack
 from raftoral.errors import DiskFull, ProposalDropped, ProposalUnknown
 from raftoral.ids import SLOTS, GroupId, Index, Millis, NodeId, RunId
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, execution, outbox
-from raftoral.machines.outbox import Begin, Say
+from raftoral.machines import commands, execution, send_queue
 from raftoral.machines.schedules import schedules
 from raftoral.machines.schedules.schedules import Spec, run_id_of
+from raftoral.machines.send_queue import Begin, Say
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.runtime.schedules.firing import ScheduleRunner
 from raftoral.values import instant_of, millis_since_epoch
@@ -115,7 +115,7 @@ class World:
         """Return the runs that a schedule has asked for, in their order."""
         return [
             message.run_id
-            for _, message in outbox.messages(self.state)
+            for _, message in send_queue.messages(self.state)
             if isinstance(message, Begin) and message.run_id.startswith(f"{schedule}@")
         ]
 
@@ -233,9 +233,9 @@ def test_what_is_in_the_way_is_closed(overlap: str) -> None:
         world.put("s", "* * * * *", overlap=overlap)
         await world.rest()
         await world.until(NINE + 2 * MINUTE)
-        (first,) = outbox.messages(world.state)
-        world.commit(commands.OutboxDone([first[0]]))
-        said = [each.to for _, each in outbox.messages(world.state) if isinstance(each, Say)]
+        (first,) = send_queue.messages(world.state)
+        world.commit(commands.MessagesDone([first[0]]))
+        said = [each.to for _, each in send_queue.messages(world.state) if isinstance(each, Say)]
         assert said == ids("s", 0)
         world.end_current("s")
         assert world.begun("s") == ids("s", 2)

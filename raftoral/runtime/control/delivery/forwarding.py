@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftoral.ids import GroupId
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.records import heirs
 from raftoral.runtime.base.locating import IDS_PER_CALL
 
@@ -29,10 +29,10 @@ class Route(NamedTuple):
     """For an ask or its withdrawal, the number of the ask's message."""
 
 
-def route_of(routing: Routing, number: int, message: outbox.Message) -> Route:
+def route_of(routing: Routing, number: int, message: send_queue.Message) -> Route:
     """Return the route of a message. One for a group, a schedule or a queue follows no id."""
-    to = outbox.receiver_of(message)
-    match commands.decode(message.command) if isinstance(message, outbox.Say) else None:
+    to = send_queue.receiver_of(message)
+    match commands.decode(message.command) if isinstance(message, send_queue.Say) else None:
         case commands.DeleteDescendants(group=group):
             return Route(to, [GroupId(group) or routing.founding_group(to)])
         case (
@@ -55,7 +55,7 @@ def is_known_to_leave(routing: Routing, group: GroupId, sender: GroupId, route: 
     return (
         routing.is_here(group)
         and heirs.has_left(routing.state(group), route.run_id)
-        and not outbox.has_receipt(routing.state(group), sender, route.receipt)
+        and not send_queue.has_receipt(routing.state(group), sender, route.receipt)
     )
 
 
@@ -84,4 +84,6 @@ class AskReceipts:
         # No ask gets a receipt once its id has left, so a replica that shows that has them all.
         if not all(heirs.has_left(routing.state(group), run_id) for run_id, _ in asks):
             await routing.barrier(group)
-        return [each for _, each in asks if outbox.has_receipt(routing.state(group), sender, each)]
+        return [
+            each for _, each in asks if send_queue.has_receipt(routing.state(group), sender, each)
+        ]

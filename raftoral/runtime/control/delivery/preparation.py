@@ -1,4 +1,4 @@
-"""Prepares the messages of an outbox for delivery, so that one that fails or is slow does not delay the others.
+"""Prepares the messages of a send queue for delivery, so that one that fails or is slow does not delay the others.
 
 Preparing a start may need an encryption key, a node with the workflow's code, or a read in a third group, and recording
 a refusal may need a write in one. A message for which that fails or takes long is *delayed*: it is left out of its
@@ -37,7 +37,7 @@ RETRY_MIN_S: Final = 0.5
 
 
 class Preparation(Generic[T]):
-    """Tracks the delayed messages of one outbox. Messages are identified by their sequence numbers."""
+    """Tracks the delayed messages of one send queue. Messages are identified by their sequence numbers."""
 
     def __init__(self) -> None:
         self._delayed: dict[str, dict[int, Attempt[T] | None]] = {}

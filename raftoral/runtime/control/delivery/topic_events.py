@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.codec import pack_value, unpack
 from raftoral.errors import Unavailable
-from raftoral.machines import outbox
+from raftoral.machines import send_queue
 from raftoral.replay.history import sealed_in
 
 if TYPE_CHECKING:
@@ -14,9 +14,12 @@ if TYPE_CHECKING:
     from raftoral.runtime.base.routing import Routing
 
 
-async def prepare(routing: Routing, group: GroupId, message: outbox.Forward) -> bytes:
+async def prepare(routing: Routing, group: GroupId, message: send_queue.Forward) -> bytes:
     """Return the command that delivers an event. It needs no application, and keys only if one run predates them."""
-    payload, encryption = outbox.shared_payload(routing.state(group), message), routing.encryption
+    payload, encryption = (
+        send_queue.shared_payload(routing.state(group), message),
+        routing.encryption,
+    )
     if payload is None:
         raise Unavailable("another leader has delivered the event meanwhile")
     if encryption.is_on or message.encrypted:

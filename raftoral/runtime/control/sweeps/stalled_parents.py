@@ -1,7 +1,7 @@
 """Parks the runs that wait for a child whose end can no longer arrive.
 
-The check is independent of `raftoral.runtime.control.delivery.outbox`, so that it also finds that module's bugs. It
-reads one child at a time, and only for waits that are older than `OVERDUE_MS`.
+The check is independent of `raftoral.runtime.control.delivery.send_queues`, so that it also finds that module's bugs.
+It reads one child at a time, and only for waits that are older than `OVERDUE_MS`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, ResultExpired, UnknownRun
 from raftoral.ids import Position
-from raftoral.machines import group_time, outbox
+from raftoral.machines import group_time, send_queue
 from raftoral.machines.records import runs
 from raftoral.replay.waits import ChildWait
 from raftoral.runtime.execution.driver.stall_check import CHECK_EVERY_S, SIGHTINGS_MIN
@@ -105,7 +105,7 @@ class StalledParents:
         try:
             child = await self._lookup.show(wait.id)
         except (UnknownRun, ResultExpired):
-            is_starting = not self._routing.is_here(group) or outbox.count(
+            is_starting = not self._routing.is_here(group) or send_queue.count(
                 self._routing.state(group)
             )
             return "" if is_starting else f"it waits for child {wait.id}, which does not exist"

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from raftoral import Registry
 from raftoral.ids import GroupId, Index
-from raftoral.machines import commands, context, outbox
+from raftoral.machines import commands, context, send_queue
 from raftoral.machines.records import heirs, purged_runs, runs
 from raftoral.machines.records.generation_counters import is_kept
 from raftoral.runtime.cluster import manager
@@ -129,7 +129,7 @@ class GrowingCluster(SeatedCluster):
         return super()._trouble()
 
     def _unfinished(self) -> str | None:
-        sending = [gid for gid in self.execution if outbox.count(self._any_member(gid).state)]
+        sending = [gid for gid in self.execution if send_queue.count(self._any_member(gid).state)]
         return super()._unfinished() or (f"groups {sending} have messages" if sending else None)
 
 

@@ -21,7 +21,7 @@ from raftoral import (
 )
 from raftoral.errors import RunEnded, Unavailable, UnknownDefinition
 from raftoral.ids import MANAGEMENT, RunId
-from raftoral.machines import events, execution, outbox
+from raftoral.machines import events, execution, send_queue
 from raftoral.machines.cluster import encryption_keys
 from raftoral.machines.commands import JOIN, Grant
 from raftoral.machines.context import get_run
@@ -315,7 +315,7 @@ def _never_park(_right: object) -> object:
 
 def _unmarked_child(right: Any) -> object:
     return lambda each: right(
-        replace(each, restored=False) if isinstance(each, outbox.Begin) else each
+        replace(each, restored=False) if isinstance(each, send_queue.Begin) else each
     )
 
 
@@ -327,6 +327,6 @@ OPERATION_MUTANTS: Final = (
     Mutant("resume skips the queue", queued_runs, "is_withdrawn", _ignore_the_queue),
     Mutant("a grant lifts a pause", execution, "_apply_atomically", _grant_lifts_a_pause),
     Mutant("a restored run does not park", RunOwner, "_unconfirmed_step", _never_park),
-    Mutant("a child does not inherit the mark", outbox, "encode", _unmarked_child),
+    Mutant("a child does not inherit the mark", send_queue, "encode", _unmarked_child),
     Mutant("activate a key that one node has", encryption_keys, "common_ids", _any_node_suffices),
 )

@@ -1,7 +1,7 @@
 """Delivers messages between groups, for each sending group that this node leads.
 
-Messages stay in the sender's state until `OutboxDone`, so a new leader continues where the old one stopped.
-Delivering a message twice is harmless, because `raftoral.machines.outbox` deduplicates. Messages from a group to
+Messages stay in the sender's state until `MessagesDone`, so a new leader continues where the old one stopped.
+Delivering a message twice is harmless, because `raftoral.machines.send_queue` deduplicates. Messages from a group to
 itself take the same route. A message either starts a run (`Begin`) or carries a command for one (`Say`).
 
 Each message has a sequence number. The *low-water mark* is the number below which all of a sender's messages are
@@ -40,7 +40,7 @@ from raftoral.errors import (
     UnknownRun,
 )
 from raftoral.ids import Millis
-from raftoral.machines import deduplication, outbox
+from raftoral.machines import deduplication, send_queue
 from raftoral.machines.base import is_refused, refusal_code, value_of
 from raftoral.machines.children import children, earlier_children, lineage
 from raftoral.machines.commands import (
@@ -50,14 +50,14 @@ from raftoral.machines.commands import (
     RETRYING_POLICIES,
     Delivered,
     Many,
+    MessagesDone,
     NotBegun,
-    OutboxDone,
     Passed,
 )
-from raftoral.machines.events import OutboxGrew
-from raftoral.machines.outbox import Ask, Begin, Forward, Say
+from raftoral.machines.events import SendQueueGrew
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import heirs
+from raftoral.machines.send_queue import Ask, Begin, Forward, Say
 from raftoral.machines.starts import parked_starts, renewed_keys
 from raftoral.registry import catalog
 from raftoral.replay.errors.failures import failure_of
@@ -77,7 +77,7 @@ if TYPE_CHECKING:
     from raftoral.machines.command_codec import Command
     from raftoral.machines.commands import StartRun
     from raftoral.machines.events import Event
-    from raftoral.machines.outbox import Message
+    from raftoral.machines.send_queue import Message
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.delivery.asks import Asks
     from raftoral.runtime.control.family import Family
@@ -104,8 +104,8 @@ LAZY_MAX: Final = 1_000
 """How long delivered messages may wait to be marked as done, and how many."""
 
 
-class Outboxes:
-    """The outboxes of the groups that this node leads. All methods must be called on the node's loop."""
+class SendQueues:
+    """The send queues of the groups that this node leads. All methods must be called on the node's loop."""
 
     def __init__(
         self,
@@ -123,12 +123,12 @@ class Outboxes:
         self._cuts = cuts
         self._asks = asks
         self._receipts = forwarding.AskReceipts(routing)
-        self._led: dict[GroupId, _Outbox] = {}
+        self._led: dict[GroupId, _SendQueue] = {}
 
     def on_leadership(self, group: GroupId, is_leader: bool) -> None:
         """Start or stop delivering a group's messages when its leadership changes."""
         if is_leader:
-            self._led[group] = _Outbox(
+            self._led[group] = _SendQueue(
                 group,
                 self._routing,
                 self._starts,
@@ -149,11 +149,11 @@ class Outboxes:
             self.on_leadership(group, is_leader=True)
 
     def poll(self, group: GroupId, events: Iterable[Event] = ()) -> None:
-        """Check a group's outbox for new messages, and for those that the applied ``events`` report as changed."""
+        """Check a group's send queue for new messages, and for those that the applied ``events`` report as changed."""
         if (led := self._led.get(group)) is not None:
             led.poll()
             for event in events:
-                if type(event) is OutboxGrew and event.number in led.lazy:
+                if type(event) is SendQueueGrew and event.number in led.lazy:
                     led.is_lazy_due.set()
 
     def close(self) -> None:
@@ -163,8 +163,8 @@ class Outboxes:
         self._led.clear()
 
 
-class _Outbox:
-    """The outbox of one group that this node leads, with a lane for each receiving group."""
+class _SendQueue:
+    """The send queue of one group that this node leads, with a lane for each receiving group."""
 
     def __init__(
         self,
@@ -190,7 +190,7 @@ class _Outbox:
         """The permanent refusals by receivers. Such a message is prepared again, which records the refusal."""
         self._last_seen = 0
         self._lanes: dict[GroupId, _Lane] = {}
-        last = outbox.last_number(routing.state(group))
+        last = send_queue.last_number(routing.state(group))
         self._unreported = dict.fromkeys(routing.groups(), last) if last else {}
         """The last message number for each receiver that has not yet been sent a higher low-water mark."""
         self._has_grown = asyncio.Event()
@@ -202,7 +202,7 @@ class _Outbox:
 
     def poll(self) -> None:
         """Assign each new message to its lane."""
-        for number, message in outbox.messages_after(
+        for number, message in send_queue.messages_after(
             self.routing.state(self.group), self._last_seen
         ):
             self._has_grown.set()
@@ -222,7 +222,7 @@ class _Outbox:
         to: GroupId | None = None,
     ) -> None:
         """Assign a message to the lane of ``to``, or else of its target's group, which is after ``left``."""
-        run_id = outbox.receiver_of(message)
+        run_id = send_queue.receiver_of(message)
         if self.routing.locator.has_grown:
             route = forwarding.route_of(self.routing, number, message)
             to = to or self._next_group(route, left)
@@ -250,7 +250,7 @@ class _Outbox:
 
     def low(self) -> int:
         """Return the low-water mark: all messages with lower numbers are done."""
-        return outbox.oldest_number(self.routing.state(self.group))
+        return send_queue.oldest_number(self.routing.state(self.group))
 
     def close(self) -> None:
         """Cancel all deliveries."""
@@ -264,7 +264,7 @@ class _Outbox:
     async def acknowledge(self, finished: Sequence[_Finished]) -> None:
         """Mark messages as done: lazily if all of them allow it, and otherwise at once, with their follow-ups."""
         state = self.routing.state(self.group)
-        pending = [(each, outbox.find(state, each.number)) for each in finished]
+        pending = [(each, send_queue.find(state, each.number)) for each in finished]
         if len(self.lazy) >= LAZY_MAX or any(
             each.follow_ups or not _may_be_lazy(message) for each, message in pending
         ):
@@ -288,14 +288,14 @@ class _Outbox:
         self._marker = None
 
     async def _mark_done(self, finished: Sequence[_Finished]) -> None:
-        """Propose the follow-up commands, and `OutboxDone` for these messages and the lazy ones, as one entry."""
+        """Propose the follow-up commands, and `MessagesDone` for these messages and the lazy ones, as one entry."""
         state, lazy = self.routing.state(self.group), [*self.lazy]
-        numbers = [number for number in lazy if outbox.is_pending(state, number)]
+        numbers = [number for number in lazy if send_queue.is_pending(state, number)]
         numbers += [each.number for each in finished]
         if numbers:
             follow_ups = [command.encode() for each in finished for command in each.follow_ups]
             await self.routing.propose(
-                self.group, Many([*follow_ups, OutboxDone(numbers).encode()]).encode()
+                self.group, Many([*follow_ups, MessagesDone(numbers).encode()]).encode()
             )
         for number in lazy:
             self.lazy.pop(number, None)
@@ -331,7 +331,7 @@ class _Outbox:
 class _Lane:
     """Delivers the messages from one group to another, in order and in batches."""
 
-    def __init__(self, source: _Outbox, to: GroupId) -> None:
+    def __init__(self, source: _SendQueue, to: GroupId) -> None:
         self._source = source
         self._to = to
         self._waiting: dict[int, str] = {}
@@ -475,7 +475,7 @@ class _Lane:
             source.preparation.forget(self._waiting[number], number)
             source.rejections.pop(number, None)
             self._remove(number)
-            if (message := outbox.find(source.routing.state(source.group), number)) is not None:
+            if (message := send_queue.find(source.routing.state(source.group), number)) is not None:
                 source.put(number, message, left=self._to)
 
     async def _drop_done(self, batch: dict[int, Message]) -> None:
@@ -487,7 +487,7 @@ class _Lane:
         routing, group = self._source.routing, self._source.group
         await routing.barrier(group)
         for number in [*batch]:
-            if not outbox.is_pending(routing.state(group), number):
+            if not send_queue.is_pending(routing.state(group), number):
                 del batch[number]
 
     def _fenced(self, delivery: Delivered) -> Delivered:
@@ -504,7 +504,7 @@ class _Lane:
         size = 0
         refused = (number for number in self._waiting if number not in self._new)
         for number in [*islice(chain(self._new, refused), BATCH_MAX)]:
-            message = outbox.find(state, number)
+            message = send_queue.find(state, number)
             if message is None:
                 self._source.preparation.forget(self._waiting[number], number)
                 self._source.rejections.pop(number, None)

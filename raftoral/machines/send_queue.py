@@ -1,6 +1,6 @@
-"""The outbox for messages to other groups, and the deduplication of messages from them.
+"""The send queue for messages to other groups, and the deduplication of messages from them.
 
-`apply` writes messages to the outbox. The leader resends each one, wrapped in `Delivered`, to the group that owns
+`apply` writes messages to the send queue. The leader resends each one, wrapped in `Delivered`, to the group that owns
 the receiver's id until it is handled.
 
 Messages are numbered. The receiving group keeps a *watermark* per sender: all messages below it have been handled.
@@ -8,7 +8,7 @@ A run that a message started cannot be purged until the watermark passes that me
 
 Invariants:
 
-- A message stays in the outbox until it has been handled.
+- A message stays in the send queue until it has been handled.
 - A late duplicate of a handled message changes nothing, even if the run that it concerned has been purged.
 
 Source: at-least-once delivery with a watermark for each sender, as in sliding-window protocols.
@@ -26,7 +26,7 @@ from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace
 from raftoral.machines.base import ok_result
 from raftoral.machines.context import CommandContext, Refused
-from raftoral.machines.events import OutboxGrew
+from raftoral.machines.events import SendQueueGrew
 from raftoral.machines.records import runs
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.records.runs import Run
 
-OUTBOX_MAX: Final = 100_000
+SEND_QUEUE_MAX: Final = 100_000
 """The number of pending messages at which runs can no longer request children."""
 
 RELEASED_AT_ONCE: Final = 1_000
@@ -171,7 +171,7 @@ def post(context: CommandContext, message: Message) -> int:
     context.txn.put(keyspace.LAST_MESSAGE, keyspace.u64(number))
     context.txn.put(keyspace.message_key(number), encode(message))
     keyspace.add(context.txn, "outbox", 1)
-    context.events.append(OutboxGrew(number))
+    context.events.append(SendQueueGrew(number))
     return number
 
 
@@ -219,11 +219,11 @@ def _release_payload(txn: Transaction, number: int) -> None:
 
 
 def check_capacity(reader: Reader) -> None:
-    """Raise a temporary refusal if the outbox is full."""
-    if count(reader) >= OUTBOX_MAX:
+    """Raise a temporary refusal if the send queue is full."""
+    if count(reader) >= SEND_QUEUE_MAX:
         raise Refused(
             "unavailable",
-            f"{OUTBOX_MAX:,} messages to other groups wait, the bound; are those groups up?",
+            f"{SEND_QUEUE_MAX:,} messages to other groups wait, the bound; are those groups up?",
         )
 
 
@@ -237,7 +237,7 @@ def close(context: CommandContext, number: int, run_id: RunId, policy: str) -> N
     begin = _decode(data)
     assert isinstance(begin, Begin), "this message does not start a run"
     context.txn.put(key, encode(replace(begin, then=policy)))
-    context.events.append(OutboxGrew(number))
+    context.events.append(SendQueueGrew(number))
 
 
 def _post_close(context: CommandContext, run_id: RunId, policy: str) -> None:
@@ -245,7 +245,7 @@ def _post_close(context: CommandContext, run_id: RunId, policy: str) -> None:
     post(context, Say(run_id, kind(run_id, CLOSED).encode()))
 
 
-def acknowledge(context: CommandContext, command: commands.OutboxDone) -> list[Any]:
+def acknowledge(context: CommandContext, command: commands.MessagesDone) -> list[Any]:
     """Remove handled messages, and post any close that waited for a start. The result is the number removed."""
     removed = 0
     for number in command.numbers:
@@ -297,12 +297,12 @@ def messages_after(reader: Reader, seen: int) -> Iterator[tuple[int, Message]]:
 
 
 def is_pending(reader: Reader, number: int) -> bool:
-    """Return whether a message is still in the outbox."""
+    """Return whether a message is still in the send queue."""
     return reader.get(keyspace.message_key(number)) is not None
 
 
 def oldest_number(reader: Reader) -> int:
-    """Return the number of the oldest pending message, or the next unused number if the outbox is empty."""
+    """Return the number of the oldest pending message, or the next unused number if the send queue is empty."""
     for key, _ in reader.scan(keyspace.MESSAGES):
         return keyspace.number_of(key[2:])
     return last_number(reader) + 1
@@ -322,7 +322,7 @@ def count(reader: Reader) -> int:
 def accept(context: CommandContext, group: int, number: int, low: int) -> bool:
     """Advance the watermark of ``group``; return False if message ``number`` is below it, and so a duplicate.
 
-    ``low`` is the oldest message that was still in the sender's outbox, and becomes the new watermark.
+    ``low`` is the oldest message that was still in the sender's send queue, and becomes the new watermark.
     """
     if low > number:
         raise UsageError(f"message {number} is below {low}, the first that waits where it is from")

@@ -8,7 +8,7 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.children.children import Parent
 from raftoral.machines.placement import owned_slots
 from raftoral.machines.records import runs
@@ -17,7 +17,7 @@ from raftoral.replay.history import (
     RunStarted,
 )
 from tests.machines.checks import check_indexes
-from tests.runtime.control.outbox import Group, World, ending, goes_on
+from tests.runtime.control.send_queues import Group, World, ending, goes_on
 from tests.virtual import run
 
 pytestmark = pytest.mark.long
@@ -56,7 +56,7 @@ async def story(world: World, parents: int, *, leave_early: bool = False) -> dic
 def at_rest(group: Group) -> bool:
     """Tell whether a group has told everything, and nothing goes on but what was abandoned."""
     started = [runs.find(group.state, RunId(run_id)) for run_id in group.began]
-    return outbox.count(group.state) == 0 and not any(
+    return send_queue.count(group.state) == 0 and not any(
         run is not None and (run.is_referenced or (run.live and not run.id.endswith("/c2")))
         for run in started
     )
@@ -85,7 +85,7 @@ def check_parents(world: World, parents: int, *, leave_early: bool) -> None:
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("RETRY_FIRST_S", "RETRY_MAX_S", "LOW_MARK_INTERVAL_S"):
-        monkeypatch.setattr(f"raftoral.runtime.control.delivery.outbox.{name}", 0.001)
+        monkeypatch.setattr(f"raftoral.runtime.control.delivery.send_queues.{name}", 0.001)
 
 
 @pytest.mark.in_ci(4)

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from raftoral.machines import commands, outbox
-from raftoral.runtime.control.delivery.outbox import BATCH_MAX, RETRY_MAX_S
-from tests.runtime.control.outbox_refusals import Refusing
+from raftoral.machines import commands, send_queue
+from raftoral.runtime.control.delivery.send_queues import BATCH_MAX, RETRY_MAX_S
+from tests.runtime.control.send_queue_refusals import Refusing
 from tests.virtual import run
 
 BACKLOGS = pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_a_new_message_is_delivered_at_once(count, size):
         world.blocked.clear()
         await asyncio.sleep(RETRY_MAX_S)
         assert sorted(world.accepted) == [*range(1, number + 1)]
-        assert not outbox.count(world.state(1))
+        assert not send_queue.count(world.state(1))
 
     run(main())
 
@@ -72,7 +72,7 @@ class SlowToRecord(Refusing):
 
 
 def test_recording_a_refusal_delays_no_other_message():
-    """The refused message stays in the outbox until its record exists."""
+    """The refused message stays in the send queue until its record exists."""
 
     async def main():
         world = SlowToRecord()
@@ -80,8 +80,8 @@ def test_recording_a_refusal_delays_no_other_message():
         await asyncio.sleep(1)
         number = world.post("other")
         await asyncio.sleep(0.01)
-        assert (world.accepted, outbox.count(world.state(1))) == ([number], 1)
+        assert (world.accepted, send_queue.count(world.state(1))) == ([number], 1)
         await asyncio.sleep(61)
-        assert (len(world.logs[1].settled), outbox.count(world.state(1))) == (1, 0)
+        assert (len(world.logs[1].settled), send_queue.count(world.state(1))) == (1, 0)
 
     run(main())

@@ -1,8 +1,8 @@
-"""The helpers of `test_outbox_refusals.py` that other tests use too."""
+"""The helpers of `test_send_queue_refusals.py` that other tests use too."""
 
-from raftoral.machines import commands, outbox
+from raftoral.machines import commands, send_queue
 from raftoral.machines.context import CommandContext
-from tests.runtime.control.outbox import World
+from tests.runtime.control.send_queues import World
 
 
 class Refusing(World):
@@ -14,8 +14,8 @@ class Refusing(World):
 
     def post(self, to, size=0):
         """Send a message to a run, and return its number."""
-        message = outbox.Say(to, commands.Cancel(to, "x" * size).encode())
-        number = outbox.post(CommandContext(self.state(1), 0, 0), message)
+        message = send_queue.Say(to, commands.Cancel(to, "x" * size).encode())
+        number = send_queue.post(CommandContext(self.state(1), 0, 0), message)
         self.leaders[1].poll(1)
         return number
 

@@ -1,4 +1,4 @@
-"""The helpers of `test_outbox.py` that other tests use too."""
+"""The helpers of `test_send_queues.py` that other tests use too."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from raftoral.replay.history import (
     decode,
     encode,
 )
-from raftoral.runtime.control.delivery.outbox import Outboxes
+from raftoral.runtime.control.delivery.send_queues import SendQueues
 
 if TYPE_CHECKING:
     from raftoral.machines.base import Result
@@ -83,8 +83,8 @@ class World:
     def serve_plain(self, _method: str, _handler: object) -> None:
         """No groups are added here, so no peer method is called."""
 
-    def _leader(self, group: GroupId) -> Outboxes:
-        leader = Outboxes(self, self, self, self, self, self)
+    def _leader(self, group: GroupId) -> SendQueues:
+        leader = SendQueues(self, self, self, self, self, self)
         leader.on_leadership(group, is_leader=True)
         return leader
 
@@ -106,7 +106,7 @@ class World:
         for each in self.leaders.values():
             each.close()
 
-    # -------------------------------------------------------------- what the outbox needs
+    # -------------------------------------------------------------- what the send queue needs
     def groups(self) -> list[GroupId]:
         """Return all groups."""
         return sorted(self.logs)
@@ -147,7 +147,7 @@ class World:
     def commit(self, group: GroupId, command: bytes) -> Result:
         """Apply a command and tell the leader what happened."""
         result, events = self.logs[group].apply(command)
-        if any(isinstance(event, execution.OutboxGrew) for event in events):
+        if any(isinstance(event, execution.SendQueueGrew) for event in events):
             self.leaders[group].poll(group)
         return result
 
@@ -195,7 +195,7 @@ class World:
         )  # fmt: skip
 
     async def show(self, run_id: str) -> SimpleNamespace:
-        """Show as much of a run as the outbox reads."""
+        """Show as much of a run as the send queue reads."""
         run = self.find(run_id)
         if run is None:
             raise UnknownRun(run_id)
