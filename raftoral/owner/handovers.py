@@ -71,8 +71,8 @@ class Handovers(Attempts):
             return ready
         for path, is_held in self._permits.items():
             wait = self.replay.waits.get(path) if self.replay else None
-            # A step that waits for a turn may have no taker for long, and can wait at the next owner too.
-            if is_held or not (isinstance(wait, ComputeWait) and self._needs_turn(wait)):
+            # A step that waits for a slot may have no taker for long, and can wait at the next owner too.
+            if is_held or not (isinstance(wait, ComputeWait) and self._needs_slot_permit(wait)):
                 return ready
         self.leaving = True
         path, (why, unplaced) = next(iter(self._unrunnable.items()))

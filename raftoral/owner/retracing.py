@@ -1,15 +1,15 @@
 """Ends the waits of a retried run as they ended before the retry, and in the same order.
 
-`raftoral.machines.retry.outcomes` has recorded a *turn* for each wait that had ended. Of the open waits, the one with
-the earliest turn goes first, and the others are *held*. A wait without a turn had lost, was still open, or is new; it
-is held until no open wait has a turn. So the same branches win, and each message reaches the same wait.
+`raftoral.machines.retry.outcomes` has recorded a *rank* for each wait that had ended. Of the open waits, the one with
+the lowest rank goes first, and the others are *deferred*. A wait without a rank had lost, was still open, or is new; it
+is deferred until no open wait has a rank. So the same branches win, and each message reaches the same wait.
 
-Only open waits are compared. If a repeated step leads the code elsewhere, the turns of waits that it never reaches
-hold nothing back. A step that is executed again is held only by earlier turns in other branches of a race or of
+Only open waits are compared. If a repeated step leads the code elsewhere, the ranks of waits that it never reaches
+defer nothing. A step that is executed again is deferred only by lower ranks in other branches of a race or of
 ``enough``, so that parallel steps stay parallel.
 
 An update that is sent to another run again may wait for ever, or for a parallel branch to release something. So it
-holds only the other branches of its races, and not their time limits.
+defers only the other branches of its races, and not their time limits.
 
 The ends of children and callbacks do not pass through the owner, so the group *withholds* them until it releases them.
 """
@@ -53,8 +53,8 @@ SPAN_TOLERANCE_MS: Final = 10_000
 """A history has a timer's end, but only roughly its start. Timers whose lengths differ by more are different ones."""
 
 
-class _Turn(NamedTuple):
-    """The turn of an open wait. ``contests`` is as in `Replay.contests`, and ``carries`` as in `Outcome`."""
+class _Rank(NamedTuple):
+    """The rank of an open wait. ``contests`` is as in `Replay.contests`, and ``carries`` as in `Outcome`."""
 
     order: tuple[int, ...]
     is_attempted: bool
@@ -63,105 +63,105 @@ class _Turn(NamedTuple):
 
 
 class Retracing:
-    """The turns of one retried run's open waits. All of it is derived from stored state and the replay."""
+    """The ranks of one retried run's open waits. All of it is derived from stored state and the replay."""
 
     def __init__(self) -> None:
-        self.held: dict[str, None] = {}
+        self.deferred: dict[str, None] = {}
         self.unstarted: dict[str, None] = {}
         """The paths of the children and asks that wait for a commit, such as that of a child's request."""
-        self._turns: dict[str, _Turn] = {}
+        self._ranks: dict[str, _Rank] = {}
         self._first = ""
-        self._asks: dict[str, _Turn] = {}
-        """The turns of the asks that wait for another run again. They are not in ``_turns``."""
+        self._asks: dict[str, _Rank] = {}
+        """The ranks of the asks that wait for another run again. They are not in ``_ranks``."""
         self._asking: dict[str, dict[int, tuple[int, ...]]] = {}
         """The same as ``_leaders``, for those."""
         self._leaders: dict[str, dict[int, tuple[int, ...]]] = {}
-        """The earliest turns of the two leading branches of each contest, by their indexes."""
+        """The lowest ranks of the two leading branches of each contest, by their indexes."""
         self._requested: set[str] = set()
         """The callbacks whose holders are getting a new request."""
 
     def update(
         self, core: OwnerState, reader: Reader, replay: Replay, changed: Iterable[str]
     ) -> list[str]:
-        """Take note of the waits that have ``changed``, and return the held ones that may now proceed."""
+        """Take note of the waits that have ``changed``, and return the deferred ones that may now proceed."""
         for path in changed:
-            self.held.pop(path, None)
+            self.deferred.pop(path, None)
             self.unstarted.pop(path, None)
             self._refresh(core, reader, replay, path)
-        while self._turns:
-            self._first = min(self._turns, key=lambda path: self._turns[path].order)
+        while self._ranks:
+            self._first = min(self._ranks, key=lambda path: self._ranks[path].order)
             if self._refresh(core, reader, replay, self._first):
                 break  # Otherwise another wait has taken its message, or its result was dropped.
-        self._leaders, self._asking = _leaders_of(self._turns), _leaders_of(self._asks)
-        turns = (*self._turns.values(), *self._asks.values())
-        self._requested = {path for each in turns if each.is_attempted for path in each.carries}
-        self.held = {path: None for path in self.held if path in replay.waits}
+        self._leaders, self._asking = _leaders_of(self._ranks), _leaders_of(self._asks)
+        ranks = (*self._ranks.values(), *self._asks.values())
+        self._requested = {path for each in ranks if each.is_attempted for path in each.carries}
+        self.deferred = {path: None for path in self.deferred if path in replay.waits}
         return [
             path
-            for path in self.held
+            for path in self.deferred
             if path in self._requested or not self._must_wait(core, replay.waits[path])
         ]
 
     def _refresh(self, core: OwnerState, reader: Reader, replay: Replay, path: str) -> bool:
-        """Look up the turn of a wait, and return whether it has one."""
+        """Look up the rank of a wait, and return whether it has one."""
         self._asks.pop(path, None)
         wait = replay.waits.get(path)
         outcome = None if wait is None else _outcome_of(core, reader, wait)
-        order = outcome and (outcome.opened if isinstance(wait, TokenWait) else outcome.turn)
+        order = outcome and (outcome.opened if isinstance(wait, TokenWait) else outcome.rank)
         if outcome is None or not order:
-            self._turns.pop(path, None)
+            self._ranks.pop(path, None)
             return False
         is_attempted = isinstance(wait, WorkWait) and core.reused_answer(path, wait.call) is None
         if is_attempted and isinstance(wait, AskWait) and wait.effect.verb in ("update", "result"):
-            self._turns.pop(path, None)
-            self._asks[path] = _Turn(tuple(order), True, replay.contests(path), outcome.carries)
+            self._ranks.pop(path, None)
+            self._asks[path] = _Rank(tuple(order), True, replay.contests(path), outcome.carries)
             return False
         if is_attempted and isinstance(wait, WorkWait) and wait.cancelling:
             # It will not start, so it stands in for its compensation, which had kept its group open.
-            order, is_attempted = _last_turn(core, reader, path, order), False
+            order, is_attempted = _last_rank(core, reader, path, order), False
         contests = replay.contests(path)
-        self._turns[path] = _Turn(tuple(order), is_attempted, contests, outcome.carries)
+        self._ranks[path] = _Rank(tuple(order), is_attempted, contests, outcome.carries)
         return True
 
     def _must_wait(self, core: OwnerState, wait: Wait) -> bool:
-        if not (self._turns or self._asks):
+        if not (self._ranks or self._asks):
             return False
-        turn = self._turns.get(wait.path) or self._asks.get(wait.path)
+        rank = self._ranks.get(wait.path) or self._asks.get(wait.path)
         if isinstance(wait, WorkWait):
             is_ending = wait.cancelling or wait.cleanup or wait.path.startswith(UNDO)
-            if core.has_started(wait) or (is_ending and (turn is None or core.run.cancel_asked)):
+            if core.has_started(wait) or (is_ending and (rank is None or core.run.cancel_asked)):
                 return False
-        if turn is None and isinstance(wait, CallbackWait) and wait.abandoned:
+        if rank is None and isinstance(wait, CallbackWait) and wait.abandoned:
             return False
-        if self._asking and core.replay and self._follows_ask(core.replay, wait, turn):
+        if self._asking and core.replay and self._follows_ask(core.replay, wait, rank):
             return True
-        if not self._turns or wait.path == self._first:
+        if not self._ranks or wait.path == self._first:
             return False
-        if turn is None:
+        if rank is None:
             return True
-        return not turn.is_attempted or any(
-            rival != index and order < turn.order
-            for group, index in turn.contests
+        return not rank.is_attempted or any(
+            rival != index and order < rank.order
+            for group, index in rank.contests
             for rival, order in self._leaders.get(group, {}).items()
         )
 
-    def _follows_ask(self, replay: Replay, wait: Wait, turn: _Turn | None) -> bool:
-        """Return whether a rival branch repeats an ask with an earlier turn, and the wait is not its time limit."""
+    def _follows_ask(self, replay: Replay, wait: Wait, rank: _Rank | None) -> bool:
+        """Return whether a rival branch repeats an ask with a lower rank, and the wait is not its time limit."""
         return any(
-            rival != index and (turn is None or order < turn.order)
+            rival != index and (rank is None or order < rank.order)
             for group, index in replay.contests(wait.path)
             for rival, order in self._asking.get(group, {}).items()
-        ) and not (turn is None and isinstance(wait, TimerWait) and any(replay.time_limits([wait])))
+        ) and not (rank is None and isinstance(wait, TimerWait) and any(replay.time_limits([wait])))
 
     def decide(self, core: OwnerState, reader: Reader, wait: Wait) -> decisions.Decision | None:
         """Return the next action for a wait, or None if the usual rule decides it."""
         path = wait.path
         if self._must_wait(core, wait):
-            self.held[path] = None
+            self.deferred[path] = None
             if path in self._requested and _is_withheld(wait, _outcome_of(core, reader, wait)):
                 return decisions.MarkCallback(abandoned=False)  # The request may await the holder.
             return decisions.Later()
-        self.held.pop(path, None)
+        self.deferred.pop(path, None)
         if isinstance(wait, AskWait) and core.replay is not None and core.replay.yielded:
             self.unstarted[path] = None  # Those events may replace its target, if that is a child.
             return decisions.Later()
@@ -172,8 +172,8 @@ class Retracing:
             case TimerWait() | SignalWait() if outcome.kind == outcomes.TIMER:
                 assert core.replay is not None
                 if wait.due is not None:
-                    return decisions.Settle(TimerFired(path)) if outcome.turn else None
-                is_limit = not outcome.turn and any(core.replay.time_limits([wait]))
+                    return decisions.Settle(TimerFired(path)) if outcome.rank else None
+                is_limit = not outcome.rank and any(core.replay.time_limits([wait]))
                 if is_limit or isinstance(wait.effect, SleepUntil):
                     return None
                 return decisions.Settle(TimerStarted(path, Millis(outcome.due)))
@@ -200,12 +200,12 @@ class Retracing:
 
     def is_repeating(self, path: str) -> bool:
         """Return whether the wait at ``path`` ends as it did before, whatever has arrived since."""
-        return path in self._turns
+        return path in self._ranks
 
 
-def _leaders_of(turns: dict[str, _Turn]) -> dict[str, dict[int, tuple[int, ...]]]:
+def _leaders_of(ranks: dict[str, _Rank]) -> dict[str, dict[int, tuple[int, ...]]]:
     found: dict[str, dict[int, tuple[int, ...]]] = {}
-    for order, _, contests, _ in sorted(turns.values()):
+    for order, _, contests, _ in sorted(ranks.values()):
         for group, index in contests:
             if len(leaders := found.setdefault(group, {})) < 2:
                 leaders.setdefault(index, order)
@@ -218,13 +218,13 @@ def _is_withheld(wait: Wait, outcome: Outcome | None) -> bool:
     return is_wanted and outcome is not None and outcome.is_withheld
 
 
-def _last_turn(core: OwnerState, reader: Reader, path: str, turn: Sequence[int]) -> Sequence[int]:
-    """Return the turn in which the compensation of a step ended, or else the step's own ``turn``."""
+def _last_rank(core: OwnerState, reader: Reader, path: str, rank: Sequence[int]) -> Sequence[int]:
+    """Return the rank of the end of a step's compensation, or else the step's own ``rank``."""
     for each in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
         compensation = outcomes.find(reader, core.run, each, outcomes.ACTIVITY)
-        if compensation and compensation.turn[:1] == turn[:1]:  # In the same generation.
-            return compensation.turn
-    return turn
+        if compensation and compensation.rank[:1] == rank[:1]:  # In the same generation.
+            return compensation.rank
+    return rank
 
 
 def _outcome_of(core: OwnerState, reader: Reader, wait: Wait) -> Outcome | None:

@@ -57,7 +57,7 @@ class WorldQueues:
         self._registered = registered
         self._newest = newest
         self._declared: set[tuple[str, Limits, str]] = set()
-        self._turns, self._numbers = count(1), count(1)
+        self._renewals, self._numbers = count(1), count(1)
         self._waiting: dict[int, QueuedAttempt] = {}
         """The attempts that have not been admitted, by their number in the session."""
         self._waiting_steps: set[int] = set()
@@ -171,10 +171,10 @@ class WorldQueues:
         for ask, (queue, _, _, declared) in zip(asks, places, strict=True):
             limits = None if declared is None else declared.limits
             self._declare(queue, limits, self._waiting[ask].run_id)
-        turn = AskPermits(
+        renewal = AskPermits(
             NO_NODE,
             _SESSION,
-            next(self._turns),
+            next(self._renewals),
             releases,
             asks,
             [each.queue for each in places],
@@ -182,7 +182,7 @@ class WorldQueues:
             [each.priority for each in places],
             [now] * len(asks),
         )
-        self._propose(turn)
+        self._propose(renewal)
         return True
 
     def take(self) -> QueuedAttempt | None:

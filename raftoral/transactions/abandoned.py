@@ -1,9 +1,9 @@
 """Ends the transactions of this process that no step waits for any more.
 
 Python cannot stop a thread, so an attempt that has timed out or is cancelled keeps its locks, its connection and its
-turn. A thread for each database watches the open transactions, and ends the session of such an attempt from another
+place. A thread for each database watches the open transactions, and ends the session of such an attempt from another
 connection. An attempt that hangs on a frozen or a former primary has no session that could be ended, so it only
-loses its turn.
+loses its place.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ GRACE_S: Final = 20.0
 CHECK_EVERY_S: Final = 1.0
 
 HANGING_MAX: Final = 48
-"""How many attempts may lose their turns while they wait for one database. A slow one keeps their sessions."""
+"""How many attempts may lose their places while they wait for one database. A slow one keeps their sessions."""
 
 
 @dataclass(eq=False, slots=True)
@@ -57,7 +57,7 @@ class Watched:
     abandoned_at: float | None = None
     is_ended: bool = False
     is_hanging: bool = False
-    """Whether it has lost its turn while it waited for the database."""
+    """Whether it has lost its place while it waited for the database."""
 
     @property
     def is_unwanted(self) -> bool:
@@ -121,12 +121,12 @@ def _watch(name: Hashable, database: Database) -> None:
     with closing(asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)) as runner:
         while entries := _next_check(name):
             due = [*filter(_is_due, entries)]
-            _release_turns(due, sum(each.is_hanging for each in entries))
+            _release_places(due, sum(each.is_hanging for each in entries))
             for entry in due:
                 if entry.lock is not None and entry.database.is_threaded:
                     caller = caller or BackgroundCaller(Source(database.clone))
                     if not runner.run(_end(caller, entry)):
-                        break  # No turn is released while the others would wait as long.
+                        break  # No place is released while the others would wait as long.
         if caller is not None:
             runner.run(caller.close())
 
@@ -157,11 +157,11 @@ def _is_due(entry: Watched) -> bool:
     return has_nothing_to_commit or time.monotonic() - entry.abandoned_at >= GRACE_S
 
 
-def _release_turns(due: list[Watched], hanging: int) -> None:
+def _release_places(due: list[Watched], hanging: int) -> None:
     for entry in due:
         if entry.is_running:
-            entry.database.release_turn()
-        elif hanging < HANGING_MAX and entry.database.release_turn() and not entry.is_hanging:
+            entry.database.release_place()
+        elif hanging < HANGING_MAX and entry.database.release_place() and not entry.is_hanging:
             entry.is_hanging = True
             hanging += 1
 

@@ -133,7 +133,7 @@ def test_an_abandoned_call_executes_no_further_statement():
     database = SimpleNamespace(
         execute=executed.append,
         leave_pool=list,
-        release_turn=list,
+        release_place=list,
         disconnect=lambda: closed.append(1),
     )
 

@@ -48,6 +48,9 @@ GAINED_FIELDS = r"no longer so: .* is schema EmptyRequest"
 """A request without fields gets a schema of its own with its first optional one."""
 
 RENAMED_FIELDS = {
+    "command permits": {"turn": "renewal"},
+    "command tend": {"turns": "renewals"},
+    "machines.queues:Session": {"turn": "renewal"},
     "machines.queues:Queue": {"held": "granted"},
     "machines.runs:Run": {
         "refused": "refused_by",

@@ -1100,14 +1100,14 @@ def test_a_leader_holds_proposals_back_and_goes_on() -> None:
         leader, one, _ = await cluster.three()
         await leader.host.propose(G1, b"before", 5)
         with pytest.raises(NotLeader):
-            one.host.groups[G1].hold(1)
-        index, _ = leader.host.groups[G1].hold(1)
+            one.host.groups[G1].pause_proposals(1)
+        index, _ = leader.host.groups[G1].pause_proposals(1)
         asked = [asyncio.ensure_future(node.host.propose(G1, b"c", 5)) for node in (leader, one)]
         await asyncio.sleep(0.9)
         assert not any(each.done() for each in asked)
         assert leader.host.view(G1).last == index
         assert {answer[1] for answer in await asyncio.gather(*asked)} == {index + 1, index + 2}
-        assert index == leader.host.groups[G1].hold(0)[0] - 2
+        assert index == leader.host.groups[G1].pause_proposals(0)[0] - 2
         await leader.host.propose(G1, b"after", 0.05)
 
     run(test)

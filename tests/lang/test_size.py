@@ -88,7 +88,7 @@ def test_loops_are_identified_by_line() -> None:
         "13 events, plus 2 per iteration of the loop in line 5, plus 1 per iteration of the loop in line 8, "
         "plus 1 per iteration of the loop in line 13 or 15"
     )
-    assert found.turns == (("a", 2), ("c", 1), ("while", 1))
+    assert found.events_per_iteration == (("a", 2), ("c", 1), ("while", 1))
 
 
 def test_a_run_that_does_everything_writes_what_was_said() -> None:

@@ -54,7 +54,7 @@ class Outcome(NamedTuple):
     """How the wait at one path went before the retry."""
 
     kind: str
-    turn: Sequence[int] = ()
+    rank: Sequence[int] = ()
     """Sorts the waits in the order in which they ended. It is empty for one that lost or was still open."""
     event: bytes = b""
     """The encoded end of a callback or a child."""
@@ -65,7 +65,7 @@ class Outcome(NamedTuple):
     """The meaning hash of the code that started a timer."""
     token: str = ""
     opened: Sequence[int] = ()
-    """The turn in which a callback was opened."""
+    """The rank of a callback's opening."""
     carriers: Sequence[str] = ()
     """The carriers of a callback that the run has yet to reach. It is empty once the result is certain to stay."""
     carries: Sequence[str] = ()
@@ -73,7 +73,7 @@ class Outcome(NamedTuple):
     request: bytes = b""
     """The `request_digest` of a child."""
     is_withheld: bool = False
-    """Whether a callback accepts no result until the owner releases it, because that would arrive out of turn."""
+    """Whether a callback accepts no result until the owner releases it, because that would arrive too early."""
 
 
 def find(reader: Reader, run: Run, path: str, kind: str = "") -> Outcome | None:
@@ -103,7 +103,7 @@ def note_activity(txn: Transaction, run: Run, path: str, *, is_reused: bool) -> 
         if callback is not None and path in callback.carriers:
             others = [] if is_reused else [each for each in callback.carriers if each != path]
             if not (is_reused or others):
-                callback = callback._replace(turn=(), event=b"")
+                callback = callback._replace(rank=(), event=b"")
             _put(txn, run, carried, callback._replace(carriers=others))
 
 
@@ -121,7 +121,7 @@ def record(
 ) -> Cut:
     """Store the outcomes that ``cut`` drops from the history of ``run``.
 
-    Returns the cut without the results that it kept from after its position: they wait for their turn too.
+    Returns the cut without the results that it kept from after its position: they get a rank too.
     Records of an earlier retry stay, unless this generation has decided the same wait.
     """
     position = min(cut.dropped, default=len(events))
@@ -177,7 +177,7 @@ class _Recorder:
         ]
 
     def can_repeat(self, event: Event) -> bool:
-        """Return whether an event is a result from outside that the owner can settle again in its turn."""
+        """Return whether an event is a result from outside that the owner can settle again in its order."""
         if isinstance(event, ChildEnded):
             return (
                 self._cut.dropped[0] < self._cut.origin
@@ -209,13 +209,13 @@ class _Recorder:
                     pass
                 case ActivityEnded(path):
                     kind = STOPPED if is_cancellation(event) else ACTIVITY
-                    self._put(path, Outcome(kind, self._turn(at)))
+                    self._put(path, Outcome(kind, self._rank(at)))
                 case StepSkipped(path):
-                    self._put(UNDO + path.removeprefix(UNDO), Outcome(ACTIVITY, self._turn(at)))
+                    self._put(UNDO + path.removeprefix(UNDO), Outcome(ACTIVITY, self._rank(at)))
                 case SignalReceived(path) | UpdateAnswered(path, ok=True) | UpdateAccepted(path):
-                    self._put(path, Outcome(MESSAGE, self._turn(at)))
+                    self._put(path, Outcome(MESSAGE, self._rank(at)))
                 case ValueRecorded(path):
-                    self._put(path, Outcome(VALUE, self._turn(at)))
+                    self._put(path, Outcome(VALUE, self._rank(at)))
                 case _:
                     pass
         self._record_detached_compensations()
@@ -223,7 +223,7 @@ class _Recorder:
             self._link_carriers(path)
 
     def _record_detached_compensations(self) -> None:
-        """Give a failing compensation the turn at which its group closed without waiting for it."""
+        """Give a failing compensation the rank of the moment at which its group closed without waiting for it."""
         closes, failing, detached = {*self._closes}, set[str](), set[str]()
         for at, event in enumerate(self._events):
             path = getattr(event, "path", "")
@@ -231,14 +231,14 @@ class _Recorder:
                 inside = f"{UNDO}{path}/", f"{UNDO}{path}["
                 for each in sorted(each for each in failing - detached if each.startswith(inside)):
                     detached.add(each)
-                    self._put(each, Outcome(ACTIVITY, self._turn(at)))
+                    self._put(each, Outcome(ACTIVITY, self._rank(at)))
             elif isinstance(event, AttemptFailed) and path.startswith(UNDO):
                 failing.add(path)
             elif isinstance(event, ActivityEnded | StepSkipped):
                 failing.discard(path)
 
-    def _turn(self, at: int, *, after: bool = False) -> list[int]:
-        """Return the turn of the event at a position. What earlier generations recorded and this one lacks is later."""
+    def _rank(self, at: int, *, after: bool = False) -> list[int]:
+        """Return the rank of the event at a position. What earlier generations recorded and this one lacks is later."""
         return [-self._run.generation, at, after]
 
     def _put(self, path: str, outcome: Outcome) -> None:
@@ -257,7 +257,7 @@ class _Recorder:
             timer = Outcome(TIMER, due=started.due, span=span, code=self._run.meaning_hash)
         if fired_at is not None:
             is_cause = fired_at in self._cut.causes
-            timer = timer._replace(turn=() if is_cause else self._turn(fired_at))
+            timer = timer._replace(rank=() if is_cause else self._rank(fired_at))
         self._put(path, timer)
 
     def _stays(self, end: CallbackEnded | ChildEnded) -> bool:
@@ -281,7 +281,7 @@ class _Recorder:
             if at in self._ordinary:
                 self._put(path, child)
         elif self._stays(end):
-            self._put(path, child._replace(turn=self._turn(at), event=encode(end, floats=True)))
+            self._put(path, child._replace(rank=self._rank(at), event=encode(end, floats=True)))
         else:
             self._delete(path)
 
@@ -311,7 +311,7 @@ class _Recorder:
         names = [each.path for each in steps if isinstance(each, ActivityEnded)]
         carriers = names if len(names) == len(lasting) else []
         callback = Outcome(
-            CALLBACK, token=opening.token, opened=self._turn(opened_at), carriers=carriers
+            CALLBACK, token=opening.token, opened=self._rank(opened_at), carriers=carriers
         )
         if end is None or ended_at is None:
             earlier = find(self._txn, self._run, path, CALLBACK)
@@ -325,7 +325,7 @@ class _Recorder:
         else:
             callback = callback._replace(
                 # A holder can respond before the step that sent it the token has ended.
-                turn=self._turn(max(ended_at, *lasting[:1], 0), after=True),
+                rank=self._rank(max(ended_at, *lasting[:1], 0), after=True),
                 event=encode(end, floats=True),
                 is_withheld=bool(carriers),
             )

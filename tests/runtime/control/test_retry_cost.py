@@ -51,7 +51,7 @@ async def test_old_code_is_replayed_only_if_it_could_refuse(first, other_undo, r
 @run
 async def test_a_retry_makes_one_plan_and_encodes_only_changed_events(monkeypatch):
     """The next generation gets a plan of its own. Other code changes only the first event."""
-    monkeypatch.setattr(cuts, "EVENTS_PER_TURN", 2)
+    monkeypatch.setattr(cuts, "EVENTS_AT_ONCE", 2)
     async with virtual_node(Registry(activities=[note])) as node:
         await node.deploy(source(1, STEPS))
         await node.start("claim", id="r")

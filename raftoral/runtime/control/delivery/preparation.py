@@ -42,7 +42,7 @@ class Preparation(Generic[T]):
     def __init__(self) -> None:
         self._delayed: dict[str, dict[int, Attempt[T] | None]] = {}
         """The delayed messages by target run, each with its background task, if one has started."""
-        self._held: set[int] = set()
+        self._postponed: set[int] = set()
         """The delayed messages that have only waited for earlier ones, and need no background task."""
         self._has_reported = False
         """Whether a failure was logged since no message was delayed. Thousands may fail for one cause."""
@@ -73,7 +73,7 @@ class Preparation(Generic[T]):
 
         def delay(number: int, task: Attempt[T] | None) -> None:
             self._delayed.setdefault(targets[number], {})[number] = task
-            self._held.discard(number)
+            self._postponed.discard(number)
             if task is not None:
                 task.add_done_callback(partial(report, number))
 
@@ -82,7 +82,7 @@ class Preparation(Generic[T]):
         for number, run_id in targets.items():
             if self._hold(run_id, number):
                 continue
-            if number in self._held or number not in self._delayed.get(run_id, ()):
+            if number in self._postponed or number not in self._delayed.get(run_id, ()):
                 fresh.append(number)
                 self.forget(run_id, number)
             elif (prepared := _result(task := self._delayed[run_id][number])) is not None:
@@ -105,7 +105,7 @@ class Preparation(Generic[T]):
             return False
         if number not in delayed:
             delayed[number] = None
-            self._held.add(number)
+            self._postponed.add(number)
         return True
 
     def is_ready(self, run_id: str, number: int) -> bool:
@@ -133,7 +133,7 @@ class Preparation(Generic[T]):
         """Stop tracking a message, because it is prepared or no longer needed."""
         if run_id not in self._delayed:
             return
-        self._held.discard(number)
+        self._postponed.discard(number)
         if (task := self._delayed[run_id].pop(number, None)) is not None:
             task.cancel()
         if not self._delayed[run_id]:

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from raftoral.replay.checking.compatibility import ReusedHistory
     from raftoral.runtime.base.sealing import Sealer
 
-EVENTS_PER_TURN: Final = 100
-"""How many events are decrypted before the loop gets a turn."""
+EVENTS_AT_ONCE: Final = 100
+"""How many events are decrypted before other tasks can run."""
 
 
 async def plain_events(sealer: Sealer | None, stored: Sequence[bytes]) -> Sequence[bytes]:
@@ -27,7 +27,7 @@ async def plain_events(sealer: Sealer | None, stored: Sequence[bytes]) -> Sequen
     events = []
     for data in stored:
         events.append(await sealer.open_event(data))
-        if len(events) % EVENTS_PER_TURN == 0:
+        if len(events) % EVENTS_AT_ONCE == 0:
             await asyncio.sleep(0)
     return events
 
