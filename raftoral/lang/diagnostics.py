@@ -110,6 +110,9 @@ class Diagnostic:
 
     A warning that ``is_slip`` reports code that is wrong unless a comment allows it. `check` and a deploy treat it as
     an error. It still compiles, because stored versions may have it.
+
+    `raftoral.lang.recovery` derives fixes from the last two fields: the ``mismatch`` of two types, as the names of the
+    expected and the actual one, and whether the symbol at ``span`` ``needs_new_name``.
     """
 
     code: str
@@ -122,6 +125,8 @@ class Diagnostic:
     severity: Severity = "error"
     fixes: tuple[Fix, ...] = ()
     is_slip: bool = False
+    mismatch: tuple[str, str] | None = None
+    needs_new_name: bool = False
 
 
 class Diagnostics:

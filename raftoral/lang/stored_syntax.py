@@ -40,5 +40,4 @@ def has_needless_none_check(diagnostics: Diagnostics) -> bool:
 
     Release 0.1.0 accepted that for a `var`, whose type a check did not narrow.
     """
-    errors = (each for each in diagnostics.all() if each.severity == "error")
-    return any("never none" in f"{each.message} {each.label}" for each in errors)
+    return any(each.code == "RWF0217" for each in diagnostics.all())

@@ -166,12 +166,12 @@ class _FixTester:
 
 def _conversions(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
     """Yield fixes that convert a value to the expected type."""
-    types = re.search(r" must be ([\w<>, ]+)\??, not ([\w<>, ]+)$", diagnostic.message)
+    types = diagnostic.mismatch
     span = _with_parentheses(mask_strings(source.text), diagnostic.span)
     value = source.text[slice(*span)]
     if diagnostic.code != "RWF0210" or types is None or value.count("(") != value.count(")"):
         return
-    wanted, actual = types.groups()
+    wanted, actual = types
     is_parseable = wanted.startswith(("timestamp", "duration", "money", "decimal"))
     for before, after, applies in (
         (f"decode({wanted}, ", ")", actual == "json" or (actual == "string" and is_parseable)),
@@ -297,7 +297,7 @@ def _candidate_fixes(
 
 def _other_names(diagnostic: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Fix]:
     """Yield a fix that renames a symbol with all its uses, if the diagnostic asks for another name."""
-    if "another name" not in diagnostic.message:
+    if not diagnostic.needs_new_name:
         return
     for symbol in symbols:
         if symbol.span == diagnostic.span:
