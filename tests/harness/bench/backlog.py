@@ -60,6 +60,9 @@ async def _open(cluster, sample):
     elections = -1
     while elections != (elections := _elections(cluster)):  # noqa: ASYNC110 - leaders move to the nodes that have joined
         await asyncio.sleep(10)
+    used = 0
+    while -used + (used := _cpu_s(cluster)) > 1.5:  # noqa: ASYNC110 - a node that has restarted replays its runs
+        await asyncio.sleep(3)
     before, waiting_mb, probes = _cpu_s(cluster), _most_mb(cluster, "VmRSS"), []
     client = AsyncClient([each.url for each in cluster.members], timeout=120)
     async with client, aiohttp.ClientSession() as session:

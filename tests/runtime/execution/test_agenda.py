@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from raftoral.ids import RunId
-from raftoral.runtime.execution.driver.agenda import Agenda
+from raftoral.runtime.execution.driver.agenda import PASSES_MAX, Agenda
 
 
 def opened(probes=None, now=lambda: 100):
@@ -67,3 +67,32 @@ def test_a_cleared_agenda_is_empty() -> None:
     agenda.add_backlog([RunId("b")])
     agenda.clear()
     assert not agenda
+
+
+def test_a_burst_does_not_overfill_the_cache():
+    """Each run needs three turns, and stays cached until the last. They still start in their order."""
+    cached, started, most = {}, [], 0
+    agenda = Agenda(lambda: 0, lambda _: (0, True), cached, lambda: len(cached) > 10)
+    for number in range(1000):
+        agenda.add(number)
+    for run_id in iter(agenda.next, None):
+        if run_id not in cached:
+            started.append(run_id)
+        cached[run_id] = cached.get(run_id, 0) + 1
+        most = max(most, len(cached))
+        if cached[run_id] < 3:
+            agenda.add(run_id)
+        else:
+            del cached[run_id]
+    assert (started, cached, bool(agenda)) == ([*range(1000)], {}, False)
+    assert most <= 12
+
+
+def test_busy_cached_runs_do_not_starve_the_others():
+    agenda = Agenda(lambda: 0, lambda _: (0, True), {"busy"}, lambda: True)
+    agenda.add("new")
+    taken = []
+    for _ in range(PASSES_MAX + 1):
+        agenda.add("busy")
+        taken.append(agenda.next())
+    assert taken == ["busy"] * PASSES_MAX + ["new"]
