@@ -35,7 +35,7 @@ UNSEARCHED = (
     "docs/reference/README.md",
     "grammar/codes/RWF*.md",
     "docs/design/*.md",
-    "docs/reference/releases.md",
+    "docs/reference/upgrades.md",
     "reference/types.md",
     "tests/README.md",
     "ARCHITECTURE.md",

@@ -280,7 +280,6 @@ def tables(seen: list[Round], hardware: str) -> str:
         f"With text, it is {TEXTS_IN_FLIGHT} runs for {slice_s('steps_per_s text', seconds):g} s, "
         f"or one for {slice_s('median_ms text', seconds):g} s: a burst, not a sustained load.\n"
         "The ranges do not show how one start of a cluster differs from another.\n"
-        "Raftoral's workflows have the rules of `@durable`, as in a new project.\n"
         f"The Python processes of all systems call `gc.set_threshold({GC_THRESHOLD:_})`.\n"
         "Restate runs with 1, 2 and 8 hypercorn workers, and each figure is that of the best median.\n"
     )

@@ -89,6 +89,7 @@ def test_a_burst_does_not_overfill_the_cache():
 
 
 def test_busy_cached_runs_do_not_starve_the_others():
+    """A run that waits for room is passed only a few times."""
     agenda = Agenda(lambda: 0, lambda _: (0, True), {"busy"}, lambda: True)
     agenda.add("new")
     taken = []
