@@ -22,6 +22,9 @@ from tests.machines.group_zero import Zero
 WRITTEN = [Path(__file__).with_name(f"format-{number}.txt") for number in (1, 8, 9)]
 """Every command and event of a format, with its fields. Those of a release never change."""
 
+RENAMED = {"permits.turn": "permits.renewal", "tend.turns": "tend.renewals"}
+"""Fields are stored by position, so their names may change."""
+
 
 def _known() -> set[str]:
     """Return what is written today: each command and event, and each of their fields."""
@@ -32,7 +35,8 @@ def _known() -> set[str]:
 
 def _listed(file: Path) -> set[str]:
     rows = [line.split() for line in file.read_text().splitlines()]
-    return {tag for tag, *_ in rows} | {f"{tag}.{name}" for tag, *names in rows for name in names}
+    listed = {f"{tag}.{name}" for tag, *names in rows for name in names}
+    return {tag for tag, *_ in rows} | {RENAMED.get(each, each) for each in listed}
 
 
 def test_nothing_is_written_that_the_format_lacks() -> None:
