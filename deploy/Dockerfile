@@ -1,6 +1,6 @@
 # The Dockerfile of `raftoral init`, with app.py as the application, for compose.yaml, kubernetes.yaml and the chart.
 # Build it in the root of the repository: docker build -f deploy/Dockerfile -t orders:1 .
-FROM python:3.13-slim AS build
+FROM python:3.14-slim AS build
 
 # gcc builds Raftoral's optional C module, and git fetches dependencies that have a git URL. The final image has neither.
 RUN apt-get update \
@@ -8,7 +8,7 @@ RUN apt-get update \
 COPY . /src
 RUN pip install --no-cache-dir --prefix /installed /src
 
-FROM python:3.13-slim
+FROM python:3.14-slim
 
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends tini \

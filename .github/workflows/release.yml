@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Check the tag and the changelog, and build
         run: make dist REPOSITORY="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" TAG="$TAG"
         env:
@@ -48,7 +48,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - uses: actions/download-artifact@v7
         with:
           name: packages-source
@@ -70,7 +70,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - uses: actions/download-artifact@v7
         with:
           pattern: packages-* # The site is an artifact too.
@@ -87,7 +87,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make playground docs FOR_INDEX=1
       - uses: actions/upload-pages-artifact@v4
         with:

@@ -16,6 +16,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # The tests of upgrades run earlier releases.
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: .ci/run
         timeout-minutes: 60
       - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -26,6 +29,9 @@ jobs:
     timeout-minutes: 40
     steps:
       - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: mkdir "$RUNNER_TEMP/chaos" && TMPDIR="$RUNNER_TEMP/chaos" make chaos LAYER=workflows
         timeout-minutes: 30
       # A data folder may have a socket, which only tar can leave out.

@@ -9,12 +9,11 @@ from __future__ import annotations
 import json
 import py_compile
 import sys
+from compression import zstd
 from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile
-
-from compression import zstd
 
 PACKAGES: Final = Path("/packages")
 OUTPUT: Final = Path("/output")

@@ -1,7 +1,6 @@
 """Stop a node gracefully, however its server ends the web processes.
 
-- Before Python 3.13, a process that `multiprocessing` has forked skips `atexit`. Granian starts such processes.
-- The processes of Celery's pool skip it too, but send a signal of their own.
+- The processes of Celery's pool skip `atexit`, but send a signal of their own.
 - Hypercorn terminates all its processes as soon as one has exited. So one that only forwards calls waits for a
   sibling whose node is stopping.
 
@@ -65,16 +64,11 @@ class ExitHook:
 
     def __init__(self, stop: Callable[[], None]) -> None:
         self._stop, self._process = stop, os.getpid()
-        self._finalizer: Any = None
         self._atexit_hooks = 0
         atexit.register(self._run)
         self._celery = getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)
         if self._celery is not None:
             self._celery.connect(self._run, weak=False, dispatch_uid=id(self))
-        if sys.version_info < (3, 13) and _start_method() in ("fork", "forkserver"):
-            from multiprocessing.util import Finalize
-
-            self._finalizer = Finalize(None, self._run_last, exitpriority=0)
 
     def run_before_executors_close(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` as soon as the main thread has returned, while every executor still works."""
@@ -103,30 +97,10 @@ class ExitHook:
         atexit.unregister(self._run)
         if self._celery is not None:
             self._celery.disconnect(dispatch_uid=id(self))
-        if self._finalizer is not None:
-            self._finalizer.cancel()
 
     def _run(self, **_details: object) -> None:
         if os.getpid() == self._process:
             self._stop()
-
-    def _run_last(self) -> None:
-        """Finalizers run before the process joins its threads, which may still need the node."""
-        if not is_exiting():  # Otherwise `atexit` is running after all.
-            _LastThread(target=self._run, name="raftoral-exit", daemon=False).start()
-
-
-class _LastThread(threading.Thread):
-    """A thread that runs its target when only daemon threads and others of this class are left."""
-
-    def run(self) -> None:
-        while others := [
-            each
-            for each in threading.enumerate()
-            if each.is_alive() and not each.daemon and not isinstance(each, _LastThread)
-        ]:
-            others[0].join()
-        super().run()
 
 
 def has_application_threads() -> bool:

@@ -9,7 +9,7 @@ import ast
 import inspect
 from decimal import Decimal
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, NewType, Union, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, NewType, get_args
 
 from raftoral.convert.annotations import signature_of
 from raftoral.convert.classes import cached_by_callable
@@ -27,7 +27,6 @@ _FIXES: Final = {
 _SCALARS: Final = (Decimal, int, float, bool)
 _DEPTH_MAX: Final = 20
 _ANNOTATED: Final[Any] = type(Annotated[int, ""])
-_UNIONS: Final = (UnionType, type(Union[int, None]))  # noqa: UP007 - its class differs before Python 3.14
 
 
 class Scalar(NamedTuple):
@@ -80,7 +79,7 @@ def _parts(kind: Any, scope: Mapping[str, Any]) -> Sequence[Any]:
             return ()
     if issubclass(type(kind), ast.AST):
         return _written_parts(kind, scope)
-    if issubclass(type(kind), _UNIONS):
+    if issubclass(type(kind), UnionType):
         return kind.__args__  # type: ignore[no-any-return]
     if type(kind) is _ANNOTATED:
         return get_args(kind)[:1]

@@ -239,9 +239,8 @@ def _aliased(
         module = names.target(node.value)
         place = (module, node.attr) if isinstance(module, Module) else None
     for statement in place[0].tree.body if place else ():
-        parts = vars(statement)  # Python 3.11 has no `ast.TypeAlias`.
-        if place and type(statement).__name__ == "TypeAlias" and parts["name"].id == place[1]:
-            yield place[0], parts["value"]
+        if place and isinstance(statement, ast.TypeAlias) and statement.name.id == place[1]:
+            yield place[0], statement.value
 
 
 @per_project

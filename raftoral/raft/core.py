@@ -472,7 +472,7 @@ class Core:
                 self.pending_conf_index = self.propose(EntryKind.CONF, ConfChange().encode())
 
 
-# On Python 3.11, looking up an enum member is several times slower than looking up a global.
+# Looking up an enum member is slower than looking up a global.
 _LEADER: Final = Role.LEADER
 _FOLLOWER: Final = Role.FOLLOWER
 _AFTER_SYNC: Final = frozenset(

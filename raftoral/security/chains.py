@@ -1,8 +1,8 @@
 """Find the chain of CAs that a certificate depends on, to know when it expires.
 
-Only OpenSSL decides whether a chain is trusted, but `ssl` does not show the chain that it has built before Python 3.13,
-nor one that has expired. So this follows its rules: trusted issuers come first, issuers match by name and key,
-and one that is valid now is preferred.
+Only OpenSSL decides whether a chain is trusted, but `ssl` shows a chain only for a connection, and none that has
+expired. So this follows its rules: trusted issuers come first, issuers match by name and key, and
+one that is valid now is preferred.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from pydantic_ai import Agent, ModelRetry, RunContext, ToolReturn
-from pydantic_ai.messages import ModelMessage  # noqa: TC002
+from pydantic_ai.messages import ModelMessage
 
 from raftoral import UsageError, remember
 from raftoral.agents import Durable

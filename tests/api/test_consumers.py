@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from dataclasses import dataclass
-from decimal import Decimal  # noqa: TC003 - the schema reads it
+from decimal import Decimal
 from enum import Enum
 from pathlib import Path
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import time
 from contextlib import contextmanager
-from decimal import Decimal  # noqa: TC003 - the node reads the annotations
+from decimal import Decimal
 from typing import Literal, NewType
 
 import pytest

@@ -6,7 +6,6 @@ import sqlite3
 from contextlib import closing, suppress
 
 import pymysql
-import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
@@ -59,8 +58,6 @@ class Store:
     def __init__(self, request, driver, name, **options):
         scheme = SCHEMES[driver]
         self.vendor = scheme.partition("+")[0]
-        if driver == "asyncmy":
-            pytest.importorskip(driver, reason="asyncmy is installed only before Python 3.14")
         if self.vendor == "sqlite":
             self.name = request.getfixturevalue("tmp_path") / f"{name}.db"
             url = f"{scheme}:///{self.name}"

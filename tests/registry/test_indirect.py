@@ -260,7 +260,6 @@ def test_a_cluster_keeps_a_version_of_release_0_3(define):
             node.deploy_all([replace(here, reach=b"damaged")])
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="`type` statements came in Python 3.12")
 def test_a_type_statement_is_followed(define, monkeypatch):
     """Like an alias that is assigned."""
     monkeypatch.setitem(globals(), "SHOP", SHOP.replace("Payment =", "type Payment ="))

@@ -1,6 +1,5 @@
 """The check of field marks does not depend on classes that cannot be evaluated."""
 
-import sys
 
 import pytest
 
@@ -27,9 +26,8 @@ class Services:
     http: Alias()
 """,
     "unknown name": "@dataclass\nclass Services:\n    http: 'Client | 1 / 0'",
+    "type statement": "type Http = Client\n@dataclass\nclass Services:\n    http: Http",
 }
-if sys.version_info >= (3, 12):
-    UNRELATED["type statement"] = "type Http = Client\n@dataclass\nclass Services:\n    http: Http"
 PROGRAM = """
 from dataclasses import dataclass
 from raftoral import activity

@@ -89,7 +89,7 @@ class Lazy:
 def takes_scalars(
     a: int,
     b: float | None,
-    c: Optional[Decimal] = None,  # noqa: UP045
+    c: Optional[Decimal] = None,
     d: "bool | None" = None,
     e: int | str = 0,
     f: list[int] | None = None,

@@ -69,9 +69,7 @@ class Declined(Exception):
 
 @pytest.fixture(params=["text", "deferred"])
 def app(request, tmp_path, monkeypatch):
-    """The application with ``from __future__ import annotations``, or on Python 3.14 without."""
-    if request.param == "deferred" and sys.version_info < (3, 14):
-        pytest.skip("annotations are deferred from Python 3.14 on")
+    """The application with ``from __future__ import annotations``, or without."""
     first = "from __future__ import annotations" if request.param == "text" else ""
     (tmp_path / "hidden_types.py").write_text(first + APP)
     monkeypatch.syspath_prepend(tmp_path)

@@ -1,6 +1,6 @@
 """Lets an activity terminate the processes that it forks, as `multiprocessing.Pool` does.
 
-A fork inherits asyncio's signal handling: it would ignore ``SIGTERM``, and before Python 3.12 pass it on to the node.
+A fork inherits asyncio's signal handling, and so would ignore ``SIGTERM``.
 """
 
 from __future__ import annotations

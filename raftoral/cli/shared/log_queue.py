@@ -183,7 +183,7 @@ class _Deferred:
             self._handler.filter(record) if _has_standard_steps(self._handler) else True
         )
         if passed:
-            # From Python 3.12 on, a filter may return another record.
+            # A filter may return another record.
             self._queue.put(
                 self._handler, passed if isinstance(passed, logging.LogRecord) else record
             )

@@ -193,7 +193,7 @@ class _Routes(Handlers):
 
 
 def _variables(instruction: dis.Instruction) -> tuple[str, ...]:
-    """Return the variables of an instruction. Since Python 3.13, it may have two."""
+    """Return the variables of an instruction. It may have two."""
     return instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
 
 

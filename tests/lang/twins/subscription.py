@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime, timedelta  # noqa: TC003 - read at run time
+from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import Any
 

@@ -1,6 +1,6 @@
 """Makes another thread raise an exception at a place that it chooses itself, through `sys.monitoring`.
 
-Since Python 3.13, a thread may run on before it receives an asynchronous exception, and take a lock meanwhile. A *trap*
+A thread may run on before it receives an asynchronous exception, and take a lock meanwhile. A *trap*
 is checked at the loops and entries of some functions, which run at full speed again once it is removed.
 """
 
@@ -10,7 +10,7 @@ import sys
 import threading
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftoral.runtime.execution.replays import stacks
 
@@ -20,19 +20,18 @@ if TYPE_CHECKING:
 
     IsSafe = Callable[[list[FrameType]], bool]
 
-_monitoring: Any = vars(sys).get("monitoring")
 _traps: dict[int, tuple[type[BaseException], IsSafe]] = {}
 _functions: dict[int, list[CodeType]] = {}
 
 
 def set_trap(thread: int, error: type[BaseException], is_safe: IsSafe) -> bool:
-    """Raise ``error`` once, in a function that a thread is running now. Return False if this Python has no traps."""
+    """Raise ``error`` once, in a function that a thread is running now. Return False if no tool id is free."""
     if not _tool():
         return False
     _traps[thread] = error, is_safe
     for frame in stacks.frames_of(thread):
         _functions.setdefault(thread, []).append(frame.f_code)
-        _monitoring.set_local_events(_tool(), frame.f_code, sum(_events()))
+        sys.monitoring.set_local_events(_tool(), frame.f_code, sum(_events()))
     return True
 
 
@@ -40,21 +39,21 @@ def remove_trap(thread: int) -> None:
     """Remove a thread's trap. Another thread in the same functions needs a new one."""
     _traps.pop(thread, None)
     for code in _functions.pop(thread, ()):
-        _monitoring.set_local_events(_tool(), code, 0)
+        sys.monitoring.set_local_events(_tool(), code, 0)
 
 
 def _events() -> tuple[int, ...]:
-    return _monitoring.events.JUMP, _monitoring.events.PY_START, _monitoring.events.PY_RESUME
+    return sys.monitoring.events.JUMP, sys.monitoring.events.PY_START, sys.monitoring.events.PY_RESUME
 
 
 @cache
 def _tool() -> int:
     """Claim one of the tool ids that Python does not reserve. Return 0 if there is none."""
-    for tool in (4, 3) if sys.version_info >= (3, 13) else ():
+    for tool in (4, 3):
         with suppress(ValueError):
-            _monitoring.use_tool_id(tool, "raftoral")
+            sys.monitoring.use_tool_id(tool, "raftoral")
             for event in _events():
-                _monitoring.register_callback(tool, event, _on_event)
+                sys.monitoring.register_callback(tool, event, _on_event)
             return tool
     return 0
 

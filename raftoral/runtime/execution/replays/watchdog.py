@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftoral.replay.muting import mute_replays, record_hooks
 from raftoral.runtime.execution.replays import stacks, traps
-from raftoral.system.frames import collector_paused
 from raftoral.values.limits import conversion_hooks
 
 if TYPE_CHECKING:
@@ -303,18 +302,17 @@ class Watchdog:
         return not keeps_lock and stacks.protected_calls(frames) <= calls
 
     def _raise_if_safe(self, calls: set[str]) -> bool:
-        """Up to Python 3.12, a thread receives an asynchronous exception at the instruction where it is suspended."""
+        """Abort without a trap, if the thread is suspended at a safe place. The exception may arrive later."""
         set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
         thread, error = ctypes.c_ulong(self._watched), ctypes.py_object(StepTooLong)
         frames = stacks.frames_of(self._watched)
         frame, instruction = frames[0], frames[0].f_lasti
         if not self._is_safe(calls, frames):
             return False
-        with collector_paused():
-            # The thread may have run meanwhile. It cannot get the GIL between the last comparison and the call.
-            if sys._current_frames()[self._watched] is not frame or frame.f_lasti != instruction:  # noqa: SLF001
-                return False
-            set_exception(thread, error)
+        # The thread may have run meanwhile. It cannot get the GIL between the last comparison and the call.
+        if sys._current_frames()[self._watched] is not frame or frame.f_lasti != instruction:  # noqa: SLF001
+            return False
+        set_exception(thread, error)
         return True
 
     def _must_abort(self, checks: int, calls: set[str]) -> bool:
