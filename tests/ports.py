@@ -21,7 +21,7 @@ def _claim(number: int) -> bool:
     """Reserve a number until this process ends, by a lock on that byte. Return false if another process has it."""
     try:
         fcntl.lockf(_CLAIMS, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, number)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

@@ -311,7 +311,7 @@ def test_bytes_are_read_if_and_only_if_pack_would_write_them(seed: int) -> None:
         try:
             value = unpack_trusted(data)
             written = pack(value, floats=True)
-        except (CorruptionError, InvalidInput):
+        except CorruptionError, InvalidInput:
             written = b""
         if written == data:
             assert type(unpack(data)) is type(value)

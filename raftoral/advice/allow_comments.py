@@ -65,7 +65,7 @@ def allowed_lines(text: str, code: str) -> set[int]:
     try:
         targets = {each.target for each in comments_in(text) if code in each.codes}
         nodes = ast.walk(ast.parse(text)) if targets else ()
-    except (SyntaxError, ValueError, tokenize.TokenError):
+    except SyntaxError, ValueError, tokenize.TokenError:
         return set()  # The file has changed since it was imported.
     lines = set(targets)
     for node in nodes:

@@ -32,7 +32,7 @@ def message_lines(text: str) -> set[int]:
     """Return the lines of the statements in some source for which `is_message` holds."""
     try:
         nodes = ast.walk(ast.parse(text))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return set()  # The file has changed since it was imported.
     return {
         line

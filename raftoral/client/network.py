@@ -140,7 +140,7 @@ def _resolve_proxy(explicit: str | None, headers: dict[str, str]) -> Proxy | Non
     require_sockets(f"`{label}`")
     try:
         url = httpx2.URL(text)
-    except (httpx2.InvalidURL, TypeError, ValueError):
+    except httpx2.InvalidURL, TypeError, ValueError:
         url = httpx2.URL()
     if url.scheme != "http" or not url.host or url.raw_path != b"/" or url.fragment:
         raise UsageError(

@@ -122,7 +122,7 @@ def _all_or_nothing(owner: Any) -> Resolved:
     """Resolve all annotations of a function or class, or none if any of them fails."""
     try:
         return Resolved(typing.get_type_hints(owner), {})
-    except (NameError, TypeError, AttributeError, SyntaxError):
+    except NameError, TypeError, AttributeError, SyntaxError:
         return Resolved({}, {})
 
 

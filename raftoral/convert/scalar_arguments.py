@@ -45,7 +45,7 @@ def scalar_parameters(function: Callable[..., Any]) -> list[Scalar]:
         return []
     try:
         parameters = signature_of(function).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     found = [
         Scalar(each.name, position if each.kind < each.KEYWORD_ONLY else None, declared)
@@ -75,7 +75,7 @@ def _parts(kind: Any, scope: Mapping[str, Any]) -> Sequence[Any]:
     if type(kind) is str:
         try:
             return [ast.parse(kind, mode="eval").body]
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             return ()
     if issubclass(type(kind), ast.AST):
         return _written_parts(kind, scope)

@@ -26,7 +26,7 @@ def _passes_on(wrapper: Any, inner: object) -> bool:
         node = ast.parse(dedent(inspect.getsource(wrapper.__code__))).body[0]
         cells = zip(wrapper.__code__.co_freevars, wrapper.__closure__ or (), strict=True)
         names = {name for name, cell in cells if cell.cell_contents is inner}
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return False
     if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         return False

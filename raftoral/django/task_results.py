@@ -37,7 +37,7 @@ def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
         if view.name != DJANGO_TASK:
             return None
         stored = node.history(run_id, generation=view.generation)
-    except (UnknownRun, ResultExpired):
+    except UnknownRun, ResultExpired:
         return waiting
     except Unavailable:
         if roles.is_testing():  # Without a node of its own, a test has no delivered task.

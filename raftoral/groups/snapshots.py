@@ -452,7 +452,7 @@ def _decode_begin(data: bytes) -> tuple[Term, SnapshotMeta]:
     """Decode a BEGIN part into the leader's term and the metadata. Raises `PeerError` if it is malformed."""
     try:
         term, *meta = unpack_record(data)
-    except (CorruptionError, ValueError):
+    except CorruptionError, ValueError:
         term, meta = 0, []
     if type(term) is not int or not 0 < term <= NUMBER_MAX:
         raise PeerError("the peer started a snapshot with a malformed header")

@@ -84,7 +84,7 @@ class AllowedLines:
         if path not in self._modules:
             try:
                 self._modules[path] = self._project.module_at(path)
-            except (OSError, SyntaxError, ValueError):
+            except OSError, SyntaxError, ValueError:
                 self._modules[path] = None
         return self._modules[path]
 

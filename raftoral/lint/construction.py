@@ -177,7 +177,7 @@ def _is_run(serializer: Serializer, field: str, dump: ast.Call) -> bool | None:
     """Return whether a dump runs a serializer that is in ``field``; None if its options do not show that."""
     try:
         options = {each.arg: ast.literal_eval(each.value) for each in dump.keywords}
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
     declared = ast.unparse(serializer.node)
     is_json = options.get("mode") == "json" or ast.unparse(dump.func).endswith("_json")

@@ -28,7 +28,7 @@ def project_module(home: Path, name: str, file: Path) -> Module | None:
     """Return the module ``name`` in ``file``, if it belongs to the project of the file ``home``."""
     try:
         importer = _project.module_at(home)
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return None
     if file == home:
         return importer

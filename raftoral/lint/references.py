@@ -281,5 +281,5 @@ def _pattern(text: ast.expr) -> str:
 def _parse_annotation(text: str) -> ast.expr | None:
     try:
         return ast.parse(text, mode="eval").body
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return None

@@ -17,7 +17,7 @@ def source_folders(project: Path) -> list[Path]:
     try:
         tools = tomllib.loads(read_text(project / "pyproject.toml")).get("tool", {})
         return [(project / each).resolve() for each in _declared(tools)]
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return []
 
 

@@ -182,7 +182,7 @@ class Snapshot:
         """Replace an `itertools.count`, which cannot be rewound, by the one that ``text`` describes."""
         try:
             fresh = count(*literal_eval(f"[{text.partition('(')[2][:-1]}]"))
-        except (ValueError, SyntaxError):
+        except ValueError, SyntaxError:
             return False
         holders = [
             watch for watch in self._watches if any(each is counter for each in watch.before)
@@ -281,7 +281,7 @@ class Snapshot:
         def read() -> list[Any]:
             try:
                 return [object.__getattribute__(item, name)]
-            except (AttributeError, ValueError):
+            except AttributeError, ValueError:
                 return [_UNSET]
 
         def write(state: list[Any]) -> None:

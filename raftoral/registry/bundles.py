@@ -33,7 +33,7 @@ def read_bundle(data: bytes) -> Bundle:
     try:
         header, definitions, signature = unpack_record(data)
         decoded = [Definition.decode(cast("bytes", encoded)) for encoded in definitions]
-    except (CorruptionError, ValueError, TypeError):
+    except CorruptionError, ValueError, TypeError:
         raise UsageError("not a bundle; create one with `raftoral versions export`") from None
     if header != MARK or not isinstance(signature, bytes):
         raise UsageError("this bundle is damaged, or from a newer release")

@@ -30,7 +30,7 @@ def is_same_code(deployed: str, local: str) -> bool:
     """
     try:
         return _tokens(deployed) == _tokens(local)
-    except (tokenize.TokenError, SyntaxError):
+    except tokenize.TokenError, SyntaxError:
         return deployed == local
 
 

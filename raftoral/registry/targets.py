@@ -71,7 +71,7 @@ def defines_name(target: str) -> bool:
         return False
     try:
         return name in read_module(file, module).names
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return True
 
 

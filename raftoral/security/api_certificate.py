@@ -83,7 +83,7 @@ class ApiCertificate:
         context = https_context(files)
         try:
             info = inspect(files.cert)
-        except (UsageError, ValueError):
+        except UsageError, ValueError:
             info = None
             log.warning("the expiry of %s cannot be read, so it is not monitored", files.cert)
         return Loaded(context, read(Path(files.key)), read(Path(files.cert)), info)

@@ -74,7 +74,7 @@ def _may_have_issued(issuer: x509.Certificate, certificate: x509.Certificate) ->
         certificate.verify_directly_issued_by(issuer)
     except InvalidSignature:
         return False
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         pass  # Only OpenSSL can check it, for example if the two names differ in their encoding.
     return True
 

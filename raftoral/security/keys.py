@@ -112,7 +112,7 @@ class KeyRing:
         try:
             cipher = self._cipher(head[: ID_BYTES + NONCE_BYTES])
             return cipher.decrypt(head[-NONCE_BYTES:], data[HEAD_BYTES:], head)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise CodecFailed(f"an encrypted value or its key {key_id.hex()} is damaged") from None
 
     def digest(self, data: bytes) -> bytes:
@@ -145,7 +145,7 @@ class KeyRing:
             if file_stamp == self._file_stamp:
                 return
             digest_key, keys = _read(self._path)
-        except (OSError, UsageError):
+        except OSError, UsageError:
             raise CodecFailed(f"cannot read the keys in {self._path}; put the file back") from None
         if digest_key != self._digest_key:
             raise CodecFailed(f"{self._path} holds another key ring now; put the right one back")
@@ -238,7 +238,7 @@ def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
         keys = {bytes.fromhex(key_id): bytes.fromhex(key) for key_id, key in ring["keys"]}
     except OSError as error:
         raise UsageError(f"cannot read the keys in {path}: {error.strerror}") from None
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         digest_key, keys = b"", {}
     if {*map(len, keys)} != {ID_BYTES} or {*map(len, (digest_key, *keys.values()))} != {KEY_BYTES}:
         raise UsageError(f"{path} is not a key file from `raftoral keys create`")

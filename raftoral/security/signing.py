@@ -44,7 +44,7 @@ def sign(path: Path, definitions: Iterable[bytes]) -> bytes:
     """Sign ``definitions`` with the private key in a file. Raises `UsageError` if the file has no such key."""
     try:
         key = serialization.load_pem_private_key(read(path), None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         key = None
     if not isinstance(key, Ed25519PrivateKey):
         raise UsageError(

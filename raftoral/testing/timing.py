@@ -49,7 +49,7 @@ def with_timeouts(
                 if inspect.iscoroutine(outcome):
                     work = keeping_parts(outcome, wait)
                     outcome = django_support.run_coroutine(watchdog.run_cancellable(work))
-            except (Exception, asyncio.CancelledError):
+            except Exception, asyncio.CancelledError:
                 if not watchdog.has_expired():
                     raise
                 outcome = None

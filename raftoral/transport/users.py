@@ -98,7 +98,7 @@ def user_of(client: tuple[str, int], server: tuple[str, int]) -> int | None:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _SOCK_DIAG) as kernel:
             kernel.send(_HEADER.pack(size, _BY_FAMILY, _REQUEST, 0, 0) + request)
             response = kernel.recv(4096)
-    except (OSError, AttributeError):  # Other systems have no netlink.
+    except OSError, AttributeError:  # Other systems have no netlink.
         return None
     if _HEADER.unpack_from(response)[1] != _BY_FAMILY:
         return None

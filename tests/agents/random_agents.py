@@ -534,7 +534,7 @@ class RandomAgent:
             await asyncio.sleep(0)
         try:
             result = await self._act(ctx, kind, n)
-        except (ModelRetry, ToolFailed, ValueError, ApprovalRequired):
+        except ModelRetry, ToolFailed, ValueError, ApprovalRequired:
             self.ledger.finished[call] += 1
             raise
         if kind == "delegate" and context and context.memory.is_ending:

@@ -74,7 +74,7 @@ def goes_on(view: HistoryView, new: Definition, watchdog: Watchdog) -> bool:
     try:
         with watchdog:
             replay.feed_all(view.events)
-    except (RaftoralError, StepTooLong):
+    except RaftoralError, StepTooLong:
         return False
     finally:
         with suppress(BaseException):

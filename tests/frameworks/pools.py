@@ -99,7 +99,7 @@ class Store:
         lock = "lock tables {ledger} write nowait" if self.vendor == "mysql" else "begin exclusive"
         try:
             self.query(lock)
-        except (pymysql.OperationalError, sqlite3.OperationalError):
+        except pymysql.OperationalError, sqlite3.OperationalError:
             return False
         return True
 

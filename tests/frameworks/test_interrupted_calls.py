@@ -212,7 +212,7 @@ def test_a_connection_returns_as_it_came_after_a_cancellation(request, driver, c
         task, cancelled = asyncio.current_task(), []
         try:
             await interrupted(application.call(), number, lambda: cancelled.append(task.cancel()))
-        except (LookupError, asyncio.CancelledError):
+        except LookupError, asyncio.CancelledError:
             pass
         except sa.exc.DBAPIError:  # The driver has closed its connection at the cancellation.
             assert cancelled

@@ -68,7 +68,7 @@ def found(name):
     """Return what ``module:name`` is in the installed release, or None."""
     try:
         return pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
 
 

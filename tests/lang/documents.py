@@ -59,7 +59,7 @@ def _is_within_limits(value, depth=1):
 def _expected(text):
     try:
         pairs = json.loads(text, parse_float=Decimal, object_pairs_hook=tuple)
-    except (ValueError, ArithmeticError, RecursionError):
+    except ValueError, ArithmeticError, RecursionError:
         return REFUSED
     return json.loads(text, parse_float=Decimal) if _is_within_limits(pairs) else REFUSED
 

@@ -137,7 +137,7 @@ def attempt(data: bytes) -> None:
         ).generator
         for _ in range(5):
             generator.send(None)
-    except (RaftoralError, StopIteration):
+    except RaftoralError, StopIteration:
         pass
 
 

@@ -224,7 +224,7 @@ def test_damaged_bytes_are_refused() -> None:
                 data = bytearray(chance.randbytes(chance.randrange(40)))
         try:
             decoded = commands.decode(bytes(data))
-        except (UsageError, ReleaseTooOld):
+        except UsageError, ReleaseTooOld:
             continue
         assert commands.decode(decoded.encode()) == decoded
 

@@ -58,7 +58,7 @@ def test_the_management_group_takes_any_bytes(seed: int) -> None:
                 wild = [name, version, chance.choice(("rwf", "python", "x")), "m", "t", "src", b""]
             try:
                 body = msgpack.packb(wild)
-            except (ValueError, OverflowError):
+            except ValueError, OverflowError:
                 continue
             command = pack_record(["deploy", body])
         elif chance.random() < 0.3:

@@ -253,7 +253,7 @@ class Simulation:
                 self.crash(node)
             elif dice < 0.90:
                 self.compact(self.machines[node])
-        except (Unavailable, UsageError):
+        except Unavailable, UsageError:
             pass
 
     def read(self, raw: RawNode, context: bytes) -> None:

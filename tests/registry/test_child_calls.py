@@ -132,7 +132,7 @@ def accepts(function, *arguments):
     """Return whether a validation passes."""
     try:
         function(*arguments)
-    except (InvalidInput, TypeMismatch):
+    except InvalidInput, TypeMismatch:
         return False
     return True
 

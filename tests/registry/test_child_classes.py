@@ -183,7 +183,7 @@ def check_and_run(folder, kind, hint, value, is_sent):
     (call,) = checked_calls(read.units[0], read.workflows[0])
     try:
         completes = run(rwf(path), registry=registry, allow_held=True).status == "completed"
-    except (UsageError, WorkflowFailed):  # The child or the parent would park.
+    except UsageError, WorkflowFailed:  # The child or the parent would park.
         completes = False
     return differences(call, registry), completes
 

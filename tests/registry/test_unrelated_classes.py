@@ -1,6 +1,5 @@
 """The check of field marks does not depend on classes that cannot be evaluated."""
 
-
 import pytest
 
 from raftoral import Registry, UsageError

@@ -77,7 +77,7 @@ def passes(kind):
     sys.modules.pop("club", None)
     try:
         runpy.run_path("test_it.py")["test_it"]()
-    except (AssertionError, RaftoralError, ZeroDivisionError):
+    except AssertionError, RaftoralError, ZeroDivisionError:
         return False
     return True
 

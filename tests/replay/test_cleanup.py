@@ -62,7 +62,7 @@ def with_except(work=step):
     """Clean up in a handler that re-raises."""
     try:
         yield from work("fail")
-    except (WorkflowFailed, Cancelled):
+    except WorkflowFailed, Cancelled:
         yield from clean()
         raise
 

@@ -97,7 +97,7 @@ def test_the_winner_arrives_and_the_next_wait_is_interrupted(shape, stop):
         try:
             seen.append((yield from shape()))
             yield from Sleep("1d")
-        except (Cancelled, WorkflowFailed):
+        except Cancelled, WorkflowFailed:
             return seen
 
     assert play(body, "bid", stop, "slow")[0][-1].value == [7]

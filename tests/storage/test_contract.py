@@ -109,7 +109,7 @@ def test_after_damage_each_read_is_right_or_raises(in_memory):
                 disk.compact()
             with closing(open_disk(str(copy))) as disk:
                 assert dict(disk.scan(*ALL)) == later
-        except (CorruptionError, StorageFailed, UsageError):
+        except CorruptionError, StorageFailed, UsageError:
             return "refused"
         return "whole"
 

@@ -127,7 +127,7 @@ def live_histories(
     for group in render.with_progress(batches, f"replaying the live runs of {name}", len(batches)):
         try:
             yield Sample(http.history(group[0].id), len(group), group[0])
-        except (ResultExpired, UnknownRun):
+        except ResultExpired, UnknownRun:
             continue  # The run has finished and been deleted since it was listed.
     elapsed = time.monotonic() - started
     if len(batches) < len(runs):

@@ -163,9 +163,9 @@ def _orphans(http: Client, run_id: str) -> int:
 
     try:
         http.show(run_id)
-    except (ResultExpired, UnknownRun):
+    except ResultExpired, UnknownRun:
         try:
             return http.delete(run_id, dry_run=True)
-        except (RunConflict, UnknownRun):
+        except RunConflict, UnknownRun:
             pass
     return 0

@@ -32,7 +32,7 @@ def portable_requirement() -> str | None:
     try:
         record = distribution.read_text("direct_url.json")
         return FROM_INDEX if record is None else _pinned(json.loads(record))
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         return None  # A damaged record names no source.
 
 

@@ -391,7 +391,7 @@ def _read_attributes(value: str) -> dict[str, Any]:
     """Decode either form that `_write_attributes` produces."""
     try:
         return _check_attributes(unpack_message(b64decode(value, b"-_", validate=True)))
-    except (ValueError, CorruptionError):
+    except ValueError, CorruptionError:
         return _check_attributes(from_json(value))
 
 

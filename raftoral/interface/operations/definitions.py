@@ -35,7 +35,7 @@ def _to_base64(definition: "stored.Definition") -> str:
 def _from_base64(value: object) -> "stored.Definition":
     try:
         return _definition_class().decode(b64decode(arguments.text(value), validate=True))
-    except (ValueError, CorruptionError):
+    except ValueError, CorruptionError:
         raise ValueError("must be a stored definition in base64") from None
 
 

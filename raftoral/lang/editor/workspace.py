@@ -60,7 +60,7 @@ class Workspace:
         def load(path: str) -> Source | None:
             try:
                 text = self._read((file.parent / path).resolve())
-            except (OSError, ValueError, RuntimeError):  # A NUL, or a loop of links.
+            except OSError, ValueError, RuntimeError:  # A NUL, or a loop of links.
                 return None
             return None if text is None else Source(path, text)
 

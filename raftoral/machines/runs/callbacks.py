@@ -94,7 +94,7 @@ def token_of(text: str) -> Token:
                 # Accept only the canonical spelling, so that each callback has exactly one token.
                 if token.encode() == text and len(token.secret) == SECRET_BYTES:
                     return token
-    except (CorruptionError, Base32Error, ValueError):
+    except CorruptionError, Base32Error, ValueError:
         pass
     raise Refused("unknown_callback", "this is not a valid callback token")
 

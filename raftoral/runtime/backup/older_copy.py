@@ -38,7 +38,7 @@ async def refuse_older_copy(store: NodeStore, data: str, series: BackupSeries) -
             if backup is None or backup.name <= _covered_name(data):
                 return
             headers = await thread.call(_group_headers, backup, thread.note_progress)
-        except (OSError, RaftoralError):
+        except OSError, RaftoralError:
             return
     if any(_is_behind(store, each) for each in headers):
         folder, file = shlex.quote(data), shlex.quote(str(backup))

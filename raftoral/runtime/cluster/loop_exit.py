@@ -41,7 +41,9 @@ async def crash_of_loop(handled_at_start: BaseException | None) -> BaseException
 def _is_from_activity(error: BaseException) -> bool:
     """Return whether the task or the callback that has raised ``error`` has the context of an attempt."""
     callers = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
-    sources: list[asyncio.Handle | asyncio.Task[object]] = [each for each in callers if isinstance(each, asyncio.Handle)]
+    sources: list[asyncio.Handle | asyncio.Task[object]] = [
+        each for each in callers if isinstance(each, asyncio.Handle)
+    ]
     if not sources:  # uvloop has no such frame, but a task keeps its exception.
         tasks = [each for each in gc.get_objects() if issubclass(type(each), asyncio.Task)]
         sources += [task for task in tasks if any(each is error for each in gc.get_referents(task))]

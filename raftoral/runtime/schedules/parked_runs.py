@@ -45,7 +45,7 @@ class ParkedRuns:
                         if parked:
                             return True
                         family += awaited
-        except (Unavailable, TimeoutError):
+        except Unavailable, TimeoutError:
             return True  # An outage loses no time either.
         return False
 

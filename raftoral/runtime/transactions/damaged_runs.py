@@ -118,7 +118,7 @@ class DamagedRuns:
             unwound: set[str] = await self._inspect_run(
                 run, events, attrgetter("compensations.unwound")
             )
-        except (RunConflict, UnknownDefinition):  # The code of an ended history may be gone.
+        except RunConflict, UnknownDefinition:  # The code of an ended history may be gone.
             return skipped if has_ended else frozenset()
         return skipped & unwound
 

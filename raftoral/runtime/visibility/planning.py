@@ -148,7 +148,7 @@ def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[by
             for value in values
             for form in _stored_forms(value, is_sealed=is_sealed)
         ]
-    except (RaftoralError, ArithmeticError):
+    except RaftoralError, ArithmeticError:
         return None
     # Runs from before encryption was enabled have unencrypted checkpoints, and a plain one is encrypted if it was
     # set before it became searchable.

@@ -109,7 +109,7 @@ def input_history() -> History:
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / "repl_history"
         path.touch(mode=0o600)
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return InMemoryHistory()
     return FileHistory(path)
 

@@ -99,7 +99,7 @@ async def _probe(session, member, probes):
         try:
             async with asyncio.timeout(5), session.get(f"{member.url}/livez") as response:
                 is_live = response.status == 200
-        except (TimeoutError, aiohttp.ClientError):
+        except TimeoutError, aiohttp.ClientError:
             is_live = False
         probes.append((is_live, time.monotonic() - began, processor_seconds(member) - used))
         await asyncio.sleep(0.2)

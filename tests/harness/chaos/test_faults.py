@@ -211,7 +211,7 @@ def until_taken(cluster: Cluster, member: Member, run_id: str) -> float:
     while time.monotonic() < begun + 15:
         try:
             start(cluster, member, run_id)
-        except (AssertionError, httpx.TransportError):
+        except AssertionError, httpx.TransportError:
             time.sleep(0.02)
             continue
         return time.monotonic() - begun

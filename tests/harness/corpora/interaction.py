@@ -234,7 +234,7 @@ class Group:
         def propose(raw: RawNode) -> None:
             try:
                 raw.propose_conf_change(change)
-            except (Unavailable, ConfChangeError):
+            except Unavailable, ConfChangeError:
                 # etcd puts an empty entry on the place of a change that it refuses.
                 raw.propose(b"")
 

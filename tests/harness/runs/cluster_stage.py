@@ -200,7 +200,7 @@ class _Client(Node):
         while True:
             try:
                 return await cluster.random.choice(cluster.members).ask(work)
-            except (Unavailable, NodeStopped):
+            except Unavailable, NodeStopped:
                 if cluster.events.now > gives_up:
                     raise
                 await asyncio.sleep(0.02)

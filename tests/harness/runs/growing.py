@@ -38,7 +38,7 @@ class GrowingPlayer(Player):
         while True:
             try:
                 return await asyncio.wait_for(self.node.grow_groups(count), 10)
-            except (Unavailable, NodeStopped, TimeoutError):
+            except Unavailable, NodeStopped, TimeoutError:
                 pass
             except UsageError as error:
                 if "no response from" not in str(error):

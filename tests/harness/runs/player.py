@@ -282,7 +282,7 @@ class Player:
         """Return the `History` of a generation, which is empty if it does not exist or has expired."""
         try:
             view = await self.node.history(run, generation=generation)
-        except (UnknownRun, ResultExpired):
+        except UnknownRun, ResultExpired:
             return EXPIRED
         return self.decode(view)
 

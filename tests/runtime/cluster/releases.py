@@ -51,7 +51,7 @@ def release_environment(commit: str, folder: Path) -> dict[str, str]:
     ]
     try:
         archive = subprocess.run(command, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"commit {commit[:7]} is missing: this clone lacks the full history")
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         extract_all(files, folder)

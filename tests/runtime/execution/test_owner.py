@@ -517,7 +517,7 @@ async def test_a_run_that_is_cancelled_stops_what_is_under_way_and_cleans_up() -
     def branch() -> Flow[None]:
         try:
             yield from Compute("hang", hang)
-        except (Cancelled, WorkflowFailed):
+        except Cancelled, WorkflowFailed:
             yield from Compute("clean", clean)
             raise
 

@@ -662,7 +662,7 @@ class _Lane:
         """Return the version of a run, or 0 if no such run has started."""
         try:
             run = await self._source.lookup.show(run_id)
-        except (UnknownRun, ResultExpired):
+        except UnknownRun, ResultExpired:
             return 0
         return 0 if is_unstarted(run) else run.version
 
@@ -673,7 +673,7 @@ class _Lane:
         """
         try:
             run = await self._source.lookup.show(begin.run_id)
-        except (UnknownRun, ResultExpired):
+        except UnknownRun, ResultExpired:
             return begin.version
         if run.name != begin.name or is_unstarted(run):
             return begin.version

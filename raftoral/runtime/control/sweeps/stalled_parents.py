@@ -104,7 +104,7 @@ class StalledParents:
         now = self._executors[group].now() - group_time.offset(self._routing.state(group))
         try:
             child = await self._lookup.show(wait.id)
-        except (UnknownRun, ResultExpired):
+        except UnknownRun, ResultExpired:
             is_starting = not self._routing.is_here(group) or send_queue.count(
                 self._routing.state(group)
             )

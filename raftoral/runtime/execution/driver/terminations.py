@@ -152,7 +152,7 @@ class Terminations:
             run = job.run
             try:
                 await self._replay_and_bar(job)
-            except (StorageFailed, CorruptionError):
+            except StorageFailed, CorruptionError:
                 raise
             except Exception as error:  # Its message may quote the run's values.
                 log.warning(

@@ -55,7 +55,7 @@ class TopicAnswers:
                 async with self._turns, asyncio.timeout(TURN_S):
                     await self._port.wait_for_events(run_id)
                 break
-            except (RaftoralError, TimeoutError):
+            except RaftoralError, TimeoutError:
                 if (tries := tries + 1) == TRIES_BEFORE_WARNING:
                     log.warning(
                         "a timer of run %s is due, and waits for the events of a topic that may precede it; "

@@ -43,7 +43,11 @@ def remove_trap(thread: int) -> None:
 
 
 def _events() -> tuple[int, ...]:
-    return sys.monitoring.events.JUMP, sys.monitoring.events.PY_START, sys.monitoring.events.PY_RESUME
+    return (
+        sys.monitoring.events.JUMP,
+        sys.monitoring.events.PY_START,
+        sys.monitoring.events.PY_RESUME,
+    )
 
 
 @cache

@@ -197,7 +197,7 @@ async def main(
                     await post(f"http://{admin}/deployments", {"uri": f"http://{service}"})
                     await call(f"first-{os.urandom(4).hex()}", "tiny")
                     break
-                except (aiohttp.ClientError, ConnectionError):
+                except aiohttp.ClientError, ConnectionError:
                     if not left:
                         raise
                 await asyncio.sleep(0.2)

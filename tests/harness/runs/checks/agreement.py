@@ -377,7 +377,7 @@ async def check_replay(player):
         count = len(calls)
         try:
             copy = await player.node.fork(view.id, view.events - 1, new_id=f"copy{number}")
-        except (UnknownRun, ResultExpired):
+        except UnknownRun, ResultExpired:
             record.tally.judges()
             _check_exported(player, view)
             continue
