@@ -40,7 +40,7 @@ workflow text version 1 () -> string {
 @activity("in_parts")
 async def in_parts() -> None:
     """Store a part, and then do some work."""
-    await remember("first", work.function, "first")
+    await remember("first", work, "first")
     await work("card")
 
 
