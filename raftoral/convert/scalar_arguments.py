@@ -7,9 +7,20 @@ from __future__ import annotations
 
 import ast
 import inspect
+from collections import ChainMap
+from contextlib import suppress
 from decimal import Decimal
-from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, NewType, get_args
+from types import FunctionType, ModuleType, NoneType, UnionType
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    Final,
+    NamedTuple,
+    NewType,
+    TypeAliasType,
+    get_args,
+)
 
 from raftoral.convert.annotations import signature_of
 from raftoral.convert.classes import cached_by_callable
@@ -47,10 +58,11 @@ def scalar_parameters(function: Callable[..., Any]) -> list[Scalar]:
         parameters = signature_of(function).parameters.values()
     except TypeError, ValueError:
         return []
+    scope = _annotation_scope(inner)
     found = [
         Scalar(each.name, position if each.kind < each.KEYWORD_ONLY else None, declared)
         for position, each in enumerate(parameters)
-        if (declared := _members(each.annotation, inner.__globals__)) and "" not in declared
+        if (declared := _members(each.annotation, scope)) and "" not in declared
     ]
     return found if found and gets_its_arguments(function) else []
 
@@ -58,10 +70,22 @@ def scalar_parameters(function: Callable[..., Any]) -> list[Scalar]:
 scalars_of: Final = cached_by_callable(scalar_parameters)
 
 
+def _annotation_scope(function: FunctionType) -> Mapping[str, Any]:
+    """Return the names that a function's annotations can use, with the variables of the functions around it."""
+    enclosing: dict[str, Any] = {}
+    if inspect.isfunction(annotate := function.__annotate__):
+        for name, cell in zip(
+            annotate.__code__.co_freevars, annotate.__closure__ or (), strict=True
+        ):
+            with suppress(ValueError):  # It has no value yet.
+                enclosing[name] = cell.cell_contents
+    return ChainMap(enclosing, function.__globals__)
+
+
 def _members(kind: Any, scope: Mapping[str, Any], depth: int = 0) -> tuple[str, ...]:
     """Name the members of a type other than None; one that is no scalar has an empty name.
 
-    A string may not be evaluable yet, so its names are only looked up. No application code is called.
+    A string may not be evaluable yet, so its names are only looked up.
     """
     if kind is None or kind is NoneType:
         return ()
@@ -83,6 +107,9 @@ def _parts(kind: Any, scope: Mapping[str, Any]) -> Sequence[Any]:
         return kind.__args__  # type: ignore[no-any-return]
     if type(kind) is _ANNOTATED:
         return get_args(kind)[:1]
+    if type(kind) is TypeAliasType:
+        with suppress(Exception):  # It may name something that is defined later.
+            return [kind.__value__]
     return [kind.__supertype__] if type(kind) is NewType else ()
 
 
@@ -94,6 +121,8 @@ def _written_parts(node: ast.AST, scope: Mapping[str, Any]) -> Sequence[Any]:
             return [scope.get(name, next((one for one in _SCALARS if one.__name__ == name), Any))]
         case ast.Attribute(ast.Name("decimal"), "Decimal"):
             return [Decimal]
+        case ast.Attribute(ast.Name(module), name) if type(scope.get(module)) is ModuleType:
+            return [vars(scope[module]).get(name, Any)]
         case ast.BinOp(left, ast.BitOr(), right):
             return [left, right]
         case ast.Subscript(ast.Name(form) | ast.Attribute(_, form), inner):

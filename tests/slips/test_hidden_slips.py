@@ -1,5 +1,6 @@
 """Slips behind a container, a helper, a decorator, an alias or a name."""
 
+import builtins  # noqa: F401 - an annotation names it
 from decimal import Decimal
 from functools import wraps
 from typing import Annotated, NewType
@@ -29,6 +30,8 @@ from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 
 Grams = NewType("Grams", int)
+type Weight = int | float
+type Later = Undefined  # noqa: F821
 
 
 def problem(function):
@@ -42,6 +45,9 @@ def problem(function):
         (int | float, True),
         (Annotated[int, "grams"] | None, True),
         (Grams, True),
+        (Weight, True),
+        ("builtins.int", True),
+        (Later, False),
         ("Grams | None", True),
         ("Annotated[Decimal, 'kg']", True),
         (int | str, False),
