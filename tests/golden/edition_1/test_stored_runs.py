@@ -137,6 +137,23 @@ def test_the_loser_of_a_stored_race_is_held_before_the_winner_pays(node, shop):
     assert node.wait("rwf.racing", 30).result == "invoice"
 
 
+def test_a_saved_history_needs_no_record_of_its_compensations(upgraded, tmp_path):
+    """Without a cluster, nothing shows that the converted code is the deployed one."""
+    command = [sys.executable, "-m", "raftoral"]
+    export = [
+        "history",
+        "in_saga",
+        "--export",
+        tmp_path / "in_saga.rhx",
+        "--node",
+        upgraded.folder / "data",
+    ]
+    subprocess.run([*command, *export], check=True)
+    check = ["replay-check", upgraded.folder / "flows.py", tmp_path]
+    done = subprocess.run([*command, *check], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_a_run_inside_a_saga_compensates(node, shop):
     """Its step has recorded no compensation."""
     shop.FAULTS["ship"] = "declined"

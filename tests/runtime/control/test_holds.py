@@ -166,6 +166,7 @@ async def test_a_compensation_is_resolved_or_skipped(fault, verdict, error):
         view = await node.reaches("r", "failed")
         listed = [(each.path, each.ended) for each in view.holds]
         assert (view.error.name, listed) == (error, [("undo/card", True)] * (verdict == "fail"))
+        assert ("either retry the run" in str(resolve_commands(view))) == (verdict == "fail")
 
 
 @pytest.mark.sampled

@@ -664,3 +664,9 @@ async def test_a_key_from_before_the_encryption_stores_new_events_encrypted():
         await asyncio.sleep(1)
         stored = b"".join(data for _, data in node.engine.host.groups[GroupId(1)].state.scan(b""))
         assert (b"earlier" in stored, b"a secret note" in stored) == (True, False)
+
+
+def test_a_signal_of_a_test_takes_the_name_of_a_topic():
+    """The object itself is refused with that name."""
+    with pytest.raises(UsageError, match=r"Signal\('moved', ...\)"):
+        Signal(Topic("moved", str), "loaded")
