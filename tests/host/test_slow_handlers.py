@@ -14,7 +14,7 @@ from logging.handlers import MemoryHandler
 import pytest
 
 from raftoral import Client
-from raftoral.cli.shared import log_queue
+from raftoral.cli.shared import log_queue, logs
 from raftoral.system.loggers import OwnLogger
 from tests.host.programs import TIMEOUT_S, Folder
 from tests.waiting import until
@@ -288,6 +288,32 @@ def test_a_buffer_uses_the_redacting_formatter_of_its_target(blocked, late):
     log.logger.handlers[-1] = MemoryHandler(1, target=handler)
     log.error("%s", ValueError(CARD))
     assert written() == "***\n"
+
+
+def test_a_buffer_uses_the_redacting_filter_of_its_target(blocked, late):
+    """The filter gets the arguments, and not their text."""
+    log, handler, written = late
+
+    def redact(record):
+        record.args = tuple("***" if isinstance(each, ValueError) else each for each in record.args)
+        return True
+
+    handler.addFilter(redact)
+    log.logger.handlers[-1] = MemoryHandler(1, target=handler)
+    log.error("%s", ValueError(CARD))
+    assert written() == "***\n"
+
+
+def test_a_restart_does_not_wait_for_a_stuck_flush(monkeypatch):
+    """Nor does the flush run on the caller's event loop, where Django refuses queries."""
+    threads, released = [], threading.Event()
+    monkeypatch.setattr(log_queue, "EXIT_S", 0.01)
+    monkeypatch.setattr(
+        logging, "shutdown", lambda: threads.append(threading.current_thread()) or released.wait()
+    )
+    logs.shut_down()
+    released.set()
+    assert until(lambda: threads) != [threading.current_thread()]
 
 
 @pytest.mark.parametrize("lag", [-1, 1e6])

@@ -20,9 +20,13 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from copy import copy
 from dataclasses import dataclass, field
+from datetime import date, datetime, timedelta
+from decimal import Decimal
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from queue import SimpleQueue
+from types import NoneType
 from typing import Any, Final, cast
+from uuid import UUID
 
 from raftoral.replay.muting import current_log_fields
 from raftoral.system.loggers import OwnLogger, report_failure
@@ -42,7 +46,19 @@ LAG_S: Final = 0.5
 
 EXIT_S: Final = 5.0
 
-_CONSTANTS: Final = (str, bytes, int, float, bool, type(None))
+_CONSTANTS: Final = (
+    str,
+    bytes,
+    int,
+    float,
+    bool,
+    NoneType,
+    Decimal,
+    UUID,
+    date,
+    datetime,
+    timedelta,
+)
 
 
 class TracebackText(Exception):
@@ -228,8 +244,8 @@ def _freeze_message(record: logging.LogRecord, handler: logging.Handler) -> None
         record.msg, record.args = _copy_plain((record.msg, record.args), others)
         if isinstance(record.msg, dict) or not others:
             return  # The handler's `emit` may read or redact the fields.
-    while isinstance(handler, MemoryHandler) and handler.target is not None:
-        handler = handler.target  # It does the formatting.
+    if isinstance(handler, MemoryHandler):
+        return  # It keeps the objects anyway, and its target may redact them.
     sample = copy(record)
     sample.message, sample.exc_info = "", None
     with suppress(Exception):  # The handler reports a wrong format.

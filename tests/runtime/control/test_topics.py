@@ -670,3 +670,29 @@ def test_a_signal_of_a_test_takes_the_name_of_a_topic():
     """The object itself is refused with that name."""
     with pytest.raises(UsageError, match=r"Signal\('moved', ...\)"):
         Signal(Topic("moved", str), "loaded")
+
+
+FORKED = Topic("forked", int)
+
+
+@durable
+def receives_once(is_subscribed: bool) -> Flow[int]:
+    """Subscribe in the first generation, and receive in the second one."""
+    if not is_subscribed:
+        yield from Subscribe(FORKED, "k")
+        yield from ContinueAsNew(True)
+    number = yield from ReceiveSignal(FORKED)
+    yield from Now()
+    return number
+
+
+@virtual
+async def test_a_completed_subscriber_is_forked_only_after_its_last_event():
+    """Its subscription has ended, and no event of this generation shows it."""
+    async with virtual_node(Registry.of(receives_once, FORKED)) as node:
+        await node.publish(FORKED, "k", 7)
+        assert await node.run(receives_once, False, id="r") == 7
+        with pytest.raises(UsageError, match="in an earlier generation"):
+            await node.fork("r", 1)
+        await node.fork("r", 2, new_id="f")
+        assert (await node.wait("f", 60)).result == 7
