@@ -29,6 +29,8 @@ from raftoral.transactions import (
     standbys,
     task_rows,
 )
+from raftoral.transactions.database import Duplicate
+from raftoral.transactions.rows import Row
 from tests.frameworks.standbys import (  # noqa: F401
     pair,
     postgres_pair,
@@ -139,6 +141,22 @@ def test_a_step_leaves_read_only_connections_within_its_attempt(shop):
         assert "AttemptFailed" not in str(node.history(run.id))
         assert own.exec_driver_sql("select 1").scalar() == 1
     assert sorted(shop.query("select entry from ledger")) == ["a", "b", "c"]
+
+
+def test_a_step_leaves_connections_on_which_only_a_former_primary_has_its_row(shop, monkeypatch):
+    """Its insert meets a row there that no read finds."""
+    claim = Row.claim
+
+    def claim_on_former_primary(row, **options):
+        if row._database.connection.exec_driver_sql("show application_name").scalar() == "former":
+            raise Duplicate
+        return claim(row, **options)
+
+    monkeypatch.setattr(Row, "claim", claim_on_former_primary)
+    shop.on_whole_pool("set application_name = 'former'")
+    with shop.node() as node:
+        node.start(entries, ["a"]).result(timeout=60)
+    assert shop.query("select entry from ledger") == ["a"]
 
 
 def test_doctor_says_that_connections_are_read_only(shop):
