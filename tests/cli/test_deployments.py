@@ -181,7 +181,8 @@ def test_a_service_waits_for_the_machines_that_its_file_names(
         try:
             urlopen(f"{here.url(machines[0])}/readyz").close()
         except HTTPError as error:
-            waits = error.read().decode()
+            with error:
+                waits = error.read().decode()
         except URLError:
             pass
     process.send_signal(signal.SIGTERM)

@@ -7,6 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
+from raftoral.replay.activity.context import attempt_context
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions.rows import NEW_COLUMNS
 from tests.frameworks import contract
@@ -64,11 +65,12 @@ class Backend:
 
     @contextmanager
     def statements(self):
-        """List the statements."""
+        """List the statements of attempts, without the node's periodic ones."""
         seen = []
 
         def note(_connection, _cursor, statement, *_):
-            seen.append(statement)
+            if attempt_context.get(None):
+                seen.append(statement)
 
         sa.event.listen(self.engine, "before_cursor_execute", note)
         yield seen

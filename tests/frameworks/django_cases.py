@@ -41,6 +41,7 @@ from raftoral.api import host_signals, roles, workers
 from raftoral.django import nodes, project, recording
 from raftoral.django.attempts import connections as attempt_connections
 from raftoral.django.database import Database
+from raftoral.replay.activity.context import attempt_context
 from raftoral.runtime.execution import threads
 from raftoral.testing import run
 from raftoral.transactions.standbys import NotReplicated
@@ -99,11 +100,12 @@ class Backend:
 
     @contextmanager
     def statements(self):
-        """List the statements of all threads."""
+        """List the statements of attempts, without the node's periodic ones."""
         seen, execute = [], CursorWrapper._execute
 
         def note(cursor, sql, *rest):
-            seen.append(sql)
+            if attempt_context.get(None):
+                seen.append(sql)
             return execute(cursor, sql, *rest)
 
         with pytest.MonkeyPatch.context() as patch:

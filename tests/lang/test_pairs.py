@@ -32,7 +32,7 @@ def most_events(unit: WorkflowUnit) -> int:
         size, "_constant_length", lambda node: 3 if known(node) is None else known(node)
     ):
         found = size.max_history_size(verify.decode(unit.ir).body)
-    assert not found.turns
+    assert not found.events_per_iteration
     return found.events
 
 

@@ -20,7 +20,7 @@ NODE_ONLY = {
     "raftoral/runtime/execution/replays/replay_crashes.py",
     "raftoral/api/connections.py",
     "raftoral/api/server.py",
-    "raftoral/security/keys.py os.chown",  # Only if owners differ, and Windows reports none.
+    "raftoral/security/keys.py os.fchown",  # Only if owners differ, and Windows reports none.
     "raftoral/storage/folder.py",
     "raftoral/transport/tcp.py",
     "raftoral/transport/unix.py",
@@ -88,6 +88,7 @@ def test_names_that_a_system_lacks_stay_in_one_module():
         "raftoral/transactions/hints.py socket.AF_UNIX",
         "raftoral/transport/users.py socket.AF_NETLINK",
         "raftoral/storage/wal.py os.posix_fallocate",
+        "raftoral/runtime/execution/replays/thread_waits.py resource",
     }
     assert found - NODE_ONLY == guarded
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 import pytest
@@ -50,7 +51,12 @@ def test_every_effect_is_in_a_guide(guides: dict[str, ModuleType]) -> None:
     effects = {
         name for name, one in public.items() if isinstance(one, type) and issubclass(one, Effect)
     }
-    assert effects - {"Effect"} <= {name for each in guides.values() for name in vars(each)}
+    used = {name for each in guides.values() for name in vars(each)}
+    # These pages need their titled files, which the check of the docs runs.
+    for page in ("approval", "topics"):
+        for block in blocks_of(ROOT / "docs" / "write" / f"{page}.md"):
+            used |= {*re.findall(r"yield from (\w+)", block.text)}
+    assert effects - {"Effect"} <= used
 
 
 class Simulated(StackCluster):

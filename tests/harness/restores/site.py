@@ -71,8 +71,8 @@ class Site:
     def copy_database(self, source, target):
         """Replace the contents of one database file, whose connections stay open, with those of another."""
         with (
-            closing(sqlite3.connect(source, 60)) as old,
-            closing(sqlite3.connect(target, 60)) as new,
+            closing(sqlite3.connect(source, timeout=60)) as old,
+            closing(sqlite3.connect(target, timeout=60)) as new,
         ):
             old.backup(new)
 

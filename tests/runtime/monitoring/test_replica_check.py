@@ -19,7 +19,7 @@ def test_a_deposed_leader_leaves_no_failed_calls_behind(caplog):
 
     async def main():
         group = Mock(leader=2, **{"raw.conf.members.return_value": [2, 3], "raw.is_leader": False})
-        group.hold = lambda seconds: (7, 1) if seconds else _deposed()
+        group.pause_proposals = lambda seconds: (7, 1) if seconds else _deposed()
         routing = Mock(node=1, **{"extend.return_value": 0})
         host = Mock(groups={1: group}, **{"round_trips.to.return_value": 0})
         comparing = ReplicaChecker(routing, host, Mock(**{"take_method.send": call}))
