@@ -40,7 +40,7 @@ def receive(
     if hub.encrypted:
         check_sealed(hub, payload)
     mail.record_event_id(context.txn, hub.id, command.signal_id)
-    if hubs.add_event(context, hub.id, command.signal_id, command.payload).events == 1:
+    if hubs.add_event(context, command).events == 1:
         asks.wake_hub(context, hub)
 
 
@@ -61,5 +61,5 @@ def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Re
         return ok_result("unsubscribed")
     if mail.SIGNAL.find(txn, run_id, command.event_id) is not None:
         return ok_result("seen")
-    mail.deliver_event(context, run, topic_ids.topic_of(hub_id), command.event_id, command.payload)
+    mail.deliver_event(context, run, command)
     return ok_result("delivered")

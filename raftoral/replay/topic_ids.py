@@ -101,6 +101,17 @@ def event_id(given: str) -> str:
     return sha256(given.encode()).hexdigest()[:32]
 
 
+def with_time(stored_id: str, written_at: int) -> str:
+    """Return the id under which an outbox delivers an event, so that its hub learns when the row was written."""
+    return f"~written:{written_at}:{stored_id}"
+
+
+def split_time(signal_id: str) -> tuple[str, int]:
+    """Return the arguments of `with_time`, or any other id and 0."""
+    found = re.fullmatch("~written:([0-9]{1,15}):(.+)", signal_id)
+    return (found[2], int(found[1])) if found else (signal_id, 0)
+
+
 def delivered_id(hub: str, stored_id: str) -> str:
     """Return the id of an event in a mailbox, which may have the events of several keys."""
     return DELIVERED + event_id(f"{hub}/{stored_id}")

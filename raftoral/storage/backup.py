@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import Any
 
-FIRST_LINE: Final = b"raftoral backup 1\n"
+FIRST_LINES: Final = (b"raftoral backup 1\n", b"raftoral backup 2\n")
+"""The second marks a cluster of format 9 or later. Release 1.2 refuses it, and would misread its runs otherwise."""
 
 _PART: Final = Struct(">cI")
 _HEAD, _GROUP, _CHUNK, _END = b"H", b"G", b"C", b"Z"
@@ -72,10 +73,11 @@ class BackupWriter:
     def __init__(self) -> None:
         self._hash = sha256()
 
-    def head(self, head: Head) -> bytes:
+    def head(self, head: Head, *, is_for_last_release: bool = False) -> bytes:
         """Return the format line and the header."""
-        self._hash.update(FIRST_LINE)
-        return FIRST_LINE + self._encode_part(_HEAD, pack_record(astuple(head)))
+        line = FIRST_LINES[0 if is_for_last_release else 1]
+        self._hash.update(line)
+        return line + self._encode_part(_HEAD, pack_record(astuple(head)))
 
     def group(self, header: GroupHeader) -> bytes:
         """Return the part that starts a group."""
@@ -106,7 +108,7 @@ class BackupReader:
         self._source = source
         self._name = name
         self._hash = sha256()
-        if self._read_exactly(len(FIRST_LINE)) != FIRST_LINE:
+        if self._read_exactly(len(FIRST_LINES[0])) not in FIRST_LINES:
             raise UsageError(f"{name} is not a backup that this release of Raftoral can read")
         kind, body = self._read_part()
         if kind != _HEAD:

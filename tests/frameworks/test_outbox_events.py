@@ -1,5 +1,8 @@
 """An event that is published in the application's transaction reaches its subscribers, and beats their timeouts."""
 
+import time
+from datetime import UTC, datetime
+
 import pytest
 import sqlalchemy as sa
 
@@ -32,6 +35,13 @@ def invoice(timeout: str) -> Flow[list[int]]:
     return [first, (yield from ReceiveSignal(PAID).timeout(timeout))]
 
 
+@durable
+def reminder(since: datetime) -> Flow[int]:
+    """Wait for a payment from that time on."""
+    yield from Subscribe(PAID, "i/7", since=since)
+    return (yield from ReceiveSignal(PAID))
+
+
 @pytest.fixture
 def shop(tmp_path, monkeypatch):
     """Return the engine of a database, and its outbox."""
@@ -45,7 +55,7 @@ def shop(tmp_path, monkeypatch):
 def node_of(folder, *databases):
     """Return a node that delivers some outboxes."""
     return BlockingNode(
-        Registry.of(invoice, *databases), data=folder, listen="127.0.0.1:0", groups=2
+        Registry.of(invoice, reminder, *databases), data=folder, listen="127.0.0.1:0", groups=2
     )
 
 
@@ -69,7 +79,7 @@ def test_committed_events_beat_a_timeout_and_share_their_ids_with_direct_ones(sh
 
 
 def test_a_restored_cluster_gets_its_lost_events_while_it_is_closed(shop, tmp_path):
-    """Those in the backup do not come twice."""
+    """Those in the backup do not come twice. The others wait for their place among the timers, as signals do."""
     engine, sql = shop
     old, new, backup = (str(tmp_path / name) for name in ("old", "new", "a.backup"))
 
@@ -90,5 +100,22 @@ def test_a_restored_cluster_gets_its_lost_events_while_it_is_closed(shop, tmp_pa
     assert main(["restore", backup, "--data", new]) == 0
     with node_of(new, sql) as node:
         until(lambda: kept() == 2)
+        until(lambda: node.show("r").park_code == "restored_signal")
         node.reopen()
         assert node.wait("r", 60).result == [1, 2]
+
+
+def test_since_compares_the_time_of_an_events_row(shop, tmp_path):
+    """Whether the run subscribes before or after a late delivery."""
+    engine, sql = shop
+    with engine.begin() as connection:
+        sql.publish(connection, PAID, "i/7", 1)
+    time.sleep(0.002)
+    since = datetime.now(UTC)
+    with engine.begin() as connection:
+        sql.publish(connection, PAID, "i/7", 2)
+    with node_of(tmp_path / "data") as node:
+        node.start(reminder, since, id="before")
+        until(lambda: node.show("before").events >= 3)
+    with node_of(tmp_path / "data", sql) as node:
+        assert (node.wait("before", 60).result, node.run(reminder, since)) == (2, 2)

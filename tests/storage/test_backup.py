@@ -33,6 +33,14 @@ def read(data: bytes) -> dict[GroupHeader, list[bytes]]:
     return {place: list(chunks) for place, chunks in BackupReader(BytesIO(data), "x").groups()}
 
 
+@pytest.mark.parametrize("is_old", [True, False])
+def test_the_last_release_is_kept_from_the_newest_format(is_old) -> None:
+    """It refuses any first line but its own. This release reads both."""
+    writer = BackupWriter()
+    data = writer.head(HEAD, is_for_last_release=is_old) + writer.end()
+    assert (data.startswith(b"raftoral backup 1\n"), read(data)) == (is_old, {})
+
+
 def test_what_was_written_is_read() -> None:
     """Groups come in order, with their chunks as they were."""
     assert BackupReader(BytesIO(written()), "x").head == HEAD

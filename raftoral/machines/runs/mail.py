@@ -229,11 +229,10 @@ def record_event_id(txn: Transaction, hub_id: RunId, event_id: str) -> None:
     SIGNAL.put(txn, hub_id, event_id, _MessageRecord(topic_ids.EVENT, 0, with_start=True))
 
 
-def deliver_event(
-    context: CommandContext, run: Run, name: str, event_id: str, payload: bytes
-) -> None:
+def deliver_event(context: CommandContext, run: Run, command: commands.DeliverEvent) -> None:
     """Add a topic's event to a mailbox, beyond its limit, and also after the run's end: a retry receives it."""
-    seen = _MessageRecord(name, 0, log_index=context.index)
+    name, event_id, payload = topic_ids.topic_of(command.hub), command.event_id, command.payload
+    seen = _MessageRecord(name, 0, log_index=context.index, sent_at=command.sent_at)
     if run.generation:  # See `set_aside_events`.
         context.txn.delete(_aside_prefix(run.id) + event_id.encode())
     _deliver(context, run, SIGNAL, seen, event_id, payload, bounded=False, needs_live=False)

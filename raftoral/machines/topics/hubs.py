@@ -55,9 +55,13 @@ class Hub(NamedTuple):
 
 
 class _Event(NamedTuple):
+    """``at`` is when the hub got it. The last two fields are those of its `commands.SignalWithStart`."""
+
     at: int
     delivered_id: str
     payload: bytes
+    written_at: int = 0
+    is_resent: bool = False
 
 
 class Subscriber(NamedTuple):
@@ -66,6 +70,7 @@ class Subscriber(NamedTuple):
     token: int
     encrypted: bool
     last: int = 0
+    since: int = 0
 
 
 def find(reader: Reader, hub_id: str) -> Hub:
@@ -89,13 +94,20 @@ def _event(reader: Reader, hub_id: str, number: int) -> _Event:
     return _Event(*unpack_record(data))
 
 
-def add_event(context: CommandContext, hub_id: str, event_id: str, payload: bytes) -> Hub:
+def add_event(context: CommandContext, command: commands.SignalWithStart) -> Hub:
     """Keep an event and post it to all subscribers. Return the new totals."""
-    txn, hub = context.txn, find(context.txn, hub_id)
-    event = _Event(context.now, topic_ids.delivered_id(hub_id, event_id), payload)
-    if hub.subscribers:
+    txn, hub_id, payload = context.txn, command.run_id, command.payload
+    hub, delivered_id = find(txn, hub_id), topic_ids.delivered_id(hub_id, command.signal_id)
+    event = _Event(context.now, delivered_id, payload, command.written_at, command.is_resent)
+    # An outbox that lags brings events from before a subscriber's `since`.
+    receivers = [
+        (run_id, each)
+        for run_id, each in (subscribers(txn, hub_id) if hub.subscribers else ())
+        if not 0 < event.written_at < each.since
+    ]
+    if receivers:
         send_queue.check_capacity(txn)
-        _forward(context, hub_id, event, [*subscribers(txn, hub_id)])
+        _forward(context, hub_id, event, receivers)
     txn.put(_event_key(hub_id, hub.end), pack_record(event))
     hub = hub._replace(end=hub.end + 1, size=hub.size + len(payload))
     while hub.events > 1 and (hub.events > KEPT_EVENTS_MAX or hub.size > KEPT_BYTES_MAX):
@@ -109,8 +121,11 @@ def _forward(
     context: CommandContext, hub_id: str, event: _Event, receivers: list[tuple[RunId, Subscriber]]
 ) -> None:
     shared = send_queue.share_payload(context.txn, event.payload, len(receivers))
+    sent_at = event.written_at if event.is_resent else 0
     for run_id, each in receivers:
-        command = commands.DeliverEvent(run_id, RunId(hub_id), each.token, event.delivered_id)
+        command = commands.DeliverEvent(
+            run_id, RunId(hub_id), each.token, event.delivered_id, sent_at=sent_at
+        )
         message = send_queue.Forward(
             run_id, command.encode(), "", shared, len(event.payload), each.encrypted
         )
@@ -175,10 +190,11 @@ def add_subscriber(context: CommandContext, command: commands.AddSubscriber, tok
         if not command.is_renewal:
             _check_room(hub, hub_id, command.since)
         _put(txn, hub_id, hub._replace(subscribers=hub.subscribers + 1))
-    subscriber = Subscriber(token, command.encrypted)
+    subscriber = Subscriber(token, command.encrypted, since=command.since)
     txn.put(_subscriber_key(hub_id, run_id), pack_record(subscriber))
     for number in range(hub.first, hub.end):
-        if (event := _event(txn, hub_id, number)).at >= command.since:
+        event = _event(txn, hub_id, number)
+        if (event.written_at or event.at) >= command.since:
             _forward(context, hub_id, event, [(run_id, subscriber)])
 
 

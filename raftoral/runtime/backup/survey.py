@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.errors import RaftoralError
 from raftoral.runtime.backup.series import FUTURE_S, files_in, time_of
 from raftoral.runtime.execution.threads import DaemonPool
-from raftoral.storage.backup import FIRST_LINE, BackupReader
+from raftoral.storage.backup import FIRST_LINES, BackupReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -90,7 +90,7 @@ def _origin_in_header(file: Place) -> _Origin | str | None:
     try:
         with file.open("rb") as source:
             start = source.read(HEADER_BYTES_MAX)
-        if not start.startswith(FIRST_LINE):
+        if not start.startswith(FIRST_LINES):
             return None
         head = BackupReader(BytesIO(start), str(file)).head
     except OSError as error:

@@ -6,9 +6,10 @@ from datetime import timedelta
 
 import pytest
 
-from raftoral import Compute, Registry, Sleep, activity, durable, remember
+from raftoral import Compute, Parallel, Registry, Sleep, activity, durable, remember
 from raftoral.api import host_signals
 from raftoral.runtime.config import NodeConfig
+from raftoral.runtime.execution.driver.evacuation import Evacuation
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
@@ -113,6 +114,31 @@ async def test_the_only_node_executes_other_runs_while_it_waits():
         "long ends",
     ]
     assert took == pytest.approx(139, abs=1.5)
+
+
+@durable
+def leased():
+    """Renew a lease beside a slow step."""
+
+    def renew():
+        yield from Sleep("20s")
+        yield from Compute("renew", render, "lease", 1)
+
+    yield from Parallel("both", Compute("work", ship, "slow", 100), renew())
+
+
+@run
+async def test_a_run_that_cannot_be_handed_over_continues_its_other_branches(monkeypatch):
+    """Without its ticks, the node stays leaving, like one that its group has marked as down."""
+    DONE.clear()
+    registry = Registry(workflows=[job, leased], activities=[ship, render])
+    async with virtual_node(registry) as node:
+        await node.start(leased)
+        await node.start(job, "render", "other", 1, 20)
+        await asyncio.sleep(1)
+        monkeypatch.setattr(Evacuation, "tick", lambda *_, **__: False)
+        await node.engine.wind_down()
+    assert DONE == ["slow begins", "lease begins", "lease ends", "slow ends"]
 
 
 @pytest.mark.parametrize(("others", "seconds"), [((), 19), ([("ship", "slow", 100)], 99)])

@@ -338,3 +338,25 @@ def test_a_duration_is_no_kind():
     """The message names the method."""
     with pytest.raises(UsageError, match=r"use `\.timeout`"):
         Approval("manager", 1, "2d")
+
+
+@durable
+def withdrawable() -> Flow[str]:
+    """Wait for a decision, unless the request is withdrawn first."""
+    won = yield from Race("r", withdrawn=ReceiveSignal("withdrawn"), decided=Approval("boss", 1))
+    return won.name
+
+
+@virtual
+async def test_a_decision_does_not_pass_an_earlier_message_in_a_race():
+    """A paused run leaves the message in its mailbox."""
+    async with virtual_node(Registry.of(withdrawable)) as node:
+        await node.start(withdrawable, id="r")
+        await asyncio.sleep(1)
+        [approval] = await node.approvals()
+        await node.pause("r")
+        await node.signal("r", "withdrawn")
+        with pytest.raises(UsageError, match="earlier message `withdrawn`"):
+            await node.decide(approval.id, YES)
+        await node.resume("r")
+        assert (await node.wait("r", 60)).result == "withdrawn"
