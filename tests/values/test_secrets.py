@@ -187,3 +187,33 @@ def test_data_that_cannot_be_a_secret_is_stored():
     """Its tag is that of another member, or a validator wraps it again and again."""
     assert EXACT_VALUES.encode_as(["page", RAW], tuple[Literal["connect"], Account] | list)
     assert EXACT_VALUES.encode_as({"a": 1}, dict | Envelope) == {"a": 1}
+
+
+@dataclass
+class VaultEntry:
+    """It refers to a secret, and has a method like that of Pydantic's secrets."""
+
+    name: str
+
+    def get_secret_value(self):
+        """Stand for a request to the vault."""
+        pytest.fail("the vault was read")
+
+
+def test_only_pydantics_classes_are_secrets():
+    """A reference is what the refusal advises."""
+
+    class Password(SecretStr):
+        """An application's own secret."""
+
+    class Login(BaseModel):
+        """It holds one."""
+
+        password: Password
+
+    def find() -> VaultEntry: ...
+    def log_in() -> Login: ...
+
+    assert b"db" in result_bytes("find", find, VaultEntry("db"))
+    with pytest.raises(WorkflowFailed, match="`Password` would be stored in clear text"):
+        result_bytes("log_in", log_in, {"password": "4711"})
