@@ -4,7 +4,7 @@ import asyncio
 import logging
 from contextlib import nullcontext
 from dataclasses import dataclass, field, make_dataclass
-from typing import Annotated, Any, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 import attrs
 import httpx
@@ -87,6 +87,40 @@ class Options(TypedDict):
 def test_unknown_fields_are_found_at_any_depth(kind, raw, found):
     """A class that allows or reads other keys has none."""
     assert [each.text for each in unknown_fields(raw, [kind], "x")] == found
+
+
+class Sent(pydantic.BaseModel):
+    """A member of a tagged union."""
+
+    kind: Literal["sent"]
+    carrier: str = ""
+
+
+class Lost(TypedDict):
+    """Only its tag tells it from `Sent`."""
+
+    kind: Literal["lost"]
+    reported_by: NotRequired[str]
+
+
+@dataclass
+class Claim:
+    """Only its required field tells it from `Sent`."""
+
+    reported_by: str
+
+
+class Found(msgspec.Struct, tag_field="kind", tag="found"):
+    """Its tag is no field."""
+
+    reported_by: str = ""
+
+
+@pytest.mark.parametrize("other", [Lost, Claim, Found])
+def test_a_key_is_compared_only_with_the_member_that_is_meant(other):
+    """A sender may add a field that resembles one of another event."""
+    raw = {"kind": "sent", "reported_at": 1, "carier": "x"}
+    assert [each.is_misspelt for each in unknown_fields(raw, [Sent | other], "x")] == [False, True]
 
 
 class Refund(pydantic.BaseModel):
