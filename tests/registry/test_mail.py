@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Annotated, Any, List, Literal, cast  # noqa: UP035
 
 import pytest
 
@@ -197,6 +197,22 @@ def test_one_signal_has_one_type_unless_their_union_is_declared() -> None:
     Registry(workflows=[durable(signals={"form": str | int})(form)])
 
 
+def test_the_advice_for_two_types_keeps_computed_names() -> None:
+    """A declaration would refuse them."""
+
+    def form(n: int) -> Flow[None]:
+        yield from ReceiveSignal("form", str)
+        yield from ReceiveSignal("form", int)
+        yield from ReceiveSignal(f"page-{n}", int)
+
+    with pytest.raises(UsageError, match=r"let each wait receive `str \| int`$"):
+        Registry(workflows=[durable(form)])
+
+
+type Answer = Literal["yes", "no"]
+type Tree = list[Tree] | int
+
+
 def test_two_spellings_of_a_type_are_one_type() -> None:
     """Either wait can read what the other can."""
 
@@ -205,5 +221,11 @@ def test_two_spellings_of_a_type_are_one_type() -> None:
         yield from ReceiveSignal("form", dict[str, Any])
         yield from ReceiveSignal("rows", list)
         yield from ReceiveSignal("rows", list[Any])
+        yield from ReceiveSignal("answers", list[Answer])
+        yield from ReceiveSignal("answers", List[Literal["no"] | Literal["yes"]])  # noqa: UP006
+        yield from ReceiveSignal("count", int | None)
+        yield from ReceiveSignal("count", Annotated[int, "pieces"] | None)
+        yield from ReceiveSignal("tree", Tree)
+        yield from ReceiveSignal("tree", Annotated[Tree, "nested"])
 
     Registry(workflows=[durable(form)])
