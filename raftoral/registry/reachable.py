@@ -55,15 +55,6 @@ class Formatted:
         """Return whether ``text`` could be this string."""
         return fnmatchcase(text, self.pattern)
 
-    def is_wider_than(self, other: Formatted) -> bool:
-        """Return whether this could be every string that ``other`` could be, and more."""
-        return self.matches(other._example) and not other.matches(self._example)
-
-    @property
-    def _example(self) -> str:
-        """A string that could be this one, with a character that no pattern has for each unknown part."""
-        return re.sub(r"\[(.)\]|\*", lambda match: match[1] or "\0", self.pattern)
-
 
 class _Frame(NamedTuple):
     """One call: its known variables, with those of enclosing functions, and the values that it may return."""

@@ -115,6 +115,7 @@ def checked(place: str, payload: object) -> object:
         ("formatted signal other", "whatever", "whatever"),
         ("formatted signal a-1-b", 1, 1),
         ("formatted signal a-1-note", "1", "1"),
+        ("formatted signal a-1-note", 1, 1),
         ("formatted signal a-1-b", "1", "1"),
         ("handed signal any", 1, 1),
         ("handed update any", 1, 1),
@@ -146,7 +147,7 @@ def test_what_fits_is_stored_plain(place: str, payload: object, stored: object) 
         ("plain update add", "1", "update add: Expected `int`, got `str`; .* takes int"),
         ("plain update approve", ANN, "takes no update approve; it takes add"),
         ("computed signal typed", "1", "takes int"),
-        ("formatted signal a-1-note", 5, "takes str"),
+        ("formatted signal a-1-note", [5], "takes int or str"),
         ("computed signal approve-1", "whatever", "takes Approval"),
         *(
             (f"formatted {place}", "1", "takes int")
