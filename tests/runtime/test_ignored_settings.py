@@ -77,7 +77,18 @@ def test_another_rounding_refuses_the_start(monkeypatch, changes):
         with pytest.raises(UsageError, match=name) as refusal:
             BlockingNode(data=":memory:", **ANYWHERE).start()
         exec(re.findall("`(.*?)`", str(refusal.value))[-1])
+        assert getattr(decimal.DefaultContext, name) == changes[name]
         BlockingNode(data=":memory:", **ANYWHERE).start().stop()
+
+
+def test_the_advice_keeps_a_default_that_was_changed_late(monkeypatch):
+    """Any arithmetic at import creates the caller's context."""
+    with decimal.localcontext() as context:
+        monkeypatch.setattr(decimal.DefaultContext, "prec", 50)
+        with pytest.raises(UsageError, match=r"is 28 in .*, but 50 in") as refusal:
+            BlockingNode(data=":memory:", **ANYWHERE).start()
+        exec(re.findall("`(.*?)`", str(refusal.value))[-1])
+        assert context.prec == decimal.DefaultContext.prec == 50
 
 
 @pytest.mark.long
