@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import pytest
 
+from raftoral import register_type
 from raftoral.codec import pack
 from raftoral.errors import Cancelled, CorruptionError, LimitExceeded, UsageError, WorkflowFailed
 from raftoral.ids import Millis
@@ -576,6 +577,27 @@ def test_results_are_checked_against_the_declared_type() -> None:
         with pytest.raises(WorkflowFailed) as caught:
             pack_result(effect, value, rules)
         assert caught.value.name == "BadResult"
+
+
+@pytest.mark.parametrize("error", [ConnectionRefusedError, TypeError])
+def test_an_error_of_a_conversion_is_not_the_activitys_own(error: type[Exception]) -> None:
+    """The work is done, so neither a retry nor a fallback may follow."""
+
+    class Ticket:
+        """Its conversion needs a service."""
+
+    def write(_: Ticket) -> str:
+        raise error("no key")
+
+    def issue() -> None: ...
+
+    issue.__annotations__ = {"return": Ticket}
+    register_type(Ticket, str, write, lambda _: Ticket())
+    with pytest.raises(
+        WorkflowFailed, match=f"cannot be stored: {error.__name__}: no key"
+    ) as caught:
+        pack_result(Compute("x", issue), Ticket())
+    assert caught.value.name == "BadResult"
 
 
 def test_a_compute_by_name_is_answered_with_the_plain_value() -> None:
