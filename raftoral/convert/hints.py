@@ -129,6 +129,9 @@ def _all_or_nothing(owner: Any) -> Resolved:
 PER_ANNOTATION: Final = Hints(resolve)
 """An unresolvable annotation becomes `Any`; the other annotations keep their types."""
 
+WITHOUT_CLASS_SCOPES: Final = Hints(functools.partial(resolve, in_classes=False))
+"""Like `PER_ANNOTATION`, but a name from a method's class is unresolvable. Runs up to release 1.2 read it so."""
+
 ALL_OR_NOTHING: Final = Hints(_all_or_nothing)
 """One unresolvable annotation makes them all `Any`. Runs from release 0.3 were recorded this way."""
 

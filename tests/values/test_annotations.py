@@ -2,18 +2,20 @@
 
 import importlib
 import sys
-from typing import Any
+from collections import abc
+from typing import Any, TypedDict
 
 import pytest
 
 from raftoral import DefinitionRefused, InvalidInput, Registry
 from raftoral.convert import hints_of
 from raftoral.convert.hints import ALL_OR_NOTHING
+from raftoral.replay.rules import RELEASE_1_2
 from raftoral.testing import World, run
 
 APP = """
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, TypedDict
 from raftoral import Compute, activity, durable
 
 if TYPE_CHECKING:
@@ -64,6 +66,15 @@ class Order:
 class Declined(Exception):
     code: int = 51
     invoice: Invoice
+
+class Shelf[T]:
+    class Slot: ...
+
+    def take(self, slot: "Slot") -> "T": ...
+
+class Page[T](TypedDict):
+    first: T
+    numbers: Sequence[int]
 """
 
 
@@ -121,3 +132,21 @@ def test_each_type_that_is_needed_and_missing_is_refused(app):
             ("activity bill", "its result", "billing"),
         ]
     ]
+
+
+def test_a_method_names_what_its_class_defines(app):
+    """The runs of release 1.2 have read plain data there, and still do."""
+    assert hints_of(app.Shelf.take) == {
+        "slot": app.Shelf.Slot,
+        "return": app.Shelf.__type_params__[0],
+    }
+    assert RELEASE_1_2.hints.of(app.Shelf.take) == {"slot": Any, "return": Any}
+
+
+def test_an_inherited_key_has_the_scope_of_its_base(app):
+    """That is its module and its type parameters."""
+
+    class Names(app.Page[str], TypedDict):
+        """It is in another module."""
+
+    assert hints_of(Names) == {"first": app.Page.__type_params__[0], "numbers": abc.Sequence[int]}
