@@ -3,6 +3,7 @@
 import importlib
 import sys
 from collections import abc
+from datetime import date
 from typing import Any, TypedDict
 
 import pytest
@@ -66,6 +67,14 @@ class Order:
 class Declined(Exception):
     code: int = 51
     invoice: Invoice
+
+type Many[T] = Sequence[T]
+type Days = dict[str, Many[dt.date]]
+type Bills = list[Invoice]
+type Nested = Sequence[Nested]
+
+@activity("plan")
+def plan(days: Days | None, nested: Nested) -> Bills: ...
 
 class Shelf[T]:
     class Slot: ...
@@ -150,3 +159,11 @@ def test_an_inherited_key_has_the_scope_of_its_base(app):
         """It is in another module."""
 
     assert hints_of(Names) == {"first": app.Page.__type_params__[0], "numbers": abc.Sequence[int]}
+
+
+def test_an_alias_counts_as_its_value(app):
+    """Python evaluates it only at its first use, which may follow the work."""
+    days = dict[str, abc.Sequence[date]] | None
+    assert hints_of(app.plan.function) == {"days": days, "nested": Any, "return": Any}
+    with pytest.raises(DefinitionRefused, match=r"its result cannot be resolved \(name 'Invoice'"):
+        World(Registry(activities=[app.plan]), real=True)
