@@ -22,7 +22,7 @@ from typing import (
     get_args,
 )
 
-from raftoral.convert.annotations import signature_of
+from raftoral.convert.annotations import enclosing_classes, signature_of
 from raftoral.convert.classes import cached_by_callable
 from raftoral.convert.wrappers import gets_its_arguments
 
@@ -71,7 +71,7 @@ scalars_of: Final = cached_by_callable(scalar_parameters)
 
 
 def _annotation_scope(function: FunctionType) -> Mapping[str, Any]:
-    """Return the names that a function's annotations can use, with the variables of the functions around it."""
+    """Return the names that a function's annotations can use, with those of its class and the functions around it."""
     enclosing: dict[str, Any] = {}
     if inspect.isfunction(annotate := function.__annotate__):
         for name, cell in zip(
@@ -79,7 +79,11 @@ def _annotation_scope(function: FunctionType) -> Mapping[str, Any]:
         ):
             with suppress(ValueError):  # It has no value yet.
                 enclosing[name] = cell.cell_contents
-    return ChainMap(enclosing, function.__globals__)
+    # Python gives the class only to annotations that are not strings.
+    classes = [dict(vars(each)) for each in enclosing_classes(function)[-1:]]
+    if "__classdict__" in enclosing:
+        classes = [enclosing["__classdict__"]]
+    return ChainMap(*classes, enclosing, function.__globals__)
 
 
 def _members(kind: Any, scope: Mapping[str, Any], depth: int = 0) -> tuple[str, ...]:

@@ -64,6 +64,21 @@ def test_text_for_any_spelling_of_a_number(kind, is_refused):
     assert bool(problem(weigh)) == is_refused
 
 
+class Scale:
+    """Its alias hides that of the module."""
+
+    type Weight = str
+
+    @staticmethod
+    def weigh(amount: Weight):
+        """Take text."""
+
+
+def test_a_name_of_the_class_comes_first():
+    """So does Python resolve it."""
+    assert not problem(Scale.weigh)
+
+
 def test_only_a_decorator_that_passes_its_arguments_on_is_looked_through():
     """Another one may supply or convert them."""
 
