@@ -86,6 +86,8 @@ STEP = 'yield from Compute("c", charge, card).retry(3, never=Declined)'
         (f"{STEP}; check(card)", "Declined", False),
         (f"{STEP}; other.refresh()", "Declined", False),
         (f"{STEP}; int(card)", "ValueError", False),
+        (f"{STEP}; [only] = other", "ValueError", False),
+        (f"{STEP}; text = f'{{card:d}}'", "ValueError", False),
         (f"{STEP}; other[card]", "KeyError", False),
         (f"{STEP}; yield from other", "Declined", False),
         ('yield from Sleep("1s")', "Declined", False),
