@@ -9,6 +9,7 @@ import pytest
 
 from raftoral import (
     RESULT,
+    TIMED_OUT,
     Checkpoint,
     Compute,
     DefinitionRefused,
@@ -135,6 +136,18 @@ def test_a_handle_in_a_text_that_is_sent(how):
         assert testing.run(shows, "log", real=True).status == "completed"
         with pytest.raises(UsageError, match="formatted as an object"):
             testing.run(shows, how, real=True)
+
+
+def test_the_advice_for_a_timeout_is_no_test_for_none():
+    """`TIMED_OUT` would pass that test, and be taken for a payload."""
+
+    @durable
+    def waits():
+        yield from Log("late")
+        return bool(TIMED_OUT)
+
+    with unchecked(), pytest.raises(UsageError, match=r"test `is TIMED_OUT` first\. "):
+        testing.run(waits, real=True)
 
 
 def test_text_as_the_result_for_a_compensation():
