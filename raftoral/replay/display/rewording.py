@@ -36,7 +36,9 @@ _WORDING: Final = {
         ),
     },
     "InvalidInput": {
-        r"(.{0,500}?no type is declared here; declare `(\w+)`)(?!,)": r"\1, as in `-> Flow[\2]` for a workflow's result"
+        r"(result: `\w+` would come back as plain data, since no type is declared here; declare `(\w+)`)(?!,)": (
+            r"\1, as in `-> Flow[\2]` for a workflow's result"
+        )
     },
     "OutOfRange": {rf"{_NOUN} is longer than nothing": r"\1 must be greater than zero"},
     "FuelExhausted": {
