@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from types import FunctionType, ModuleType
+from dis import get_instructions
+from functools import lru_cache
+from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
@@ -20,9 +22,7 @@ def wrapped_in(function: Any, kind: type[T], depth: int = 0) -> Iterator[T]:
         yield function
     elif depth < DEPTH_MAX and (inner := _wrapped_by(function)) is not None:
         yield from wrapped_in(inner, kind, depth + 1)
-    elif type(function) is FunctionType and {"task", "function"}.isdisjoint(
-        function.__code__.co_names
-    ):
+    elif type(function) is FunctionType:
         yield from (each for each in _references(function) if issubclass(type(each), kind))
 
 
@@ -34,9 +34,31 @@ def _wrapped_by(function: Any) -> Any:
 
 
 def _references(function: FunctionType) -> Iterator[Any]:
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # The cell is empty.
-            yield cell.cell_contents
-    names = function.__code__.co_names
-    for value in map(function.__globals__.get, names):
-        yield from map(vars(value).get, names) if type(value) is ModuleType else [value]
+    """Yield the globals, closure variables and members of modules that a function uses whole, unlike ``x.name``."""
+    code = function.__code__
+    for is_global, name, attributes in _loads(code):
+        value = None
+        if is_global:
+            value = function.__globals__.get(name)
+        elif function.__closure__:
+            with suppress(ValueError):  # The cell is empty.
+                value = function.__closure__[code.co_freevars.index(name)].cell_contents
+        for attribute in attributes:
+            value = vars(value).get(attribute) if type(value) is ModuleType else None
+        yield value
+
+
+@lru_cache(maxsize=1024)  # A lambda is a new function each time.
+def _loads(code: CodeType) -> list[tuple[bool, str, list[str]]]:
+    """List each load of a global or a closure variable: whether it is global, its name, and the attributes read."""
+    loads = []
+    attributes: list[str] = []
+    for each in get_instructions(code):
+        if each.opname == "LOAD_ATTR":
+            attributes.append(each.argval)
+        elif each.opname != "EXTENDED_ARG":
+            attributes = []
+            is_global = each.opname == "LOAD_GLOBAL"
+            if is_global or (each.opname == "LOAD_DEREF" and each.argval in code.co_freevars):
+                loads.append((is_global, each.argval, attributes))
+    return loads
