@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import logging
+from contextlib import nullcontext
 from datetime import UTC, datetime
 
 import httpx
@@ -25,8 +26,10 @@ from raftoral import (
 )
 from raftoral.advice import slips
 from raftoral.cli import main
+from raftoral.registry.app import unchecked
+from raftoral.replay.effects.compute import check_wrapping_step
 from raftoral.runtime.unused_settings import node_warnings
-from raftoral.testing import World
+from raftoral.testing import World, run
 
 keyed, plain = Queue("keyed", per_key=1), Queue("plain", concurrency=9)
 PLAN = "workflow plan version 1 () {\n  sleep until self.started + 1d\n}\n"
@@ -157,7 +160,7 @@ def logged(function):
 )
 def test_the_options_of_a_step(found, make, text):
     """An empty text is a correct form."""
-    make(Compute("s", ping))
+    check_wrapping_step(make(Compute("s", ping)))
     assert has_only(found, text, bool(text))
 
 
@@ -170,7 +173,7 @@ limited = activity("limited", queue="vendor")(ping.function)
         (lambda: Compute("s", ping).compensate(ping).compensate(ping), "one compensation"),
         (lambda: Compute("s", ping).queue("a").queue("b"), "limits of queue a"),
         (lambda: Compute("s", limited).queue("b"), "limits of queue vendor"),
-        (lambda: Compute("s", logged(limited)), "lacks its `queue`"),
+        (lambda: Compute("s", ping).compensate(logged(limited)), "lacks its `queue`"),
         (lambda: Queue("q", concurrency=5, per="1m"), "without `rate`"),
         (lambda: activity(idempotent="false")(ping.function), "True or False, not 'false'"),
         (lambda: Node(data=":memory:", insecure="False"), "True or False, not 'False'"),
@@ -180,6 +183,30 @@ def test_an_option_that_would_be_lost_is_refused(make, text):
     """A limit or a compensation depends on each."""
     with pytest.raises(UsageError, match=text):
         make()
+
+
+timed = activity("timed", timeout="5s")(ping.function)
+
+
+@pytest.mark.parametrize(
+    ("make", "lost"),
+    [
+        (lambda: Compute("s", logged(timed)), "timeout"),
+        (lambda: Compute("s", logged(timed)).timeout("9s"), ""),
+        (lambda: Compute("s", logged(limited)).queue("plain"), "queue"),
+        (lambda: Compute("s", logged(limited)).queue("vendor"), ""),
+    ],
+)
+def test_a_wrapper_hides_no_option_that_its_step_states(make, lost):
+    """The options follow the function, so they are compared when the step is yielded."""
+
+    @durable
+    def wrapping():
+        yield from make()
+
+    refusal = pytest.raises(UsageError, match=f"lacks its `{lost}`") if lost else nullcontext()
+    with unchecked(), refusal:
+        assert run(wrapping, real=True).status == "completed"
 
 
 @pytest.mark.long

@@ -65,6 +65,19 @@ def test_text_for_any_spelling_of_a_number(kind, is_refused):
     assert bool(problem(weigh)) == is_refused
 
 
+def test_each_closure_has_its_own_types():
+    """They share their code."""
+
+    def parser(kind):
+        def parse(text: kind): ...
+
+        return parse
+
+    with pytest.raises(UsageError, match="declared as `int`"):
+        Compute("a", parser(int), "7")
+    Compute("b", parser(str), "7")
+
+
 class Scale:
     """Its alias hides that of the module."""
 
