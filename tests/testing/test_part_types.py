@@ -19,10 +19,23 @@ def quote() -> Quote:
     return Quote(5)
 
 
+class Traced:
+    """A decorator whose class has annotations, as `from __future__ import annotations` stores them."""
+
+    __annotations__ = {"calls": "int"}
+
+    def __init__(self, function):
+        self.__wrapped__ = function
+
+    def __call__(self):
+        """Call the function."""
+        return self.__wrapped__()
+
+
 @activity(idempotent=True)
 def price() -> int:
-    """Call another activity as a part."""
-    return remember("quote", quote).cents
+    """Call another activity, and a decorated function, as parts."""
+    return remember("quote", quote).cents + remember("traced", Traced(quote.function)).cents
 
 
 @durable
@@ -33,4 +46,4 @@ def order():
 
 def test_a_part_has_the_return_type_of_its_activity():
     """The decorator does not hide the annotation."""
-    assert run(order, real=True).result == 5
+    assert run(order, real=True).result == 10
