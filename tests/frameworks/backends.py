@@ -64,12 +64,12 @@ class Backend:
         return self._finish(self.sql.purge(node, older_than=older_than))
 
     @contextmanager
-    def statements(self):
-        """List the statements of attempts, without the node's periodic ones."""
+    def statements(self, *, only_attempts=False):
+        """List the statements of all threads, or without the node's periodic ones."""
         seen = []
 
         def note(_connection, _cursor, statement, *_):
-            if attempt_context.get(None):
+            if attempt_context.get(None) or not only_attempts:
                 seen.append(statement)
 
         sa.event.listen(self.engine, "before_cursor_execute", note)

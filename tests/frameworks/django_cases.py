@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import signal
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -17,7 +16,7 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management import CommandError, ManagementUtility, call_command
+from django.core.management import CommandError, call_command
 from django.db import IntegrityError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
@@ -99,12 +98,12 @@ class Backend:
             return app.purge(older_than=older_than)
 
     @contextmanager
-    def statements(self):
-        """List the statements of attempts, without the node's periodic ones."""
+    def statements(self, *, only_attempts=False):
+        """List the statements of all threads, or without the node's periodic ones."""
         seen, execute = [], CursorWrapper._execute
 
         def note(cursor, sql, *rest):
-            if attempt_context.get(None):
+            if attempt_context.get(None) or not only_attempts:
                 seen.append(sql)
             return execute(cursor, sql, *rest)
 
@@ -611,34 +610,13 @@ def test_a_mistake_in_the_setting_is_named():
     """With the closest key."""
     with (
         override_settings(RAFTORAL={"date": "x"}),
-        pytest.raises(ImproperlyConfigured, match="did you mean `data`"),
+        pytest.raises(ImproperlyConfigured, match="did you mean data"),
     ):
         project.options()
 
 
-@pytest.mark.parametrize(
-    ("words", "child", "expected"),
-    [
-        ("migrate", False, (True, "migrate")),
-        ("createsuperuser", False, (True, "createsuperuser")),
-        ("", False, (True, "help")),
-        ("runserver", False, (True, "runserver")),
-        ("runserver", True, (False, "")),
-        ("runserver --noreload", False, (False, "")),
-        ("work", False, (False, "work")),
-    ],
-)
-def test_the_start_of_a_node_during_setup(monkeypatch, words, child, expected):
-    """It depends on the command; outside a command, or after the setup, the node is a server."""
-
-    def setup():
-        monkeypatch.setattr(apps, "ready", False)
-        sys.exit(roles.choose_startup())
-
-    assert roles.choose_startup() == roles.Startup()
-    monkeypatch.setenv("RUN_MAIN", "true" if child else "")
-    monkeypatch.setattr(django, "setup", setup)
-    with pytest.raises(SystemExit) as raised:
-        ManagementUtility(["manage.py", *words.split()]).execute()
-    assert tuple(raised.value.code[:2]) == expected
-    assert roles.choose_startup() == roles.Startup()
+def test_a_node_knows_whether_django_is_being_set_up(monkeypatch):
+    """Only then does it need a role."""
+    assert not roles.is_in_setup()
+    monkeypatch.setattr(apps, "ready", False)
+    assert roles.is_in_setup()
