@@ -192,6 +192,7 @@ timed = activity("timed", timeout="5s")(ping.function)
     ("make", "lost"),
     [
         (lambda: Compute("s", logged(timed)), "timeout"),
+        (lambda: Compute("s", lambda: sum(timed() for _ in "")), "timeout"),
         (lambda: Compute("s", logged(timed)).timeout("9s"), ""),
         (lambda: Compute("s", logged(limited)).queue("plain"), "queue"),
         (lambda: Compute("s", logged(limited)).queue("vendor"), ""),

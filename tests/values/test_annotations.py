@@ -152,13 +152,13 @@ def test_a_method_names_what_its_class_defines(app):
     assert RELEASE_1_2.hints.of(app.Shelf.take) == {"slot": Any, "return": Any}
 
 
-def test_an_inherited_key_has_the_scope_of_its_base(app):
-    """That is its module and its type parameters."""
+def test_an_inherited_key_lacks_the_imports_of_its_base(app):
+    """Runs of release 1.2 have read it as plain data, and fields have the same types in all runs."""
 
     class Names(app.Page[str], TypedDict):
         """It is in another module."""
 
-    assert hints_of(Names) == {"first": app.Page.__type_params__[0], "numbers": abc.Sequence[int]}
+    assert hints_of(Names)["numbers"] is Any
 
 
 def test_an_alias_counts_as_its_value(app):

@@ -103,24 +103,27 @@ class Lost(TypedDict):
     reported_by: NotRequired[str]
 
 
-@dataclass
-class Claim:
-    """Only its required field tells it from `Sent`."""
-
-    reported_by: str
-
-
 class Found(msgspec.Struct, tag_field="kind", tag="found"):
     """Its tag is no field."""
 
     reported_by: str = ""
 
 
-@pytest.mark.parametrize("other", [Lost, Claim, Found])
+@pytest.mark.parametrize("other", [Lost, Found])
 def test_a_key_is_compared_only_with_the_member_that_is_meant(other):
     """A sender may add a field that resembles one of another event."""
     raw = {"kind": "sent", "reported_at": 1, "carier": "x"}
     assert [each.is_misspelt for each in unknown_fields(raw, [Sent | other], "x")] == [False, True]
+
+
+def test_a_misspelt_required_key_does_not_select_a_smaller_member():
+    """Without tags, either member may be meant."""
+    partial, full = (
+        TypedDict("Partial", {"order": str, "amount": int}),
+        TypedDict("Full", {"order": str}),
+    )
+    [found] = unknown_fields({"order": "o", "amuont": 5}, [partial | full], "x")
+    assert found.is_misspelt
 
 
 class Refund(pydantic.BaseModel):

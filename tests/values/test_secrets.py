@@ -15,6 +15,7 @@ from pydantic import (
     field_serializer,
     model_validator,
 )
+from pydantic_core import core_schema
 
 from raftoral import InvalidInput, ReceiveSignal, Registry, WorkflowFailed, durable
 from raftoral.convert import EXACT_VALUES
@@ -200,7 +201,7 @@ class VaultEntry:
         pytest.fail("the vault was read")
 
 
-def test_only_pydantics_classes_are_secrets():
+def test_a_reference_is_no_secret():
     """A reference is what the refusal advises."""
 
     class Password(SecretStr):
@@ -217,3 +218,31 @@ def test_only_pydantics_classes_are_secrets():
     assert b"db" in result_bytes("find", find, VaultEntry("db"))
     with pytest.raises(WorkflowFailed, match="`Password` would be stored in clear text"):
         result_bytes("log_in", log_in, {"password": "4711"})
+
+
+def test_a_field_type_that_is_made_like_a_secret_is_one():
+    """It need not inherit from Pydantic's."""
+
+    class Token:
+        """An application's own field type."""
+
+        def __init__(self, text):
+            self._text = text
+
+        def get_secret_value(self):
+            """Return the text."""
+            return self._text
+
+        @classmethod
+        def __get_pydantic_core_schema__(cls, _source, _handler):
+            return core_schema.no_info_plain_validator_function(cls)
+
+    class Session(BaseModel):
+        """It holds one."""
+
+        token: Token
+
+    def log_in() -> Session: ...
+
+    with pytest.raises(WorkflowFailed, match="`Token` would be stored in clear text"):
+        result_bytes("log_in", log_in, {"token": "4711"})

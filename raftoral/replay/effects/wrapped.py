@@ -61,4 +61,7 @@ def _loads(code: CodeType) -> list[tuple[bool, str, list[str]]]:
             is_global = each.opname == "LOAD_GLOBAL"
             if is_global or (each.opname == "LOAD_DEREF" and each.argval in code.co_freevars):
                 loads.append((is_global, each.argval, attributes))
+    for nested in code.co_consts:  # A lambda or a generator expression.
+        if type(nested) is CodeType:
+            loads += [each for each in _loads(nested) if each[0] or each[1] in code.co_freevars]
     return loads
