@@ -107,7 +107,7 @@ class Counting(AbstractCapability):
         return result
 
 
-@pytest.mark.in_ci("model-prompt", "activity-None")
+@pytest.mark.in_ci("model", "activity")
 @pytest.mark.parametrize("failing", ["first", "second", "model", "activity"])
 def test_the_state_ends_as_without_the_failure(failing):
     """Hooks, listeners, tools in threads, refusals and the output function each count once."""
@@ -346,7 +346,7 @@ class Busy(Exception):
     retry_after = 1
 
 
-@pytest.mark.in_ci("before_model_request-False-Refusal-prompt", "before_run-True-Busy-None")
+@pytest.mark.in_ci("before_run-False-Refusal", "before_model_request-True-Busy")
 @pytest.mark.parametrize("error", [Refusal, Busy])
 @pytest.mark.parametrize("is_first_listed", [False, True])
 @pytest.mark.parametrize(
@@ -524,7 +524,7 @@ def test_outside_an_activity_the_option_does_nothing():
     assert (len({asyncio.run(agent.run("hi")).run_id for _ in range(2)}), summaries) == (2, [0, 0])
 
 
-@pytest.mark.in_ci("tool-True-prompt", "model-False-None")
+@pytest.mark.in_ci("tool-True", "model-False")
 @pytest.mark.parametrize("is_added", [False, True])
 @pytest.mark.parametrize("failing", ["tool", "model"])
 def test_a_release_may_add_or_remove_the_option(is_added, failing):

@@ -167,7 +167,13 @@ class Operations:
         if isinstance(raiser, AbstractCapability):
             own = [each for each in self._pending if each.capability == raiser.id]
         kind = kind_of_error(error)
-        if isinstance(error, OSError | ModelAPIError) or kind == ErrorKind.LOST:
+        # A refusal that has passed through a library counts as lost, but this one is the capability's own.
+        is_refusal = (
+            own and hasattr(error, "retry_after") and not (error.__cause__ or error.__context__)
+        )
+        if isinstance(error, OSError | ModelAPIError) or (
+            kind == ErrorKind.LOST and not is_refusal
+        ):
             return
         if own or kind not in TEMPORARY:
             # Forgetting may reach a limit, so start with the latest operations, which are the likeliest causes.
