@@ -144,6 +144,13 @@ def name(value: object) -> str:
     return string
 
 
+def cursor(value: object) -> str:
+    """Check a position that an earlier response has named. It must fit into a URL."""
+    if len(string := text(value)) > 2 * NAME_LENGTH_MAX:
+        raise expected("the position that the previous page has named", value)
+    return string
+
+
 def key(value: object) -> str:
     """Check an id or name that the caller chooses: short, and without a slash."""
     string = text(value)
@@ -429,6 +436,7 @@ class Wire(NamedTuple):
 
 
 Name: TypeAlias = Annotated[str, Kind(name)]
+Cursor: TypeAlias = Annotated[str, Kind(cursor)]
 RunId: TypeAlias = Annotated[str, Kind(_check_run_id)]
 NewId: TypeAlias = Annotated[str, Kind(_check_new_id)]
 RequestId: TypeAlias = Annotated[str | None, REQUEST]

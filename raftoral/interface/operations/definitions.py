@@ -13,7 +13,15 @@ from raftoral.errors import CorruptionError
 from raftoral.interface.call_views import CallerView, CallWarningView
 from raftoral.interface.canary_views import ComparisonView
 from raftoral.interface.operations import arguments, responses
-from raftoral.interface.operations.arguments import Author, Kind, Name, Version, Wire, list_of
+from raftoral.interface.operations.arguments import (
+    Author,
+    Cursor,
+    Kind,
+    Name,
+    Version,
+    Wire,
+    list_of,
+)
 from raftoral.interface.operations.base import Operation
 from raftoral.interface.views import DefinitionView, HistoryBatch, WorkflowView
 from raftoral.interface.worker_views import WorkerCheckView
@@ -272,7 +280,7 @@ class LiveHistories(
     """
 
     name: Name
-    after: str = ""
+    after: Cursor = ""
     decrypt: bool = False
     exact = False
 
