@@ -126,6 +126,18 @@ def test_a_misspelt_required_key_does_not_select_a_smaller_member():
     assert found.is_misspelt
 
 
+def test_a_literal_of_one_member_is_no_tag():
+    """A validator may normalize it."""
+
+    class Full(TypedDict):
+        """It lacks the field."""
+
+        order: str
+
+    raw = {"order": "o", "kind": "SENT", "carier": "x"}
+    assert [each.is_misspelt for each in unknown_fields(raw, [Sent | Full], "x")] == [True]
+
+
 class Refund(pydantic.BaseModel):
     """Limits with and without validators."""
 
