@@ -369,6 +369,25 @@ def test_a_reading_that_led_to_an_error_is_forgotten(hook, error, is_first_liste
     assert (len(budget.done), len(other.done)) == (2, 1 + (hook == "after_model_request"))
 
 
+def test_an_error_without_a_delay_forgets_no_operation():
+    """Its outcome is unknown, so it is no refusal."""
+
+    class Lost(Exception):
+        """An API's error, whose class always has the attribute."""
+
+        status_code, retry_after = 503, None
+
+    async def before_model_request(self, ctx, request_context):
+        await self.echo("balance")
+        if is_first():
+            raise Lost
+        return request_context
+
+    budget = type("Budget", (Service,), {"before_model_request": before_model_request})()
+    assert output_of(Agent(Scripted("done"), capabilities=[stored(), budget])) == "done"
+    assert budget.done == ["balance"]
+
+
 @pytest.mark.parametrize("failing", ["tool", "model"])
 def test_the_message_of_an_operation_arrives_once(failing):
     """The stored call has it, whether it ran the operation or found it stored."""
