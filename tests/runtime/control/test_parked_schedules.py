@@ -102,7 +102,7 @@ def test_a_new_version_that_moves_a_parameter_is_refused(release, tmp_path):
     with pytest.raises(DefinitionRefused, match="allow RPY38 because"), moved():
         pass
     comment = "  # raftoral: allow RPY38 because all callers use names\n    "
-    linecache.clearcache()  # A new process would read the file anew.
+    linecache.clearcache()  # A new process would read the file again.
     slips._allowed_lines.cache_clear()
     with release("", 2, f"{comment}express: bool = False, ")() as node:
         assert max(each.version for each in node.definitions()) == 2
@@ -112,6 +112,6 @@ def test_a_keyword_only_parameter_has_no_position_to_lose(release):
     """No caller can have passed it by position."""
     with release("", 1, "*, ")():
         pass
-    linecache.clearcache()  # A new process would read the file anew.
+    linecache.clearcache()  # A new process would read the file again.
     with release("", 2, "express: bool = False, *, ")() as node:
         assert max(each.version for each in node.definitions()) == 2
