@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from datetime import UTC, datetime
@@ -184,14 +185,35 @@ def test_bulk_retry_leaves_children_out_unless_asked(client, capsys):
     client.start("outer", id="p")
     client.terminate(until(lambda: client.list(where='parent == "p"'))[0].id)
     client.wait("p")
+    where = 'id == "p" or status == "terminated"'
     for words, number in ((["--children"], "2 runs"), ([], "1 run")):
-        assert (
-            main(["bulk", "retry", "--where", 'id == "p" or parent == "p"', "--dry-run", *words])
-            == 0
-        )
+        assert main(["bulk", "retry", "--where", where, "--dry-run", *words]) == 0
         out = capsys.readouterr().out
         assert f"{number} to retry" in out
         assert ("1  left out: children" in out) == (not words)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("where", "retried", "left_out"),
+    [
+        ('workflow == "bill"', "01", {"cancelled", "terminated"}),
+        ('status != "completed" and error != "KeyError"', "1", {"cancelled", "terminated"}),
+        ('status in ["failed", "terminated"]', "013", set()),
+        ('error == "Cancelled"', "2", set()),
+        ('id == "3" or id < "3"', "013", {"cancelled"}),
+    ],
+)
+def test_bulk_retry_revives_a_stopped_run_only_if_the_filter_names_it(
+    client, capsys, where, retried, left_out
+):
+    """The runs 0 and 1 have failed."""
+    client.cancel("2")
+    client.terminate("3")
+    client.wait("2")
+    assert main(["bulk", "retry", "--where", where, "--yes"]) == 0
+    assert "".join(each for each in "0123" if client.show(each).generation) == retried
+    assert set(re.findall(r'filter by status == "(\w+)"', capsys.readouterr().out)) == left_out
 
 
 def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):
@@ -201,7 +223,7 @@ def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):
     monkeypatch.setattr(Client, "retry", lambda _, run_id, **__: order.append(run_id))
     for run_id in "425":
         client.terminate(run_id)
-    assert main(["bulk", "retry", "--where", "version > 0", "--yes"]) == 0
+    assert main(["bulk", "retry", "--where", 'status in ["failed", "terminated"]', "--yes"]) == 0
     ends = [client.show(each).ended_at for each in order]
     assert ends == sorted(ends)
     out, err = capsys.readouterr()

@@ -44,8 +44,9 @@ def measure(count=COUNT, seconds=SECONDS, *, only_loops=False):
         parked = sum(each.runs for each in client.count(where='status == "parked"'))
         yield _figure("looping runs that have parked", parked, "runs")
         if not only_loops:
-            yield _bulk(cluster, "terminate")
-            yield _bulk(cluster, "retry", "--version", "2")
+            looping = f'workflow == "{LOOPING}"'
+            yield _bulk(cluster, "terminate", looping)
+            yield _bulk(cluster, "retry", f'{looping} and status == "terminated"', "--version", "2")
             results = [client.wait(each, 60).result for each in ids]
             assert results == [ROWS] * count, results
             yield _figure("completed on the fix", len(results), "runs")
@@ -77,10 +78,10 @@ def _healthy_runs(cluster, client, seconds, label, terms=None):
     yield _figure(f"elections {label}", _terms(cluster) - terms, "")
 
 
-def _bulk(cluster, verb, *options):
-    """Apply a bulk command to the looping runs, and return its duration."""
+def _bulk(cluster, verb, where, *options):
+    """Apply a bulk command to the runs that match a filter, and return its duration."""
     command = [sys.executable, "-m", "raftoral", "bulk", verb, *options, "--yes"]
-    command += ["--where", f'workflow == "{LOOPING}"', "--node", cluster.members[0].url]
+    command += ["--where", where, "--node", cluster.members[0].url]
     started = time.monotonic()
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
