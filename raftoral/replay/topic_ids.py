@@ -114,7 +114,12 @@ def split_time(signal_id: str) -> tuple[str, int]:
 
 def delivered_id(hub: str, stored_id: str) -> str:
     """Return the id of an event in a mailbox, which may have the events of several keys."""
-    return DELIVERED + event_id(f"{hub}/{stored_id}")
+    return f"{origin_of(hub)}:{event_id(f'{hub}/{stored_id}')}"
+
+
+def origin_of(hub: str) -> str:
+    """Return what precedes the last colon in each `delivered_id` of a hub."""
+    return DELIVERED + event_id(hub)[:8]
 
 
 def keep_in(step: str) -> int:

@@ -696,3 +696,52 @@ async def test_a_completed_subscriber_is_forked_only_after_its_last_event():
             await node.fork("r", 1)
         await node.fork("r", 2, new_id="f")
         assert (await node.wait("f", 60)).result == 7
+
+
+@durable
+def inheriting(own: str, is_subscribed: bool = False) -> Flow[list[int]]:
+    """Inherit one key, and subscribe to ``own`` between two events."""
+    if not is_subscribed:
+        yield from Subscribe(FORKED, "k")
+        yield from ContinueAsNew(own, True)
+    first = yield from ReceiveSignal(FORKED)
+    yield from Subscribe(FORKED, own)
+    return [first, (yield from ReceiveSignal(FORKED))]
+
+
+@pytest.mark.parametrize(("own", "is_completed"), [("other", True), ("k", True), ("k", False)])
+@virtual
+async def test_a_subscription_of_its_own_does_not_hide_an_inherited_one(own, is_completed):
+    """The fork would wait for the first event for ever."""
+    async with virtual_node(Registry.of(inheriting, FORKED)) as node:
+        await node.publish(FORKED, "k", 1)
+        handle = await started(node, inheriting, own)
+        if is_completed:
+            await node.publish(FORKED, own, 2)
+            assert await handle.result("1m") == [1, 2]
+        with pytest.raises(UsageError, match="in an earlier generation"):
+            await node.fork("r", 1)
+
+
+@durable
+def moving_on(is_subscribed: bool = False) -> Flow[list[int]]:
+    """Leave an inherited key for another one."""
+    if not is_subscribed:
+        yield from Subscribe(FORKED, "k")
+        yield from ContinueAsNew(True)
+    first = yield from ReceiveSignal(FORKED)
+    yield from Unsubscribe(FORKED, "k")
+    yield from Subscribe(FORKED, "other")
+    return [first, (yield from ReceiveSignal(FORKED))]
+
+
+@virtual
+async def test_a_run_is_forked_after_it_has_left_its_inherited_key():
+    """So is its fork."""
+    async with virtual_node(Registry.of(moving_on, FORKED)) as node:
+        await node.publish(FORKED, "k", 1)
+        await node.publish(FORKED, "other", 2)
+        assert await node.run(moving_on, id="r") == [1, 2]
+        for source, new_id in (("r", "f"), ("f", "g")):
+            await node.fork(source, 4, new_id=new_id)
+            assert (await node.wait(new_id, 60)).result == [1, 2]
