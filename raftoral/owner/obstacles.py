@@ -56,7 +56,7 @@ class Rule(NamedTuple):
 TABLE: Final = {
     Kind.CORRUPTED_REPLAY: Rule((Handling.RELOAD,), is_secret=True),
     Kind.FAILED_REPLAY: Rule((Handling.HAND_OVER,), is_secret=True),
-    Kind.UNREADABLE_MESSAGE: Rule((Handling.HAND_OVER,), is_secret=True, ends_with_epoch=True),
+    Kind.UNREADABLE_MESSAGE: Rule((Handling.HAND_OVER,), ends_with_epoch=True),
     Kind.UNREGISTERED_WORKFLOW: Rule((Handling.HAND_OVER,)),
     Kind.DIFFERENT_CODE: Rule((Handling.HAND_OVER,)),
     Kind.INCOMPLETE_CODE: Rule((Handling.HAND_OVER_VERSION,)),

@@ -472,6 +472,34 @@ async def test_events_are_encrypted():
         await node.reaches(HUB, "completed", 90)
 
 
+class Colour(Enum):
+    """A type whose error quotes the value that it refuses."""
+
+    RED = "red"
+
+
+@durable
+def expects_colour() -> Flow[Colour]:
+    """Wait for a narrower type than the topic has."""
+    yield from Subscribe(NOTES, "k")
+    return (yield from ReceiveSignal("order.noted", Colour))
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@virtual
+async def test_an_unreadable_event_is_explained_under_encryption_without_its_value(is_encrypted):
+    """No node could derive that reason for a run without an owner."""
+    async with virtual_node(registry(), encryption=_key_ring() if is_encrypted else None) as node:
+        await started(node, expects_colour)
+        await node.publish(NOTES, "k", "a secret note")
+        reason = (await node.reaches("r", "parked")).reason
+        assert "`order.noted`" in reason
+        assert "widen the type" in reason
+        state = node.engine.host.groups[GroupId(1)].state
+        is_stored = any(b"a secret note" in data for _, data in state.scan(b""))
+        assert ("a secret note" in reason, is_stored) == (not is_encrypted, not is_encrypted)
+
+
 @virtual
 async def test_runs_and_keys_from_before_the_encryption_meet_later_ones():
     """Each subscriber gets each event in its own form. A restart with another `keep` continues the key's run."""
