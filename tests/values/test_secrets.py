@@ -3,15 +3,21 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Literal, TypedDict
 
 import pytest
 from pydantic import (
+    AfterValidator,
     BaseModel,
+    BeforeValidator,
+    PlainValidator,
     RootModel,
     Secret,
     SecretBytes,
     SecretStr,
+    SkipValidation,
+    WrapValidator,
+    create_model,
     field_serializer,
     model_validator,
 )
@@ -188,6 +194,87 @@ def test_data_that_cannot_be_a_secret_is_stored():
     """Its tag is that of another member, or a validator wraps it again and again."""
     assert EXACT_VALUES.encode_as(["page", RAW], tuple[Literal["connect"], Account] | list)
     assert EXACT_VALUES.encode_as({"a": 1}, dict | Envelope) == {"a": 1}
+
+
+class Boxed[T](TypedDict):
+    """Its key has the type that a subclass gives it."""
+
+    token: T
+
+
+def holder(kind):
+    """Return a model with a token of this type."""
+    return create_model("Holder", token=(kind, ...))
+
+
+def boxed(kind):
+    """Return a `TypedDict` with a token of this type."""
+
+    class Box(Boxed[kind]):
+        """It binds the type."""
+
+    return Box
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [
+        Annotated[SecretStr, PlainValidator(str)],
+        Annotated[SecretBytes, PlainValidator(str.encode)],
+        Annotated[Secret[str], WrapValidator(lambda value, _handler: value)],
+        Annotated[SecretStr, AfterValidator(SecretStr.get_secret_value)],
+        Annotated[SecretStr | None, PlainValidator(str)],
+        Annotated[SecretStr, BeforeValidator(lambda text: text[1:])],
+        SkipValidation[SecretStr],
+    ],
+)
+@pytest.mark.parametrize(
+    ("nest", "raw"),
+    [
+        (holder, RAW),
+        (lambda secret: holder(secret) | dict, RAW),
+        (lambda secret: holder(list[secret | int]), {"token": ["4711"]}),
+        (lambda secret: holder(Iterable[secret]), {"token": ["4711"]}),
+        (lambda secret: holder(dict[secret, int]), {"token": {"4711": 1}}),
+        (lambda secret: holder(boxed(secret)), {"token": RAW}),
+        (lambda secret: RootModel[secret], "4711"),
+    ],
+)
+def test_no_validator_makes_the_place_of_a_secret_public(secret, nest, raw):
+    """The declared type counts, whatever the validator returns."""
+    with pytest.raises(InvalidInput, match="in clear text") as refused:
+        EXACT_VALUES.encode_as(raw, nest(secret))
+    assert "4711" not in str(refused.value)
+
+
+def test_raw_data_is_refused_although_its_validator_drops_the_secret():
+    """The pattern cannot be stored, so the raw data would be."""
+
+    class Search(Account):
+        """It forgets its token."""
+
+        token: Annotated[SecretStr | None, AfterValidator(lambda _: None)]
+
+    with pytest.raises(InvalidInput, match="in clear text"):
+        EXACT_VALUES.encode_as({**RAW, "filter": "a+"}, Search)
+
+
+@pytest.mark.parametrize(
+    ("kind", "raw"),
+    [
+        (SecretStr | None, None),
+        (str | SecretStr, "text"),
+        (SecretStr | float, 1),
+        (Literal["none"] | SecretStr, "none"),
+        (SecretStr | Vault, {}),
+        (list[str] | list[SecretStr], ["text"]),
+    ],
+)
+def test_another_type_of_the_same_place_is_stored(kind, raw):
+    """That holds for raw data that is stored as it came, too."""
+    model = create_model("Holder", __base__=Account, other=(kind, ...))
+    for given in ({"other": raw}, {"other": raw, "filter": "a+"}):
+        assert "other" in EXACT_VALUES.encode_as(given, model)
 
 
 @dataclass
