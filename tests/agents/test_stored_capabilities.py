@@ -21,6 +21,7 @@ from pydantic_ai.capabilities import (
     Hooks,
     durable_operation,
 )
+from pydantic_ai.exceptions import ModelAPIError, ModelHTTPError
 from pydantic_ai.external_events import resolve_external_event
 from pydantic_ai.messages import CustomEvent, ModelMessage
 from pydantic_ai.models.test import TestModel
@@ -367,6 +368,50 @@ def test_a_reading_that_led_to_an_error_is_forgotten(hook, error, is_first_liste
     assert output_of(Agent(model, tools=[nothing], capabilities=listed), attempts=2) == "done"
     # A rejected response takes all operations of its request with it.
     assert (len(budget.done), len(other.done)) == (2, 1 + (hook == "after_model_request"))
+
+
+@pytest.mark.in_ci(4)
+@pytest.mark.parametrize(
+    ("caught", "raised", "readings"),
+    [
+        (KeyError("plan"), Busy, 2),
+        (Busy(), Refusal, 2),
+        (ModelHTTPError(429, "summarizer"), Busy, 1),
+        (ConnectionResetError(), Busy, 1),
+        (Busy(), Busy, 2),
+        (FileNotFoundError(), Busy, 2),
+        (KeyError("plan"), Refusal, 2),
+        (ModelAPIError("summarizer", "no connection"), Busy, 1),
+        (ModelHTTPError(503, "summarizer"), Refusal, 1),
+        (ConnectionRefusedError(), Busy, 1),
+    ],
+)
+@pytest.mark.parametrize("is_cause", [False, True])
+def test_a_refusal_in_a_handler_forgets_its_reading_unless_an_outage_caused_it(
+    caught, raised, readings, is_cause
+):
+    """No request and no tool is repeated."""
+
+    def fail():
+        raise copy(caught)
+
+    async def before_model_request(self, ctx, request_context):
+        if ctx.run_step == 2 and await self.echo("balance") and is_first():
+            try:
+                fail()
+            except Exception as error:
+                if is_cause:
+                    raise raised from error
+                raise raised  # noqa: B904
+        return request_context
+
+    async def pay():
+        budget.done.append("pay")
+
+    budget = type("Budget", (Service,), {"before_model_request": before_model_request})()
+    model = Scripted(["pay"], "done")
+    assert output_of(Agent(model, tools=[pay], capabilities=[stored(), budget])) == "done"
+    assert (budget.done, len(model.requests)) == (["pay", *["balance"] * readings], 2)
 
 
 def test_an_error_without_a_delay_forgets_no_operation():

@@ -36,9 +36,10 @@ from raftoral.agents.digests import digest_arguments
 from raftoral.agents.turn import entered
 from raftoral.errors import LimitExceeded
 from raftoral.replay.activity.context import current
-from raftoral.replay.errors import outcomes
 from raftoral.replay.errors.error_kinds import TEMPORARY, ErrorKind, kinds_of
 from raftoral.replay.errors.failures import kind_of_failure, to_stored_failure
+from raftoral.replay.errors.outcomes import only_asks_for_retry
+from raftoral.replay.errors.tracebacks import causes_of
 from raftoral.replay.history import is_inside
 from raftoral.runtime.remembering import remember
 
@@ -169,8 +170,8 @@ class Operations:
             own = [each for each in self._pending if each.capability == raiser.id]
         kind = kind_of_error(error)
         # A refusal that has passed through a library counts as lost, but this one is the capability's own.
-        is_plain = not (error.__cause__ or error.__context__ or outcomes.declared_outcome(error))
-        is_refusal = own and is_plain and outcomes.asks_for_retry(error, "")
+        is_of_model = any(isinstance(each, ModelAPIError) for each in causes_of(error))
+        is_refusal = own and only_asks_for_retry(error) and not is_of_model
         if isinstance(error, OSError | ModelAPIError) or (
             kind == ErrorKind.LOST and not is_refusal
         ):
