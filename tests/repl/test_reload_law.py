@@ -199,3 +199,46 @@ def test_a_result_of_another_type_is_the_first_difference():
     session.run.test = None  # Like a recorded run, which does not follow the edit of the mock.
     assert "which was ActivityEnded" in typed(session, "reload")
     assert not session.run.root.is_parked
+
+
+PRICED = """record Quote { cents: int, fee: int = 3 }
+activity quote(n: int) -> Quote idempotent
+workflow price version 1 (n: int, tip: int = 1) -> int {
+  compute offer = quote(n)
+  return offer.cents + offer.fee + tip
+}
+test "adds" for price { given (n: 2) mock quote returns Quote(cents: 10) }
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("old", "new", "result"),
+    [
+        ("tip: int = 1", "tip: int = 2", 15),
+        ("fee: int = 3", "fee: int = 5", 16),
+        ("cents: 10", "cents: 20", 24),
+    ],
+)
+def test_forks_and_marks_outlast_another_run_of_the_test(old, new, result):
+    """A default is part of the test's input or of its mock. The earlier run becomes a fork."""
+
+    def result_of(command):
+        typed(session, command)
+        return session.run.root.trace.events[-1].value
+
+    Path("price.rwf").write_text(PRICED)
+    session = opened("price.rwf")
+    name = session.run.root.name
+    typed(session, "mark here")
+    assert result_of("edit offer result = Quote(cents: 100)") == 104
+    typed(session, f"fork {name}")
+    Path("price.rwf").write_text(PRICED.replace(old, new))
+    assert result_of("reload") == result
+    assert all(each in typed(session, "forks") for each in ("fork1", "fork2"))
+    assert (result_of("fork fork1"), result_of("fork fork2")) == (104, 14)
+    assert (result_of(f"fork {name}"), result_of("goto 'here")) == (result, 14)
+    assert (result_of("edit offer result = Quote(cents: 0)"), session.run.root.name) == (4, "fork3")
+    typed(session, "fork fork1")
+    typed(session, "reload")
+    assert (session.run.root.name, session.run.root.trace.problem) == ("fork1", [])
