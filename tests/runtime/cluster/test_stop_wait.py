@@ -116,6 +116,21 @@ async def test_the_only_node_executes_other_runs_while_it_waits():
     assert took == pytest.approx(139, abs=1.5)
 
 
+@pytest.mark.parametrize(("kind", "after"), [("bill", 3), ("ship", 20)])
+@run
+async def test_a_step_that_a_stopping_node_does_not_start_is_not_shown_as_running(kind, after):
+    """It is due during the grace period, or later and has the slow activity."""
+    async with virtual_node(REGISTRY) as node:
+        await node.start(job, "ship", "slow", 100, id="slow")
+        await node.start(job, kind, "next", 1, after, id="next")
+        await asyncio.sleep(1)
+        stop = asyncio.create_task(node.engine.wind_down())
+        await asyncio.sleep(after + 1)
+        shown = [(await node.show(each)).attempts[0].waits_for for each in ("slow", "next")]
+        await stop
+    assert shown == ["", "node that can run it"]
+
+
 @durable
 def leased():
     """Renew a lease beside a slow step."""

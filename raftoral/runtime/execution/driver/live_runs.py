@@ -6,6 +6,7 @@ from collections import Counter
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from raftoral.replay.waits import ComputeWait
 from raftoral.runtime.execution.driver.step_counts import attempt_states
 from raftoral.runtime.execution.remote.backlogs import SlotPermit
 from raftoral.runtime.execution.remote.sessions import RemoteJob
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.ids import NodeId, RunId
+    from raftoral.runtime.execution.driver.driver import CachedRun
     from raftoral.runtime.execution.driver.executor import Executor
     from raftoral.runtime.execution.driver.step_counts import AttemptState, PendingStep
 
@@ -34,9 +36,9 @@ def attempts(
 
 
 def waits_for(executor: Executor, run_id: RunId, path: str) -> str:
-    """Return `Attempt.waits_for` for a step that this node is attempting, or what one that it cannot run needs."""
+    """Return `Attempt.waits_for` for a step that this node is attempting, or what one that it does not start needs."""
     cached = executor.cached.get(run_id)
-    if cached is not None and cached.core.is_unrunnable(path):
+    if cached is not None and (cached.core.is_unrunnable(path) or _is_left(cached, path)):
         return "node that can run it"
     slot_permit = None if cached is None else cached.permits.get(path)
     if isinstance(slot_permit, SlotPermit) and not (
@@ -45,6 +47,15 @@ def waits_for(executor: Executor, run_id: RunId, path: str) -> str:
         return "worker"
     attempt = None if cached is None else cached.attempts.get(path)
     return "" if attempt is None else attempt.waits_for
+
+
+def _is_left(cached: CachedRun, path: str) -> bool:
+    """Return whether this node leaves a step's next attempt to the next owner, because it is stopping or leaving."""
+    core = cached.core
+    wait = core.replay.waits.get(path) if core.replay and core.is_owner else None
+    if not isinstance(wait, ComputeWait) or wait.is_held or core.is_in_flight(path):
+        return False
+    return core.held or wait.effect.call.activity in core.held_activities
 
 
 def taker_of(executor: Executor, run_id: RunId, path: str) -> str:
