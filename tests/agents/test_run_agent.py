@@ -1,6 +1,7 @@
 """`RunAgent`: an agent waits for people and for steps, and neither a wait nor a release repeats a request or a tool."""
 
 import asyncio
+import inspect
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Annotated, Any
@@ -25,6 +26,7 @@ from raftoral import (
     Approval,
     Compute,
     Decision,
+    Parallel,
     Registry,
     Saga,
     Sleep,
@@ -122,6 +124,18 @@ def test_a_wait_reads_as_a_wait():
     lines = [describe(each, PYTHON) for each in Desk(["pay"]).start().events()]
     assert any(each.endswith("waits for pay") for each in lines)
     assert not any("AgentWaits" in each or "fail" in each.lower() for each in lines)
+
+
+@pytest.mark.parametrize("is_branch", [False, True])
+def test_a_wait_has_the_line_of_the_workflow(is_branch):
+    """So does that of an agent which is a whole branch."""
+    world = Desk(["pay"]).start(
+        lambda step: Parallel("all", agent=RunAgent(step)) if is_branch else RunAgent(step)
+    )
+    lines, first = inspect.getsourcelines(Desk.start)
+    line = next(n for n, text in enumerate(lines, first) if "yield from" in text)
+    (waits,) = world.waits(notation=PYTHON)
+    assert f"line {line})" in waits
 
 
 def test_the_model_reads_a_denial_and_a_timeout():
