@@ -58,7 +58,7 @@ class Desk:
         self.model, self.paid, self.prompt = Scripted(*script, read_out), [], "go"
         self.tools = [Tool(self.pay, requires_approval=True), self.look]
         self.capability = Durable(by="deps", **options)
-        self.deps = 1
+        self.deps, self.options = 1, {}
 
     async def pay(self, cents: int = 5) -> str:
         """Pay under the key of the call."""
@@ -73,7 +73,7 @@ class Desk:
     async def work(self):
         """Run the agent."""
         agent = Agent(self.model, name="desk", tools=self.tools, capabilities=[self.capability])
-        return (await agent.run(self.prompt, deps=self.deps)).output
+        return (await agent.run(self.prompt, deps=self.deps, **self.options)).output
 
     def start(self, wrap=RunAgent, activities=()):
         """Start a run of the effect that ``wrap`` makes of the step, and return its world."""
@@ -136,6 +136,18 @@ def test_a_wait_has_the_line_of_the_workflow(is_branch):
     line = next(n for n, text in enumerate(lines, first) if "yield from" in text)
     (waits,) = world.waits(notation=PYTHON)
     assert f"line {line})" in waits
+
+
+def test_an_edit_during_a_wait_is_no_reason_to_warn(caplog):
+    """Other deps still suggest that the id names other work."""
+    desk = Desk(["pay"], ["pay"])
+    desk.start()
+    desk.prompt, desk.options = "new", {"instructions": "Be brief."}
+    desk.decide()
+    assert "differ" not in caplog.text
+    desk.options = {"user_id": "eve"}
+    desk.decide()
+    assert "differ: user_id." in caplog.text
 
 
 def test_the_model_reads_a_denial_and_a_timeout():
