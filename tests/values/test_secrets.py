@@ -121,6 +121,22 @@ def test_a_secret_that_could_be_stored_is_refused_too(kind):
         EXACT_VALUES.encode_as({"token": "4711"}, kind)
 
 
+def test_a_serializer_reveals_a_secret_inside_a_text_too():
+    """A short one may be there by chance."""
+
+    class Header(BaseModel):
+        """It is dumped as it is sent."""
+
+        token: Annotated[SecretStr, BeforeValidator(lambda text: text.removeprefix("Bearer "))]
+
+        @field_serializer("token")
+        def _reveal(self, token):
+            return f"Bearer {token.get_secret_value()}"
+
+    with pytest.raises(InvalidInput, match="in clear text"):
+        EXACT_VALUES.encode_as({"token": "47114711"}, Header)
+
+
 def test_data_for_the_other_member_of_a_union_is_stored():
     """It gives the model no secret."""
     assert EXACT_VALUES.encode_as({"name": "x"}, Revealing | dict) == {"name": "x"}
