@@ -23,7 +23,7 @@ from pydantic import (
 )
 from pydantic_core import core_schema
 
-from raftoral import InvalidInput, ReceiveSignal, Registry, WorkflowFailed, durable
+from raftoral import InvalidInput, ReceiveSignal, Registry, WorkflowFailed, durable, register_type
 from raftoral.convert import EXACT_VALUES
 from raftoral.replay.calls.packing import result_bytes
 from raftoral.testing import World
@@ -351,46 +351,41 @@ def test_a_field_type_that_is_made_like_a_secret_is_one():
         result_bytes("log_in", log_in, {"token": "4711"})
 
 
-class Named:
-    """A field type that is stored as its text."""
+def test_a_registered_reference_is_not_asked_for_its_secret():
+    """A holder that computes its secret looks the same, so only the application can tell them apart."""
 
-    def __init__(self, text):
-        self.text = text
+    class Token:
+        """A field type that is stored as its text."""
 
-    def __eq__(self, other):
-        return self.text == other.text
+        def __init__(self, text):
+            self.text = text
 
-    __hash__ = None
+        def __eq__(self, other):
+            return self.text == other.text
 
-    @classmethod
-    def __get_pydantic_core_schema__(cls, _source, _handler):
-        return core_schema.no_info_plain_validator_function(
-            lambda value: value if isinstance(value, cls) else cls(value),
-            serialization=core_schema.plain_serializer_function_ser_schema(lambda it: it.text),
-        )
+        __hash__ = None
 
+        def get_secret_value(self):
+            """Return the text."""
+            return self.text.strip()
 
-def test_a_reference_with_a_schema_is_never_asked_for_its_secret():
-    """A class that only returns its attribute holds the secret itself."""
+        @classmethod
+        def __get_pydantic_core_schema__(cls, _source, _handler):
+            return core_schema.no_info_plain_validator_function(
+                lambda value: value if isinstance(value, cls) else cls(value),
+                serialization=core_schema.plain_serializer_function_ser_schema(lambda it: it.text),
+            )
 
-    class Reference(Named):
+    class Reference(Token):
         """Its text is a name."""
 
         def get_secret_value(self):
             """Stand for a request to the vault."""
             pytest.fail(f"{self.text} was read from the vault")
 
-    class Token(Named):
-        """Its text is the secret."""
-
-        def get_secret_value(self):
-            """Return the text."""
-            return self.text
-
-    model = holder(Reference)
-    for value in ({"token": "db"}, model(token="db")):
-        stored = EXACT_VALUES.encode_as(value, model)
-        assert EXACT_VALUES.read(stored, model).token.text == "db"
-    assert EXACT_VALUES.encode_as({"token": "db"}, model | dict) == {"token": "db"}
     with pytest.raises(InvalidInput, match="`Token` would be stored in clear text"):
         EXACT_VALUES.encode_as(RAW, holder(Token))
+    register_type(Reference, str, lambda it: it.text, Reference)
+    model = holder(Reference)
+    for value in ({"token": "db"}, model(token="db")):
+        assert EXACT_VALUES.read(EXACT_VALUES.encode_as(value, model), model).token.text == "db"
