@@ -2,7 +2,8 @@
 
 A run has a *mailbox* for each name of a signal or an update. The *rivals* of a timer are the waits for a message in
 the other branches of a race around it. A message that reaches the log first wins against the timer, so a due timer
-waits for its *backlog*: the messages that were in the log when it became due.
+waits for its *backlog*: the messages that were in the log when it became due. The time limit of a callback
+counts as a timer.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 from raftoral.machines.records import park_kinds
 from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner import mailboxes, restored_timers
+from raftoral.owner.decisions import due_time, is_overdue
 from raftoral.owner.obstacles import Obstacle
-from raftoral.replay.waits import SignalWait, TimerWait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -36,13 +36,9 @@ NOT_REDELIVERED: Final = Obstacle(
 
 
 def due_timers(core: OwnerState, replay: Replay, paths: Iterable[str]) -> dict[str, int]:
-    """Return when those of the waits were due that are sleeps, or receives with a timeout."""
-    waits, now = map(replay.waits.get, paths), core.now()
-    return {
-        wait.path: wait.due
-        for wait in waits
-        if isinstance(wait, TimerWait | SignalWait) and wait.due and wait.due <= now
-    }
+    """Return when those of the waits were due that are sleeps, or receives or callbacks with a timeout."""
+    waits = filter(None, map(replay.waits.get, paths))
+    return {wait.path: due_time(wait, core) for wait in waits if is_overdue(wait, core)}
 
 
 def is_blocked(

@@ -6,7 +6,9 @@ from itertools import count
 from unittest.mock import patch
 
 from raftoral import (
+    Approval,
     BlockingNode,
+    Callback,
     Flow,
     Parallel,
     Race,
@@ -14,6 +16,7 @@ from raftoral import (
     Registry,
     Sleep,
     SleepUntil,
+    WorkflowFailed,
     durable,
     scope,
 )
@@ -46,6 +49,27 @@ def _note(order, effect):
 
 
 @durable
+def ask(kind: str) -> Flow[str]:
+    """Race the signal against a short time limit of an approval or a callback, and then sleep."""
+    won = yield from Race("answer", go=GO, asked=_answer(kind))
+    yield from Sleep("1ms")
+    return won.name
+
+
+def _answer(kind):
+    if kind == "approval":
+        return (yield from Approval("boss", 1).timeout("1ms"))
+    callback = Callback("reply")
+    pending = yield from (
+        callback.timeout("1ms") if kind == "callback" else callback.heartbeat("1ms")
+    )
+    try:
+        return (yield from pending.wait())
+    except WorkflowFailed:
+        return None
+
+
+@durable
 def collect(ends: datetime) -> Flow[list[str]]:
     """Return the signals that come before a date."""
     bids = []
@@ -69,7 +93,7 @@ KINDS = ("timeout", "race", "zero", "beside")
 
 def node_of(databases, **options):
     """Return a node with the workflows above."""
-    registry = Registry(workflows=[wait, collect, nap], databases=databases)
+    registry = Registry(workflows=[wait, ask, collect, nap], databases=databases)
     return BlockingNode(registry, listen="127.0.0.1:0", groups=1, **{"data": ":memory:"} | options)
 
 

@@ -8,14 +8,15 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from raftoral import InvalidInput, cli, formats
+from raftoral import Decision, InvalidInput, cli, formats
+from raftoral.owner import decisions
 from raftoral.replay.history import TimerStarted, is_kind
 from raftoral.runtime import engine
 from raftoral.runtime.transactions import outbox_questions, redelivery
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import audit, other_clusters, outbox, relay
 from tests.frameworks import deadlines
-from tests.frameworks.deadlines import frozen_timers, nap, node_of, wait
+from tests.frameworks.deadlines import ask, frozen_timers, nap, node_of, wait
 from tests.frameworks.urls import new_url
 from tests.restoring import restore, restore_open
 from tests.waiting import until
@@ -250,6 +251,49 @@ def test_a_run_parks_before_its_timer_in_a_long_outage(shop, tmp_path, monkeypat
         shop.is_cut_off = False
         until(lambda: all(node.show(each).status == "completed" for each in ids[3:]))
         assert [node.show(each).result for each in ids[3:]] == ["in time", None]
+
+
+def test_the_limit_of_an_approval_or_a_callback_waits_for_the_outbox(shop, tmp_path, monkeypatch):
+    """It parks its run as a timer does. A decision or a direct signal ends that, also for the next sleep."""
+    monkeypatch.setattr(outbox_questions, "CHECK_EVERY_S", 0.01)
+    kinds = "approval", "callback", "heartbeat"
+    others = "decided", "direct", "resumed", "silent"
+    shop.is_cut_off = True
+    for kind in kinds:
+        shop.send(kind, "go", "in time")
+    with node_of([shop.sql], data=tmp_path / "data") as node:
+        for run_id in (*kinds, *others):
+            node.start(ask, run_id if run_id in kinds else "approval", id=run_id)
+        until(lambda: all(is_parked(node, each) for each in (*kinds, *others)))
+        node.decide(node.show("decided").approvals[0].id, Decision(True))
+        node.signal("direct", "go", "direct")
+        node.resume("resumed")
+        until(lambda: all(node.show(each).ended for each in others[:3]))
+        shop.is_cut_off = False
+        until(lambda: all(node.show(each).ended for each in (*kinds, *others)))
+        assert [node.show(each).result for each in kinds] == ["go"] * 3
+        assert [node.show(each).result for each in others] == ["asked", "go", "asked", "asked"]
+
+
+def test_a_restored_approval_times_out_only_after_the_outbox_is_read(shop, tmp_path, monkeypatch):
+    """The lost cluster has delivered the signal."""
+    monkeypatch.setattr(redelivery, "WAIT_S", 0.05)
+    monkeypatch.setattr(relay, "REACTION_S", 0)
+    with monkeypatch.context() as frozen, node_of([shop.sql], data=tmp_path / "lost") as node:
+        frozen.setattr(decisions, "_decide_callback", lambda *_: decisions.Later())
+        node.start(ask, "approval", id="a")
+        until(node.approvals)
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+        shop.send("a", "go", "lost")
+        shop.states()
+    shop.query("update raftoral_outbox set created_at = 1")
+    restore_open(tmp_path / "backup", tmp_path / "restored")
+    shop.is_cut_off = True
+    with node_of([shop.sql], data=tmp_path / "restored") as node:
+        until(lambda: is_parked(node, "a"))
+        assert "the restore has lost" in node.show("a").reason
+        shop.is_cut_off = False
+        until(lambda: node.show("a").result == "go")
 
 
 def test_a_restored_run_parks_before_any_timer_until_its_outbox_is_read(

@@ -145,7 +145,9 @@ class RestoredPaths:
         paths = [
             wait.path
             for wait in waits
-            if isinstance(wait, TimerWait) or (isinstance(wait, SignalWait) and wait.effect.outbox)
+            if isinstance(wait, TimerWait)
+            or (isinstance(wait, SignalWait) and wait.effect.outbox)
+            or (isinstance(wait, CallbackWait) and (wait.due or wait.beat) and not wait.abandoned)
         ]
         if self._redelivery.is_overdue:
             timers = outbox_timers.due_timers(cached.core, replay, paths)

@@ -10,6 +10,7 @@ from uuid import UUID
 import pytest
 
 from raftoral import (
+    Approval,
     Compute,
     ContinueAsNew,
     DefinitionRefused,
@@ -97,6 +98,14 @@ def racing() -> Flow[str]:
     return (
         yield from Race("first", event=ReceiveSignal(MOVES, outbox=False), late=Sleep("5s"))
     ).name
+
+
+@durable
+def approving() -> Flow[str]:
+    """Race an event against an approval with a timeout."""
+    yield from Subscribe(MOVES, "k")
+    approval = Approval("boss", 1).timeout("5s")
+    return (yield from Race("first", event=ReceiveSignal(MOVES), late=approval)).name
 
 
 @durable
@@ -263,7 +272,8 @@ async def test_a_refused_event_leaves_its_id_free():
 
 
 @pytest.mark.parametrize(
-    ("workflow", "right"), [(ship, [1, 2]), (racing, "event"), (until_date, [1, 2])]
+    ("workflow", "right"),
+    [(ship, [1, 2]), (racing, "event"), (approving, "event"), (until_date, [1, 2])],
 )
 @virtual
 async def test_a_committed_event_beats_a_timeout_however_late_it_arrives(
