@@ -370,16 +370,20 @@ def test_a_reading_that_led_to_an_error_is_forgotten(hook, error, is_first_liste
     assert (len(budget.done), len(other.done)) == (2, 1 + (hook == "after_model_request"))
 
 
+class VendorTimeoutError(Exception):
+    """An outage that only the application's class reports."""
+
+
 @pytest.mark.in_ci(4)
 @pytest.mark.parametrize(
     ("caught", "raised", "readings"),
     [
         (KeyError("plan"), Busy, 2),
-        (Busy(), Refusal, 2),
+        (VendorTimeoutError(), Busy, 1),
         (ModelHTTPError(429, "summarizer"), Busy, 1),
         (ConnectionResetError(), Busy, 1),
         (Busy(), Busy, 2),
-        (FileNotFoundError(), Busy, 2),
+        (FileNotFoundError(), Busy, 1),
         (KeyError("plan"), Refusal, 2),
         (ModelAPIError("summarizer", "no connection"), Busy, 1),
         (ModelHTTPError(503, "summarizer"), Refusal, 1),

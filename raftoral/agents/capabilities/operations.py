@@ -36,9 +36,9 @@ from raftoral.agents.digests import digest_arguments
 from raftoral.agents.turn import entered
 from raftoral.errors import LimitExceeded
 from raftoral.replay.activity.context import current
+from raftoral.replay.errors import outcomes
 from raftoral.replay.errors.error_kinds import TEMPORARY, ErrorKind, kinds_of
 from raftoral.replay.errors.failures import kind_of_failure, to_stored_failure
-from raftoral.replay.errors.outcomes import only_asks_for_retry
 from raftoral.replay.errors.tracebacks import causes_of
 from raftoral.replay.history import is_inside
 from raftoral.runtime.remembering import remember
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
 
 LISTENER_WAIT_S: Final = 5.0
+_OUTAGES: Final = (OSError, ModelAPIError)
 
 running: ContextVar[Operations | None] = ContextVar("operations", default=None)
 """The `Operations` of the innermost agent run that has any. None where operations are not stored."""
@@ -170,11 +171,9 @@ class Operations:
             own = [each for each in self._pending if each.capability == raiser.id]
         kind = kind_of_error(error)
         # A refusal that has passed through a library counts as lost, but this one is the capability's own.
-        is_of_model = any(isinstance(each, ModelAPIError) for each in causes_of(error))
-        is_refusal = own and only_asks_for_retry(error) and not is_of_model
-        if isinstance(error, OSError | ModelAPIError) or (
-            kind == ErrorKind.LOST and not is_refusal
-        ):
+        asks_for_retry = outcomes.asks_for_retry(error, "") and not outcomes.declared_outcome(error)
+        is_refusal = own and asks_for_retry and not any(map(_is_outage, causes_of(error)[1:]))
+        if isinstance(error, _OUTAGES) or (kind == ErrorKind.LOST and not is_refusal):
             return
         if own or kind not in TEMPORARY:
             # Forgetting may reach a limit, so start with the latest operations, which are the likeliest causes.
@@ -196,6 +195,12 @@ def storing_in(operations: Operations | None) -> Iterator[None]:
 def kind_of_error(error: Exception) -> str:
     """Return the `ErrorKind` of an error for a step that does not declare it."""
     return kinds_of(error, kind_of_failure(to_stored_failure(error, explained=True)))[0]
+
+
+def _is_outage(error: BaseException) -> bool:
+    if isinstance(error, _OUTAGES):
+        return True
+    return isinstance(error, Exception) and kind_of_error(error) == ErrorKind.LOST
 
 
 def _numbers(_memory: object) -> Counter[tuple[str, str]]:
