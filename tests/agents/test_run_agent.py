@@ -150,6 +150,31 @@ def test_an_edit_during_a_wait_is_no_reason_to_warn(caplog):
     assert "differ: user_id." in caplog.text
 
 
+def test_an_answer_to_another_agent_does_not_silence_the_warning(caplog):
+    """The second agent of the step gets another prompt under the same id."""
+    desk, prompts = Desk(["pay"]), ["ticket A", "ticket B"]
+    pay, model = desk.work, Scripted(["look"], read_out)
+
+    async def work():
+        await pay()
+        agent = Agent(model, name="mailer", tools=[desk.look], capabilities=[Durable(by="deps")])
+        await agent.run(prompts.pop(0), deps=7)
+        if prompts:
+            raise ConnectionResetError
+        return "sent"
+
+    desk.work = work
+    desk.start()
+    desk.decide()
+    assert "differ: messages" in caplog.text
+
+
+def test_an_agent_that_asks_nothing_counts_as_yielded(caplog):
+    """The scheduler sees only its step."""
+    assert Desk(["look"]).start().result()
+    assert "never yielded" not in caplog.text
+
+
 def test_the_model_reads_a_denial_and_a_timeout():
     """The tool does not run."""
     desk = Desk(["pay"])
