@@ -10,6 +10,7 @@ from textwrap import indent
 import pytest
 
 from raftoral import Registry, activity
+from raftoral.errors import UsageError
 from raftoral.replay import history as h
 from raftoral.runtime.history.rhx import with_below, write_rhx
 from raftoral.testing import rwf
@@ -242,3 +243,30 @@ def test_forks_and_marks_outlast_another_run_of_the_test(old, new, result):
     typed(session, "fork fork1")
     typed(session, "reload")
     assert (session.run.root.name, session.run.root.trace.problem) == ("fork1", [])
+
+
+SHIPPED = """activity label() -> string idempotent
+workflow ship version 1 () -> string {
+  compute text = label()
+  return text
+}
+workflow order version 1 () -> string {
+  call parcel = ship()
+  return parcel
+}
+test "ships" for order { mock ship returns "mocked" }
+"""
+
+
+@pytest.mark.long
+def test_the_earlier_run_of_a_test_gets_no_child_of_the_new_one():
+    """Its child was mocked."""
+    Path("order.rwf").write_text(SHIPPED)
+    session = opened("order.rwf")
+    typed(session, "mark here")
+    Path("order.rwf").write_text(SHIPPED.replace('ship returns "mocked"', 'label returns "real"'))
+    for command in ("reload", "fork fork1"):
+        typed(session, command)
+    (path,) = session.run.root.trace.child_stops
+    with pytest.raises(UsageError, match="it is mocked"):
+        session.child((), path)
