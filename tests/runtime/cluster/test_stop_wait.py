@@ -131,6 +131,21 @@ async def test_a_step_that_a_stopping_node_does_not_start_is_not_shown_as_runnin
     assert shown == ["", "node that can run it"]
 
 
+@run
+async def test_the_step_of_a_paused_run_does_not_wait_for_a_node():
+    """No node would start it."""
+    async with virtual_node(REGISTRY) as node:
+        await node.start(job, "ship", "slow", 100, id="slow")
+        await node.start(job, "ship", "next", 1, 3, id="next")
+        await asyncio.sleep(1)
+        stop = asyncio.create_task(node.engine.wind_down())
+        await asyncio.sleep(3)
+        await node.pause("next")
+        shown = [each.waits_for for each in (await node.show("next")).attempts]
+        await stop
+    assert shown == [""]
+
+
 @durable
 def leased():
     """Renew a lease beside a slow step."""

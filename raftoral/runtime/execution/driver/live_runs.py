@@ -35,10 +35,12 @@ def attempts(
     return executor.evicted[run_id].attempts if steps else ()
 
 
-def waits_for(executor: Executor, run_id: RunId, path: str) -> str:
+def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = True) -> str:
     """Return `Attempt.waits_for` for a step that this node is attempting, or what one that it does not start needs."""
     cached = executor.cached.get(run_id)
-    if cached is not None and (cached.core.is_unrunnable(path) or _is_left(cached, path)):
+    if cached is not None and (
+        cached.core.is_unrunnable(path) or (is_due and _is_left(cached, path))
+    ):
         return "node that can run it"
     slot_permit = None if cached is None else cached.permits.get(path)
     if isinstance(slot_permit, SlotPermit) and not (
