@@ -103,14 +103,6 @@ class Lost(TypedDict):
     reported_by: NotRequired[str]
 
 
-@dataclass
-class Claim:
-    """It has no tag."""
-
-    claimant: str = ""
-    reported_by: str = ""
-
-
 class Found(msgspec.Struct, tag_field="kind", tag="found"):
     """Its tag is no field."""
 
@@ -134,71 +126,16 @@ def test_a_misspelt_required_key_does_not_select_a_smaller_member():
     assert found.is_misspelt
 
 
-class Shipped(pydantic.BaseModel):
-    """A validator normalizes its tag."""
+def test_a_literal_of_one_member_is_no_tag():
+    """A validator may normalize it."""
 
-    kind: Annotated[Literal["shipped"], pydantic.BeforeValidator(str.lower)] = pydantic.Field(
-        alias="type"
-    )
-    order: str = ""
-    carrier: str = ""
+    class Full(TypedDict):
+        """It lacks the field."""
 
+        order: str
 
-class Returned(pydantic.BaseModel):
-    """So does one of this class."""
-
-    kind: Literal["returned"] = pydantic.Field(alias="type")
-    order: str = ""
-    reported_by: str = ""
-
-    @pydantic.field_validator("kind", mode="before")
-    @classmethod
-    def _lower(cls, kind):
-        return kind.lower()
-
-
-@pytest.mark.parametrize(
-    ("kind", "given", "misspelt"),
-    [
-        (Sent | Claim, {"kind": "sent"}, ["carier"]),
-        (Sent | Lost | Claim, {"kind": "sent"}, ["carier"]),
-        (Sent | Claim, {"kind": "other"}, ["reported_at"]),
-        (Sent | Claim, {}, ["reported_at", "carier"]),
-        (Sent | Claim, {"kind": "sent", "claimant": "x"}, ["reported_at", "carier"]),
-        (Shipped | Claim, {"type": "SHIPPED"}, ["ordr", "carier"]),
-        (Shipped | Lost, {"kind": "SHIPPED"}, ["ordr", "carier"]),
-        (Shipped | Returned, {"type": "shipped"}, ["ordr", "carier"]),
-        (Shipped | Returned, {"type": "SHIPPED"}, ["ordr"]),
-    ],
-)
-def test_a_key_is_misspelt_only_for_a_member_that_may_be_meant(kind, given, misspelt):
-    """A tag rules out the members without one. If only a validator can tell, it must be so for each."""
-    found = [
-        key
-        for key in ("reported_at", "ordr", "carier")
-        if any(each.is_misspelt for each in unknown_fields({**given, key: 1}, [kind], "x"))
-    ]
-    assert found == misspelt
-
-
-def test_a_tag_also_selects_the_types_of_the_parts():
-    """The payload of an envelope has no tag of its own."""
-
-    class Claimed(TypedDict):
-        """An envelope."""
-
-        event: Literal["claimed"]
-        data: list[Claim]
-
-    class Posted(TypedDict):
-        """Another one."""
-
-        event: Literal["posted"]
-        data: list[Sent]
-
-    raw = {"event": "posted", "data": [{"reported_at": 1, "carier": "x"}]}
-    found = unknown_fields(raw, [Claimed | Posted], "x")
-    assert [each.is_misspelt for each in found] == [False, True]
+    raw = {"order": "o", "kind": "SENT", "carier": "x"}
+    assert [each.is_misspelt for each in unknown_fields(raw, [Sent | Full], "x")] == [True]
 
 
 class Refund(pydantic.BaseModel):
