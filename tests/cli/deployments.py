@@ -12,9 +12,8 @@ from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
-from urllib.error import URLError
-from urllib.request import urlopen
 
+import httpx2
 import yaml
 
 from raftoral.security.certificates import create_authority, issue
@@ -151,8 +150,9 @@ class Here:
         """Wait until a node is ready."""
         until = time.monotonic() + 60
         while time.monotonic() < until:
-            with suppress(URLError, OSError), urlopen(f"{self.url(machine)}/readyz"):
-                return
+            with suppress(httpx2.TransportError):
+                if httpx2.get(f"{self.url(machine)}/readyz", trust_env=False).is_success:
+                    return
             time.sleep(0.05)
         raise AssertionError(f"{machine.host} is not ready")
 
