@@ -182,7 +182,7 @@ def test_a_subclass_of_a_generic_typed_dict_is_accepted(app):
 
     assert "first" not in resolve(Names).missing
     assert resolve(Numbers) == (
-        {"items": Any, "bills": Any},
+        {"items": list[Batch.__type_params__[0]], "bills": Any},
         {"bills": "name 'Undefined' is not defined"},
     )
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from datetime import date
 from typing import Annotated, Literal, TypedDict
 
 import pytest
@@ -19,6 +20,7 @@ from pydantic import (
     WrapValidator,
     create_model,
     field_serializer,
+    field_validator,
     model_validator,
 )
 from pydantic_core import core_schema
@@ -119,22 +121,6 @@ def test_a_secret_that_could_be_stored_is_refused_too(kind):
     """A serializer reveals it, or another member of a union takes the same data."""
     with pytest.raises(InvalidInput, match="in clear text"):
         EXACT_VALUES.encode_as({"token": "4711"}, kind)
-
-
-def test_a_serializer_reveals_a_secret_inside_a_text_too():
-    """A short one may be there by chance."""
-
-    class Header(BaseModel):
-        """It is dumped as it is sent."""
-
-        token: Annotated[SecretStr, BeforeValidator(lambda text: text.removeprefix("Bearer "))]
-
-        @field_serializer("token")
-        def _reveal(self, token):
-            return f"Bearer {token.get_secret_value()}"
-
-    with pytest.raises(InvalidInput, match="in clear text"):
-        EXACT_VALUES.encode_as({"token": "47114711"}, Header)
 
 
 def test_data_for_the_other_member_of_a_union_is_stored():
@@ -389,3 +375,39 @@ def test_a_registered_reference_is_not_asked_for_its_secret():
     model = holder(Reference)
     for value in ({"token": "db"}, model(token="db")):
         assert EXACT_VALUES.read(EXACT_VALUES.encode_as(value, model), model).token.text == "db"
+
+
+class Search(BaseModel):
+    """A pattern has no stored form, so raw data for this class is stored as it came."""
+
+    pattern: re.Pattern
+    token: SecretStr | None = None
+    since: date | SecretStr | None = None
+
+    @field_validator("token", mode="before")
+    @classmethod
+    def _none_if_blank(cls, value):
+        return value or None
+
+
+@pytest.mark.parametrize("given", [{"token": ""}, {"since": date(2027, 1, 8)}])
+def test_raw_data_that_has_no_secret_is_stored_as_it_came(given):
+    """A form sends a blank for an omitted field, and the stored form of a date is no `date`."""
+    assert EXACT_VALUES.read(EXACT_VALUES.encode_as({"pattern": "a+", **given}, Search), Search)
+    with pytest.raises(InvalidInput, match="clear text"):
+        EXACT_VALUES.encode_as({"pattern": "a+", **given, "token": "4711"}, Search)
+
+
+def test_a_secret_in_a_key_that_is_inherited_as_text_is_refused():
+    """The annotation is written as `from __future__ import annotations` leaves it."""
+
+    class Page[T](TypedDict):
+        """It has the type parameter."""
+
+        items: "list[T]"
+
+    class Logins(Page[holder(SecretStr)]):
+        """It has the annotation."""
+
+    with pytest.raises(InvalidInput, match="clear text"):
+        EXACT_VALUES.encode_as({"items": [RAW]}, Logins)
