@@ -57,7 +57,7 @@ def enrol(customer):
     yield from ReceiveSignal("on", unattended=True)
     yield from Compute("two", keep, replace(customer, name=kept.name * 2))
 
-@durable(version=1)
+@durable("trial", version=1, since=1)
 def trial(customer: Customer) -> Flow[str]:
     yield from ReceiveSignal("on")
     yield from ForEach("checks", "xy", lambda text: mail("check", text), limit=2)
