@@ -9,10 +9,11 @@ from tests.frameworks.django_tasks import follow_guide
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 TASKS = """
-import threading, time
+import logging, threading, time
 from concurrent.futures import ThreadPoolExecutor
 from raftoral.runtime.execution.threads import is_exiting
 
+logging.getLogger("django.tasks").setLevel("WARNING")  # With DEBUG, Django prints each change of state.
 started = threading.Event()
 
 @task
