@@ -138,6 +138,14 @@ def on_attempt_failed(txn: Transaction, run: Run, path: str) -> Run:
     return summarized(txn, run)
 
 
+def on_checked_again(txn: Transaction, run: Run, hold: Hold) -> Run:
+    """Give a step its record back, unlisted, if ``hold`` had replaced it and its saga now retries it."""
+    if not (hold.in_doubt and hold.path.endswith(OUTCOME)):
+        return run
+    _put(txn, run, hold._replace(path=_subject(hold.path), has_ended=True, is_checked=True))
+    return summarized(txn, run)
+
+
 def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded) -> Run:
     """Remove the record of a step whose outcome is now known, and otherwise keep it as ended."""
     for path in dict.fromkeys((event.path, _subject(event.path))):

@@ -64,6 +64,8 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     resolved = run = held_runs.lift(context, run)
     if hold is not None:
         resolved = held_steps.remove(context.txn, run, hold)
+        if command.verdict == "again" and context.supports("rechecked_steps"):
+            resolved = held_steps.on_checked_again(context.txn, resolved, hold)
     elif restored_runs.is_parked(run):
         resolved = lifecycle.without_fault(context, run)
     may_raise = command.verdict == "again" and context.supports("event:resolve.capacity")
