@@ -382,7 +382,7 @@ class VendorTimeoutError(Exception):
         (VendorTimeoutError(), Busy, 1),
         (ModelHTTPError(429, "summarizer"), Busy, 1),
         (ConnectionResetError(), Busy, 1),
-        (Busy(), Busy, 2),
+        (Busy(), Busy, 1),
         (FileNotFoundError(), Busy, 1),
         (KeyError("plan"), Refusal, 2),
         (ModelAPIError("summarizer", "no connection"), Busy, 1),

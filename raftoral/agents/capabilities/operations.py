@@ -198,9 +198,10 @@ def kind_of_error(error: Exception) -> str:
 
 
 def _is_outage(error: BaseException) -> bool:
+    """Return whether the cause of a capability's error says that a service is down or busy."""
     if isinstance(error, _OUTAGES):
         return True
-    return isinstance(error, Exception) and kind_of_error(error) == ErrorKind.LOST
+    return isinstance(error, Exception) and kind_of_error(error) in (ErrorKind.LOST, *TEMPORARY)
 
 
 def _numbers(_memory: object) -> Counter[tuple[str, str]]:
