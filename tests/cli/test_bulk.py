@@ -213,7 +213,22 @@ def test_bulk_retry_revives_a_stopped_run_only_if_the_filter_names_it(
     client.wait("2")
     assert main(["bulk", "retry", "--where", where, "--yes"]) == 0
     assert "".join(each for each in "0123" if client.show(each).generation) == retried
-    assert set(re.findall(r'filter by status == "(\w+)"', capsys.readouterr().out)) == left_out
+    assert set(re.findall(r"children were (\w+)", capsys.readouterr().out)) == left_out
+
+
+@pytest.mark.long
+def test_bulk_retry_does_not_revive_a_stopped_child_through_its_parent(client, capsys):
+    """The parent's status is failed. The printed advice selects it."""
+    client.deploy(f"{TEXT} workflow outer version 1 () {{ call bill(9) }}")
+    client.start("outer", id="p")
+    client.terminate(until(lambda: client.list(where='parent == "p"'))[0].id)
+    client.wait("p")
+    where = 'workflow == "outer" and status == "failed"'
+    assert main(["bulk", "retry", "--where", where, "--yes"]) == 0
+    assert client.show("p").generation == 0
+    advice = re.search("add `(.*)` to the filter", capsys.readouterr().out)[1]
+    assert main(["bulk", "retry", "--where", f"{where} {advice}", "--yes"]) == 0
+    assert client.show("p").generation == 1
 
 
 def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):
