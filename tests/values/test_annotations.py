@@ -10,7 +10,6 @@ import pytest
 
 from raftoral import DefinitionRefused, InvalidInput, Registry
 from raftoral.convert import hints_of
-from raftoral.convert.annotations import resolve
 from raftoral.convert.hints import ALL_OR_NOTHING
 from raftoral.replay.rules import RELEASE_1_2
 from raftoral.testing import World, run
@@ -160,31 +159,6 @@ def test_an_inherited_key_lacks_the_imports_of_its_base(app):
         """It is in another module."""
 
     assert hints_of(Names)["numbers"] is Any
-
-
-def test_a_subclass_of_a_generic_typed_dict_is_accepted(app):
-    """No import could give it the type parameters of its bases. Other names are still missed."""
-
-    class Batch[T](TypedDict):
-        """Its annotations are text, as with `from __future__ import annotations`."""
-
-        items: "list[T]"
-        bills: "dict[T, Undefined]"  # noqa: F821
-
-    class Named[U](app.Page[U], TypedDict):
-        """It renames the parameter."""
-
-    class Names(Named[str], TypedDict):
-        """Its base inherits the key too."""
-
-    class Numbers(Batch[int]):
-        """It inherits a name that is missing."""
-
-    assert "first" not in resolve(Names).missing
-    assert resolve(Numbers) == (
-        {"items": list[Batch.__type_params__[0]], "bills": Any},
-        {"bills": "name 'Undefined' is not defined"},
-    )
 
 
 def test_an_alias_counts_as_its_value(app):

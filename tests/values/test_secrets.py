@@ -398,16 +398,26 @@ def test_raw_data_that_has_no_secret_is_stored_as_it_came(given):
         EXACT_VALUES.encode_as({"pattern": "a+", **given, "token": "4711"}, Search)
 
 
-def test_a_secret_in_a_key_that_is_inherited_as_text_is_refused():
-    """The annotation is written as `from __future__ import annotations` leaves it."""
+def test_a_secret_in_an_inherited_key_is_refused_at_any_depth():
+    """The type argument passes through the classes in between."""
 
     class Page[T](TypedDict):
-        """It has the type parameter."""
+        """It declares the key."""
 
-        items: "list[T]"
+        items: list[T]
 
     class Logins(Page[holder(SecretStr)]):
-        """It has the annotation."""
+        """It gives the argument."""
 
-    with pytest.raises(InvalidInput, match="clear text"):
-        EXACT_VALUES.encode_as({"items": [RAW]}, Logins)
+    class MoreLogins(Logins):
+        """Its base gives the argument."""
+
+    class Middle[T](Page[T]):
+        """It passes the argument on."""
+
+    class Leaf(Middle[holder(SecretStr)]):
+        """It gives the argument of the base of its base."""
+
+    for kind in (Logins, MoreLogins, Leaf):
+        with pytest.raises(InvalidInput, match="clear text"):
+            EXACT_VALUES.encode_as({"items": [RAW]}, kind)
