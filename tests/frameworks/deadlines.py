@@ -70,6 +70,14 @@ def _answer(kind):
 
 
 @durable
+def outrun() -> Flow[str]:
+    """Let an approval whose limit has passed lose to another approval, and then sleep."""
+    won = yield from Race("answer", go=GO, asked=_answer("approval"), other=Approval("other", 2))
+    yield from Sleep("1ms")
+    return won.name
+
+
+@durable
 def collect(ends: datetime) -> Flow[list[str]]:
     """Return the signals that come before a date."""
     bids = []
@@ -93,7 +101,7 @@ KINDS = ("timeout", "race", "zero", "beside")
 
 def node_of(databases, **options):
     """Return a node with the workflows above."""
-    registry = Registry(workflows=[wait, ask, collect, nap], databases=databases)
+    registry = Registry(workflows=[wait, ask, outrun, collect, nap], databases=databases)
     return BlockingNode(registry, listen="127.0.0.1:0", groups=1, **{"data": ":memory:"} | options)
 
 

@@ -275,6 +275,20 @@ def test_the_limit_of_an_approval_or_a_callback_waits_for_the_outbox(shop, tmp_p
         assert [node.show(each).result for each in others] == ["asked", "go", "asked", "asked"]
 
 
+def test_a_limit_that_has_lost_its_race_holds_up_no_later_sleep(shop, tmp_path, monkeypatch):
+    """The abandoned approval is still among the run's waits when the run is resumed."""
+    monkeypatch.setattr(outbox_questions, "CHECK_EVERY_S", 0.01)
+    shop.is_cut_off = True
+    with node_of([shop.sql], data=tmp_path / "data") as node:
+        node.start(deadlines.outrun, id="r")
+        until(lambda: is_parked(node, "r"))
+        other = next(each for each in node.show("r").approvals if each.request == 2)
+        node.pause("r")
+        node.decide(other.id, Decision(True))
+        node.resume("r")
+        until(lambda: node.show("r").result == "other")
+
+
 def test_a_restored_approval_times_out_only_after_the_outbox_is_read(shop, tmp_path, monkeypatch):
     """The lost cluster has delivered the signal."""
     monkeypatch.setattr(redelivery, "WAIT_S", 0.05)
