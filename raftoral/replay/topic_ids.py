@@ -117,6 +117,11 @@ def delivered_id(hub: str, stored_id: str) -> str:
     return f"{origin_of(hub)}:{event_id(f'{hub}/{stored_id}')}"
 
 
+def is_delivered_id(signal_id: str) -> bool:
+    """Return whether a signal's id is a `delivered_id`. A sender's own id may have the same prefix."""
+    return re.fullmatch(f"{DELIVERED}[0-9a-f]{{8}}:[0-9a-f]{{32}}", signal_id) is not None
+
+
 def origin_of(hub: str) -> str:
     """Return what precedes the last colon in each `delivered_id` of a hub."""
     return DELIVERED + event_id(hub)[:8]

@@ -757,7 +757,7 @@ async def test_a_subscription_of_its_own_does_not_hide_an_inherited_one(own, is_
         if is_completed:
             await node.publish(FORKED, own, 2)
             assert await handle.result("1m") == [1, 2]
-        with pytest.raises(UsageError, match="in an earlier generation"):
+        with pytest.raises(UsageError, match="of an earlier subscription"):
             await node.fork("r", 1)
 
 
@@ -783,3 +783,26 @@ async def test_a_run_is_forked_after_it_has_left_its_inherited_key():
         for source, new_id in (("r", "f"), ("f", "g")):
             await node.fork(source, 4, new_id=new_id)
             assert (await node.wait(new_id, 60)).result == [1, 2]
+
+
+@durable
+def draining() -> Flow[list[int]]:
+    """Read an event after leaving its key, and then a signal."""
+    yield from Subscribe(FORKED, "k")
+    yield from Unsubscribe(FORKED, "k")
+    return [(yield from ReceiveSignal(FORKED)), (yield from ReceiveSignal("go", int))]
+
+
+@virtual
+async def test_a_fork_is_refused_until_the_last_event_of_a_key_that_it_has_left():
+    """A signal whose id looks like an event's does not count."""
+    async with virtual_node(Registry.of(draining, FORKED)) as node:
+        await node.publish(FORKED, "k", 1)
+        handle = await started(node, draining)
+        await node.signal("r", "go", 2, id="topic:orders:17")
+        assert await handle.result("1m") == [1, 2]
+        with pytest.raises(UsageError, match="Fork it after that event"):
+            await node.fork("r", 5)
+        await node.fork("r", 6, new_id="f")
+        await node.signal("f", "go", 3)
+        assert (await node.wait("f", 60)).result == [1, 3]
