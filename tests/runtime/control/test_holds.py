@@ -447,6 +447,27 @@ async def test_a_cancelled_saga_awaits_the_verdict_on_a_step_that_it_may_not_rep
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("how", ["undo", "keyed undo"])
+@virtual
+async def test_a_step_whose_check_is_terminated_is_listed_and_undone_only_once(how):
+    """The saga repeats the step after a verdict, or because it is idempotent."""
+    async with serving(card="lost") as node:
+        await node.start(pay, how, id="r")
+        await state(node)
+        FAULTS["card"] = "slow" if how == "undo" else "down"
+        await node.cancel("r")
+        if how == "undo":
+            await state(node)
+            await node.resolve("r", "undo/card#outcome", "again")
+        await asyncio.sleep(2)
+        await node.terminate("r")
+        (hold,) = (await node.show("r")).holds
+        await node.resolve("r", hold.path, "done")
+        with pytest.raises(UsageError, match="done by hand"):
+            await node.retry("r")
+
+
+@pytest.mark.long
 @virtual
 async def test_nobody_is_told_to_undo_what_a_saga_will_compensate():
     """The run is cancelled during an outage. It needs no verdict while its saga retries the step."""
