@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import date
-from typing import Annotated, Literal, TypedDict
+from typing import Annotated, Generic, Literal, TypedDict, TypeVar
 
 import pytest
 from pydantic import (
@@ -396,6 +396,29 @@ def test_raw_data_that_has_no_secret_is_stored_as_it_came(given):
     assert EXACT_VALUES.read(EXACT_VALUES.encode_as({"pattern": "a+", **given}, Search), Search)
     with pytest.raises(InvalidInput, match="clear text"):
         EXACT_VALUES.encode_as({"pattern": "a+", **given, "token": "4711"}, Search)
+
+
+def test_the_bases_of_a_typed_dict_do_not_share_their_type_arguments():
+    """Both use one type variable."""
+    shared = TypeVar("shared")
+
+    class Token(TypedDict, Generic[shared]):
+        """It gets the secret."""
+
+        token: shared
+
+    class Note(TypedDict, Generic[shared]):
+        """It gets text."""
+
+        note: shared
+
+    class Login(Token[SecretStr | None], Note[str]):
+        """It has both."""
+
+    given = {"token": None, "note": "a"}
+    assert EXACT_VALUES.encode_as(given, Login) == given
+    with pytest.raises(InvalidInput, match="clear text"):
+        EXACT_VALUES.encode_as({**given, "token": "4711"}, Login)
 
 
 def test_a_secret_in_an_inherited_key_is_refused_at_any_depth():
