@@ -213,7 +213,7 @@ def test_bulk_retry_revives_a_stopped_run_only_if_the_filter_names_it(
     client.wait("2")
     assert main(["bulk", "retry", "--where", where, "--yes"]) == 0
     assert "".join(each for each in "0123" if client.show(each).generation) == retried
-    assert set(re.findall(r"children were (\w+)", capsys.readouterr().out)) == left_out
+    assert set(re.findall(r"error is (\w+)", capsys.readouterr().out.lower())) == left_out
 
 
 @pytest.mark.long
