@@ -180,11 +180,6 @@ def on_skipped(txn: Transaction, run: Run, path: str) -> Run:
 def on_run_ended(txn: Transaction, run: Run, *, keeps_compensations: bool) -> Run:
     """End the steps that are still held, and list those again that were being checked."""
     for hold in [each for each in of_run(txn, run) if each.is_checked or not each.has_ended]:
-        if keeps_compensations and hold.is_checked:
-            # Under this name, a verdict that the step was undone by hand keeps a retry from undoing it again.
-            txn.delete(_key(run, hold))
-            _end(txn, run, hold._replace(path=UNDO + hold.path + OUTCOME), in_doubt=True)
-            continue
         _end(txn, run, hold, in_doubt=hold.in_doubt)
         if keeps_compensations and not hold.in_doubt and hold.path.startswith(UNDO):
             _put(txn, run, hold._replace(has_ended=True))

@@ -8,9 +8,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.machines import keyspace
+from raftoral.machines.records import runs
 from raftoral.machines.retry.steps import path_of
 from raftoral.machines.retry.truncation import compensation_results
-from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.history import decode
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,10 +27,17 @@ if TYPE_CHECKING:
 
 
 def record(context: CommandContext, run: Run, hold: Hold) -> None:
-    """Store the verdict, if it is about a compensation of the run's current steps."""
-    is_current_compensation = hold.path.startswith(UNDO) and hold.keys == run.key_generation
-    if is_current_compensation and context.supports("failed_compensations"):
+    """Store the verdict, if it is about a current step that its saga was to undo."""
+    if hold.keys != run.key_generation or not context.supports("failed_compensations"):
+        return
+    if hold.path.startswith(UNDO) or _was_being_checked(context.txn, run, hold.path):
         context.txn.put(keyspace.undone_by_hand_key(run.id, hold.path.removeprefix(UNDO)), b"")
+
+
+def _was_being_checked(reader: Reader, run: Run, path: str) -> bool:
+    """Return whether a run has ended while its saga was finding out the outcome of a step."""
+    events = () if run.live else map(decode, runs.history(reader, run.id))
+    return any(path_of(each) == UNDO + path + OUTCOME for each in events)
 
 
 def steps(reader: Reader, run_id: RunId) -> list[str]:
