@@ -11,6 +11,7 @@ from pydantic import (
     AfterValidator,
     BaseModel,
     BeforeValidator,
+    Field,
     PlainValidator,
     RootModel,
     Secret,
@@ -427,7 +428,7 @@ def test_a_secret_in_an_inherited_key_is_refused_at_any_depth():
     class Page[T](TypedDict):
         """It declares the key."""
 
-        items: list[T]
+        items: Annotated[list[T], Field(max_length=100)]
 
     class Logins(Page[holder(SecretStr)]):
         """It gives the argument."""
