@@ -38,11 +38,12 @@ SENDS = [
         "got = yield from within(RunRef($R).result(), '$T')",
     ),
 ]
+SIGNAL = (
+    "await note as x$N timeout $T got = x$N.n",
+    "got = yield from ReceiveSignal('note', int).timeout('$T')",
+)
 RECEIVES = [
-    (
-        "await note as x$N timeout $T got = x$N.n",
-        "got = yield from ReceiveSignal('note', int).timeout('$T')",
-    ),
+    SIGNAL,
     (
         "race { on add as x$N answer even(x$N.n) { got = x$N.n } after $T {} }",
         "got = yield from within(Update('add', int, even), '$T')",
@@ -54,12 +55,15 @@ RECEIVES = [
 ]
 RARE = [
     ("cancel $R", "yield from RunRef($R).cancel()"),
-    ('send other($R).note("text")', "yield from RunRef($R).signal('note', 'text')"),
-    ("compute x$N = job.work($N) got = x$N", "got = yield from Compute('x$N', 'job.work', $N)"),
+    (
+        'try { send other($R).note("text") } catch InvalidInput as x$N { got = x$N.name }',
+        "yield from RunRef($R).signal('note', 'text').raises(InvalidInput)",
+    ),
+    ("compute x$N = job.work($N) got = x$N", "got = yield from Compute('x$N', work, $N)"),
 ]
 CALL = (
-    "call x$N = $W() timeout $T got = x$N",
-    "got = yield from within(CallWorkflow('x$N', $W), '$T')",
+    "call x$N = $W() timeout $T best_effort got = x$N",
+    "got = yield from within(CallWorkflow('x$N', $W).best_effort(), '$T')",
 )
 START = "start $R = $W() close $C", "$R = yield from StartWorkflow('$R', $W).on_close('$C')"
 ENDS = [
@@ -72,6 +76,8 @@ STEP = (
     "yield from Sleep('$T')\ntry:\n    $S\nexcept WorkflowFailed as error:\n"
     "    got = error.name\nyield from Log(f'$N {got}')",
 )
+# In Python, the timeout of a signal raises nothing, and a handler for it is refused.
+SIGNAL_STEP = STEP[0], "yield from Sleep('$T')\n$S\nyield from Log(f'$N {got}')"
 WORKFLOW = (
     """
 workflow $W version 1 (again: bool = true) -> json {
@@ -104,17 +110,18 @@ $S
 )
 HEAD = (
     """
-activity job.work(n: int) -> int timeout 1m idempotent
+error Declined
+activity job.work(n: int) -> int timeout 1m idempotent raises Declined
 workflow other version 1 () takes { signal note(n: string) }
 fn even(n: int) -> int { require n % 2 == 0 else "odd" return n }
 """,
     """
 from raftoral import (
-    CallWorkflow, Compute, ContinueAsNew, Log, Race, ReceiveSignal, RunRef, Saga, Sleep,
-    StartWorkflow, ThisRun, Update, WorkflowFailed, activity, durable,
+    CallWorkflow, Compute, ContinueAsNew, InvalidInput, Log, Race, ReceiveSignal, RunRef, Saga,
+    Sleep, StartWorkflow, ThisRun, Update, WorkflowFailed, activity, durable,
 )
 
-@activity("job.work")
+@activity("job.work", raises="Declined")
 def work(n=0):
     return n
 
@@ -124,7 +131,8 @@ def even(n):
     return n
 
 def within(step, limit):
-    return str((yield from Race(None, step=step, limit=Sleep(limit))))
+    winner = yield from Race(None, step=step, limit=Sleep(limit))
+    return f"{winner.name} {winner.value!r}"
 
 def undone(target, n, limit):
     yield from within(target.update("add", n).compensate(target.signal("note", -n)), limit)
@@ -161,7 +169,8 @@ def source_of(rng, language):
         for _ in range(rng.randint(2, 6)):
             step = rng.choice(SENDS * 2 + RECEIVES * 4 + RARE + [CALL] * (depth < 2))
             name, target = (NAMES[depth + 1], "") if step is CALL else rng.choice(targets)
-            lines.append(_fill(STEP[language], S=step[language], N=next(numbers), W=name, R=target))
+            frame = (SIGNAL_STEP if step is SIGNAL else STEP)[language]
+            lines.append(_fill(frame, S=step[language], N=next(numbers), W=name, R=target))
         lines += [_fill(STEP[language], S="got = got", N=next(numbers)), rng.choice(ENDS)[language]]
         text += _fill(WORKFLOW[language], W=NAMES[depth], S=indent("\n".join(lines), "    "))
     first, *rest = text.split("$T")
