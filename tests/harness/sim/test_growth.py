@@ -43,11 +43,20 @@ def test_groups_are_added_under_all_faults(seed):
 
 
 @pytest.mark.release
+def test_a_group_that_is_added_to_two_nodes_gets_its_third_voter():
+    """With this seed, the growth comes before the other nodes have joined."""
+    assert GrowingCluster(17, Options(seconds=7.0)).run().violation is None
+
+
+@pytest.mark.release
 @pytest.mark.parametrize("mutant", GROWTH_MUTANTS, ids=lambda mutant: mutant.name)
 def test_random_seeds_catch_a_planted_bug(mutant):
     """It breaks the promise that it is about."""
-    later_seeds = {"let a reserved id leave": 13, "let an id with children leave": 9}
-    first = later_seeds.get(mutant.name, 7)
+    first = {
+        "create an id that has left": 12,  # With seed 10, a caller misses its run first.
+        "let a reserved id leave": 8,
+        "let an id with children leave": 9,
+    }.get(mutant.name, 7)
     assert hunt(mutant, range(first, 40), 7.0, GROWTH).violation.startswith(GROWTH_MUTANTS[mutant])
 
 

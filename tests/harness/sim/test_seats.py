@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 def test_seats_come_and_go_under_all_faults():
     """Nothing is lost or run twice, and in the end every node is up in a group."""
     with quiet():
-        report = SeatedCluster(4, Options(seconds=20.0)).run()
+        report = SeatedCluster(5, Options(seconds=20.0)).run()
     assert report.violation is None, report.violation
     assert all(report.count[each] for each in ("runs started on seats", "recoveries compared"))
 

@@ -46,6 +46,7 @@ class GrowingCluster(SeatedCluster):
     def __init__(self, seed, options) -> None:
         self.counts = COUNTS[seed // 3 % len(COUNTS)]
         self.sealed = self.counts[0]
+        self._joined = set()
         self.execution = tuple(map(GroupId, range(1, self.sealed + 1)))
         nodes = options.nodes or 4 + (seed % 5 == 0)
         super().__init__(seed, replace(options, nodes=nodes, clients=0))
@@ -112,6 +113,8 @@ class GrowingCluster(SeatedCluster):
         """Check added groups like all others."""
         super().note(taken)
         match taken:
+            case commands.AddNode(name=name):
+                self._joined.add(name)
             case commands.Sealed(count) if count > self.sealed:
                 self.sealed = count
                 self.count["growths under faults"] += self.clients_go_on
@@ -120,6 +123,8 @@ class GrowingCluster(SeatedCluster):
                     self.execution += (group,)
                     self.gids.append(group)
                     self.floors[group] = Index(0)
+                    if len(self._joined) < commands.REPLICAS:
+                        self.short.add(group)
 
     def _trouble(self) -> str | None:
         if self.sealed < self.counts[-1]:

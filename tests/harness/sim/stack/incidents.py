@@ -19,6 +19,7 @@ from tests.harness.sim.soak import Layer
 from tests.harness.sim.stack.callers import ANSWERS
 from tests.harness.sim.stack.cluster import StackCluster
 from tests.harness.sim.stack.process import StackProcess
+from tests.harness.sim.stack.verdicts import TidyResolver
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -78,6 +79,7 @@ class Incident(StackCluster):
         super().__init__(seed, replace(options, clients=1, faults=CALM, seconds=END_S))
         self.kinds = {*kinds} or {FAULTS[seed % len(FAULTS)], self.random.choice(FAULTS)}
         self.clients[0].pause = 2.0  # A light load is enough here.
+        self.resolver = TidyResolver(self)
         self.sync_seconds: dict[NodeId, float] = {}
         self._started_at: dict[str, float] = {}
         """The faults that are in effect."""

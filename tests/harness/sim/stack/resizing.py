@@ -41,6 +41,8 @@ class ResizingCluster(MovingCluster):
     def __init__(self, seed: int, options: Options) -> None:
         super().__init__(seed, options)
         self._lost: list[SimNode] = []
+        self.short: set[GroupId] = set()
+        """The groups that were added before three nodes had joined, until they have three voters."""
         if self.random.random() < self.resize_probability:
             self.events.after(3.0, self._resize)
 
@@ -66,7 +68,7 @@ class ResizingCluster(MovingCluster):
             self.count["groups shrunk" if taken.out else "groups grown"] += 1
 
     def _voters(self, gid: GroupId) -> tuple[NodeId, ...]:
-        """Return the newest voters that any member has applied; all groups start with three or more."""
+        """Return the newest voters that any member has applied."""
         conf = self.checkers.newest_membership(gid)
         return (conf or self._any_member(gid).raw.conf).voters
 
@@ -74,7 +76,11 @@ class ResizingCluster(MovingCluster):
         super()._compare()
         for gid in self.execution:
             conf = self.checkers.newest_membership(gid)
-            if conf is not None and len(conf.voters) < commands.REPLICAS:
+            if conf is None:
+                continue
+            if len(conf.voters) >= commands.REPLICAS:
+                self.short.discard(gid)
+            elif gid not in self.short:
                 self.checkers.fail(KEEPS_VOTERS, f"group {gid} has {conf.voters}")
 
     def _trouble(self) -> str | None:

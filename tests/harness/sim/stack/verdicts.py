@@ -1,6 +1,7 @@
 """The operator who resolves held steps, while the faults go on.
 
 A step that is ``at_most_once`` is looked up in the journal, so its verdict is true. Any other is attempted again.
+A step that has ended in doubt blocks nothing, so only a `TidyResolver` closes its entry.
 """
 
 from __future__ import annotations
@@ -62,3 +63,22 @@ class Resolver:
             self._cluster.count["late verdicts refused"] += 1
         elif isinstance(result, Exception) and not isinstance(result, Unavailable | RunEnded):
             self._cluster.checkers.fail(ANSWERS, f"the verdict on {run_id} got {result!r}")
+
+
+class TidyResolver(Resolver):
+    """Also closes the entries of steps that have ended in doubt, of which `raftoral doctor` warns until then."""
+
+    async def _resolve(self, run_id, engine) -> bool:
+        if not await super()._resolve(run_id, engine):
+            return False
+        calls, journal = Calls(engine), self._cluster.journal
+        view = await calls.show(run_id)
+        for hold in [each for each in view.holds if each.ended]:
+            key = f"{run_id}/{view.generation}/{hold.path}"
+            has_worked = key in journal.results or journal.attempts[key]
+            try:
+                await calls.resolve(run_id, hold.path, "done" if has_worked else "fail")
+            except UsageError as error:
+                if "has no held step" not in str(error):  # Another look has closed it.
+                    raise
+        return not view.holds
