@@ -482,8 +482,8 @@ def _ignore_running_jobs(right):
 
 
 def _release_when_given(right):
-    def start(self, job, refuse):
-        right(self, job, refuse)
+    def start(self, job):
+        right(self, job)
         if job.permit is not None:
             job.permit.release()
             job.attempt.permit.permit = None
