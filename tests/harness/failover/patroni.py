@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -101,14 +102,16 @@ class Patroni:
         }
 
     def _spawn(self, name, *command):
-        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(self._folder / "packages")}
+        packages = f"{self._folder / 'packages'}{os.pathsep}{sysconfig.get_path('purelib')}"
+        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": packages}
         with (self._folder / f"{name}.log").open("a") as log:
             self._processes[name] = subprocess.Popen(
                 command, stdout=log, stderr=log, env=environment, **self._as
             )
 
     def _start_member(self, name):
-        self._spawn(name, sys.executable, "-m", "patroni", f"{name}.yml")
+        # The environment's link to Python may lead through a home that the servers' user cannot enter.
+        self._spawn(name, Path(sys.executable).resolve(), "-m", "patroni", f"{name}.yml")
 
     def _postmaster(self, name):
         """Return the id of a member's server, which runs in a session of its own; None if it is down."""
