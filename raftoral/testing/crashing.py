@@ -22,6 +22,7 @@ from raftoral.replay.checking.divergence import compare, explain, render
 from raftoral.replay.checking.steps import recorded_steps
 from raftoral.replay.display.describe import describe
 from raftoral.replay.effects.sagas import OUTCOME
+from raftoral.replay.errors.failures import WAS_DUE_AGAIN
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
@@ -236,13 +237,12 @@ def _strip_origin(failure: Any) -> list[Value]:
 
 
 def _strip_unknown_marks(part: Value) -> Value:
-    """Recursively remove the unknown-outcome marks from a failure and its causes."""
+    """Recursively remove the marks that a lost attempt leaves from a failure and its causes."""
     if isinstance(part, list):
         return [_strip_unknown_marks(each) for each in part]
     if isinstance(part, dict):
-        return {
-            k: _strip_unknown_marks(v) for k, v in part.items() if (k, v) != ("outcome", "unknown")
-        }
+        marks = ("outcome", "unknown"), (WAS_DUE_AGAIN, True)
+        return {k: _strip_unknown_marks(v) for k, v in part.items() if (k, v) not in marks}
     return part
 
 
