@@ -13,6 +13,7 @@ from raftoral.errors import RaftoralError
 from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.definition import rwf_definition
 from raftoral.registry.files import import_loader
+from raftoral.replay.history import ChildEnded
 from raftoral.replay.recorded_calls import Attempt, as_called
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import World, run_trial
@@ -58,8 +59,11 @@ def by_chance(seed: int) -> Session:
 
 
 def events_of(history):
-    """Return the events without the calls that only the release check reads, and that a fork drops."""
-    events = history.trace.events
+    """Return the events without what a fork drops: the calls for the release check, and the versions of children."""
+    events = [
+        each._replace(version=0) if isinstance(each, ChildEnded) else each
+        for each in history.trace.events
+    ]
     return [as_called(each, b"") if isinstance(each, Attempt) else each for each in events]
 
 

@@ -152,7 +152,7 @@ def test_whatever_fails_nothing_is_left_booked(seed: int) -> None:
         world.run()
         if world.status(run) == "completed":
             break
-        if holds := world.holds(run):
+        if holds := [each for each in world.holds(run) if not each.ended]:
             world.resolve(run, chance.choice(holds).path, "again")
         elif ledger.open():
             assert how_it_ended(world, run) == "CompensationFailed"
