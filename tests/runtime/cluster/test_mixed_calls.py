@@ -58,7 +58,8 @@ def test_each_call_works_through_each_of_five_nodes(tmp_path, has_keys):
         arguments += ("--encryption", str(tmp_path / "keys.json"))
     cluster = Cluster(tmp_path, app=app, size=5, arguments=arguments)
     old = release_environment(LAST, tmp_path / "release")
-    for member in cluster.members[1::2]:
+    # The founder is one of them, since a cluster starts with its founder's format.
+    for member in cluster.members[:2]:
         member.environment = old
     with cluster:
         for member in cluster.members:
