@@ -126,8 +126,8 @@ def _add_workers(patch):
         node.config = replace(node.config, http="127.0.0.1:0")
         await enter(node)
         token = await node.create_token(["work", "read", "values", "act"])
-        grace_s = node.config.stop_grace.total_seconds()
-        workers[node] = await Worker(whole, node.url, token=token, stop_grace=grace_s).start()
+        worker = Worker(whole, node.url, token=token, stop_grace=node.config.stop_grace)
+        workers[node] = await worker.start()
 
     async def stop_with_worker(node):
         if node in workers:
