@@ -8,13 +8,23 @@ import time
 import httpx
 import pytest
 
-from raftoral import BlockingNode, Client, Compute, Registry, WorkflowFailed, activity, durable
+from raftoral import (
+    BlockingNode,
+    Client,
+    Compute,
+    Registry,
+    WorkflowFailed,
+    activity,
+    current_attempt,
+    durable,
+)
 from raftoral.security.keys import create_ring
 
 CAUSE = "<b>vault-4111</b>"
 
 PAY = """
 error Declined { bank_code: string }
+# raftoral: allow RWF0708 because a subclass has the field
 activity card.charge() -> string raises Declined timeout 60s idempotent
 workflow pay version 1 () -> string {
   try {
@@ -56,6 +66,25 @@ def charge() -> str:
 def job(attempts: int):
     """Fail, or wait for the next attempt."""
     yield from Compute("charge", charge).retry(attempts, first="1h", longest="1h", only=Declined)
+
+
+@activity(process=True, retry=True)
+def connect() -> int:
+    """Be refused in the first attempt."""
+    if current_attempt().attempt == 1:
+        raise ConnectionRefusedError
+    return current_attempt().attempt
+
+
+@pytest.mark.long
+def test_the_frames_of_an_activity_process_are_no_library_that_resends():
+    """Its module runs as `__main__`. The refusal would otherwise hold the step in doubt."""
+    registry = Registry(activities=[connect])
+    with BlockingNode(registry, data=":memory:", listen="127.0.0.1:0", groups=1) as node:
+        node.deploy(
+            "activity connect() -> int\nworkflow w version 1 () -> int { compute n = connect() return n }"
+        )
+        assert node.run("w", timeout=60) == 2
 
 
 @pytest.mark.release

@@ -13,6 +13,8 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
+from raftoral.replay.errors.frames import module_of
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
     from types import FrameType
@@ -81,7 +83,7 @@ class Client(NamedTuple):
 
 def name_of(frame: FrameType) -> str:
     """Return a frame's function with its module, as in `Client.readers`."""
-    return f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
+    return f"{module_of(frame)}.{frame.f_code.co_name}"
 
 
 def status_finding(status: object) -> Finding:

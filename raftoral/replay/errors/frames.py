@@ -35,7 +35,7 @@ def entry_package(error: BaseException) -> str:
 
     That package counts as the application, even if it is installed among the libraries.
     """
-    packages = (_module(frame).partition(".")[0] for frame, _ in walk_tb(error.__traceback__))
+    packages = (module_of(frame).partition(".")[0] for frame, _ in walk_tb(error.__traceback__))
     return next((each for each in packages if each not in ("raftoral", "raftoral_repl")), "")
 
 
@@ -44,14 +44,14 @@ def own_frames(error: BaseException, package: str) -> list[Frame]:
     frames = []
     for frame, line in walk_tb(error.__traceback__):
         if is_own_frame(frame, package):
-            file = _package_relative_path(_module(frame), frame.f_code.co_filename)
+            file = _package_relative_path(module_of(frame), frame.f_code.co_filename)
             frames.append(Frame(file, line, frame.f_code.co_name))
     return frames
 
 
 def is_own_frame(frame: FrameType, package: str) -> bool:
     """Return whether a frame belongs to ``package``, to its distribution, or to code that is no library."""
-    return _is_own_module(_module(frame), frame.f_code.co_filename, package)
+    return _is_own_module(module_of(frame), frame.f_code.co_filename, package)
 
 
 def is_own_class(kind: type, package: str) -> bool:
@@ -73,7 +73,7 @@ def is_installed_with(package: str, file: str) -> bool:
     return home is not None and is_same_distribution(home, file)
 
 
-def _module(frame: FrameType) -> str:
+def module_of(frame: FrameType) -> str:
     """Return the name of a frame's module, even if it runs as ``__main__``."""
     spec = frame.f_globals.get("__spec__")
     return str(getattr(spec, "name", None) or frame.f_globals.get("__name__"))
