@@ -19,7 +19,8 @@ from tests.host.programs import Folder
 from tests.waiting import until_async
 
 PROGRAM = """
-import asyncio, json, os, sys, sentry_sdk
+import asyncio, json, logging, os, sys, sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
 class Printing(Transport):
@@ -29,7 +30,9 @@ class Printing(Transport):
 # Sentry imports every library that it supports, and the agents' SDKs take seconds.
 for name in "agents", "anthropic", "langchain_core", "langgraph", "mcp", "openai", "pydantic_ai":
     sys.modules[name] = None
-sentry_sdk.init("http://key@127.0.0.1/1", transport=Printing, traces_sample_rate=1, send_default_pii=True)
+integrations = [LoggingIntegration(event_level=logging.ERROR)]
+sentry_sdk.init("http://key@127.0.0.1/1", transport=Printing, traces_sample_rate=1, integrations=integrations,
+                attach_stacktrace=False)
 
 from starlette.applications import Starlette
 from starlette.responses import Response
