@@ -15,7 +15,9 @@ import socket
 import sys
 from functools import partial
 from importlib import import_module
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
+from unittest.mock import patch
 
 LINUX_ONLY = {
     os: "fdatasync posix_fallocate posix_fadvise sched_getaffinity pidfd_open pipe2 getrandom eventfd "
@@ -61,6 +63,15 @@ def macos():
     fcntl.F_FULLFSYNC, fcntl.fcntl = 51, control
 
 
+def _import_as_on_windows(name):
+    """Import a module of Raftoral that chooses by `sys.platform`, without its packages."""
+    file = Path(__file__).parents[2].joinpath(*name.split(".")).with_suffix(".py")
+    spec = spec_from_file_location(name, file)
+    sys.modules[name] = module_from_spec(spec)
+    with patch.object(sys, "platform", "win32"):
+        spec.loader.exec_module(sys.modules[name])
+
+
 def windows():
     """Also refuse to open a folder, and to handle signals in an event loop."""
     # These choose by `sys.platform`, which stays as it is.
@@ -78,6 +89,7 @@ def windows():
     _remove(LINUX_ONLY)
     _remove(UNIX_ONLY)
     sys.modules.update(dict.fromkeys(UNIX_MODULES))
+    _import_as_on_windows("raftoral.runtime.execution.replays.thread_waits")
     real_open = os.open
 
     def open_file(path, *more, **options):

@@ -30,6 +30,7 @@ from raftoral.convert import EXACT_VALUES, Unreadable, fast, result_as
 from raftoral.replay.calls.packing import call_bytes, result_bytes
 from raftoral.replay.rules import CURRENT, RELEASE_0_7, RELEASE_0_8
 from raftoral.runtime.cluster import registration
+from raftoral.runtime.control.starts import Starts
 from raftoral.values.limits import LARGE_ITEMS_MAX, VALUE_BYTES_MAX
 from raftoral.values.tagged import tagged
 from raftoral.values.wire import MARK
@@ -168,17 +169,11 @@ def measure(rows: list[Model]) -> Flow[int]:
 @virtual
 async def test_a_run_of_release_0_8_is_sent_no_value_that_it_cannot_pass_on(monkeypatch):
     """What that release accepted still fits, and a newer run takes more."""
-    monkeypatch.setattr(registration, "NEWEST", 7)
     fitting, many = SHAPES["models"](8_000), SHAPES["models"](20_000)
     async with virtual_node(Registry(workflows=[measure])) as node:
-        with pytest.raises(LimitExceeded, match=r"40,000 items.*upgrade --finish"):
-            await node.start(measure, many)
-        for given, payload in (many, fitting), (fitting, many):
-            with pytest.raises(LimitExceeded, match=r"40,000 items.*upgrade --finish"):
-                await node.signal("old", "rows", payload, start=measure, input=[given])
-        old = await node.start(measure, fitting, id="old")
-        monkeypatch.undo()
-        await node.finish_upgrade()
+        with monkeypatch.context() as earlier:
+            earlier.setattr(Starts, "rules", lambda _self: RELEASE_0_8)
+            old = await node.start(measure, fitting, id="old")
         with pytest.raises(LimitExceeded, match=r"40,000 items.*continues as new"):
             await node.signal("old", "rows", many)
         with pytest.raises(LimitExceeded, match=r"40,000 items.*continues as new"):

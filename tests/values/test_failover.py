@@ -7,7 +7,7 @@ import pytest
 from raftoral import Client
 from raftoral.convert.fast import native
 from tests.harness.bench.processes import Cluster
-from tests.runtime.cluster.releases import LAST, release_environment
+from tests.runtime.cluster.releases import LAST, release_environment, restart_with
 from tests.values import failover_app
 from tests.values.failover_app import STEPS, collect, line_of
 
@@ -44,7 +44,11 @@ def test_a_run_of_models_fails_over_between_three_kinds_of_node(tmp_path):
             run.update("done", "", timeout=60)
         return cluster.members[cluster.get(member, "/v1/runs/r")["owner"] - 1]
 
-    with Cluster(tmp_path, app=app, environment=first, arguments=("--groups", "1")) as cluster:
+    # The last release founds the cluster, since it reads no later format.
+    founding = released | {"NODE_KIND": "released"}
+    with Cluster(tmp_path, app=app, environment=founding, arguments=("--groups", "1")) as cluster:
+        for member in cluster.members:
+            restart_with(cluster, member, first, *member.arguments)
         with Client(cluster.members[0].url) as client:
             client.start(collect, len(OWNERS), str(ledger), id="r")
         owner = take_steps(cluster.members[0])

@@ -153,7 +153,8 @@ class Machine:
     def last_words(self):
         """Wait until the node stops with an error, and return that."""
         assert self.process.wait(60) != 0
-        return self.log.read_text().splitlines()[-1]
+        # asyncio may then report a connection that it has accepted just before its server was closed.
+        return self.log.read_text().partition("\nException ignored")[0].splitlines()[-1]
 
     def kill(self):
         """End the process with SIGKILL."""

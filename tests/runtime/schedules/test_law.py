@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from raftoral import Registry, Sleep, durable
+from raftoral import Registry, Sleep, UsageError, durable
 from raftoral.advice import slips
 from raftoral.values import instant_of
 from tests import virtual
@@ -106,11 +106,21 @@ class Operator:
         await self.change(call("s"), self.when, not self.is_paused)
 
     async def backfill(self):
-        """Backfill four recent seconds."""
+        """Backfill four recent seconds, which is refused if they have runs of an earlier calendar."""
         end = self.now() - self.random.randrange(2_000, 20_000)
         existing = await self.run_ids()
-        run_ids = await self.node.backfill_schedule("s", instant_of(end - 4_000), instant_of(end))
-        assert run_ids == [*map(id_of, sorted(seconds_of(self.when, end - 4_001, end)))]
+        due = [*map(id_of, sorted(seconds_of(self.when, end - 4_001, end)))]
+        try:
+            run_ids = await self.node.backfill_schedule(
+                "s", instant_of(end - 4_000), instant_of(end)
+            )
+        except UsageError as error:
+            period = {*map(id_of, seconds_of("every 1s", end - 4_001, end))}
+            has_other_runs = (await self.run_ids() & period) - {*due}
+            if has_other_runs and "would repeat work" in str(error):
+                return
+            raise
+        assert run_ids == due
         self.backfilled |= {*run_ids} - existing
         self.backfill_starts += len(run_ids)
 
