@@ -1,6 +1,7 @@
 """Values of types that are built at random go through a run by every way: equal or refused, never changed."""
 
 from collections import Counter
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
@@ -8,7 +9,7 @@ from hypothesis import strategies as st
 
 from raftoral import InvalidInput
 from raftoral.testing import World
-from tests.values.models import WAYS, relay, same
+from tests.values.models import WAYS, Colour, relay, same
 from tests.values.round_trip import TYPES
 
 EXAMPLES = 200
@@ -61,3 +62,12 @@ def test_a_value_comes_back_equal_or_is_refused(examples):
     assert counts.total() >= examples
     assert counts["accepted"] > 0.6 * counts.total()
     assert {*counts} == {"accepted", "refused"}
+
+
+@pytest.mark.parametrize("value", [{Colour.NONE}, frozenset({Colour.NONE}), {Colour.NONE: 1}])
+def test_an_undeclared_member_whose_value_is_none_is_refused_as_a_key_too(value):
+    """It would come back as None."""
+    with pytest.raises(InvalidInput, match="`Colour` would come back as `NoneType`"):
+        relayed(Any, value)
+    kind = dict[Colour, int] if isinstance(value, dict) else type(value)[Colour]
+    assert relayed(kind, value)["input"] == value
