@@ -71,3 +71,8 @@ def test_an_undeclared_member_whose_value_is_none_is_refused_as_a_key_too(value)
         relayed(Any, value)
     kind = dict[Colour, int] if isinstance(value, dict) else type(value)[Colour]
     assert relayed(kind, value)["input"] == value
+
+
+def test_a_member_is_still_converted_to_its_text_beside_a_key_that_is_none():
+    """That None is the caller's own."""
+    assert relayed(dict[str | None, int], {None: 1, Colour.RED: 2})["input"] == {None: 1, "red": 2}
