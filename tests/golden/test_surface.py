@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 import raftoral
+from raftoral.formats import release_order
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.read import parse_and_check
 from raftoral.registry.definition import is_same_program, rwf_definition
@@ -21,7 +22,11 @@ from tests.golden.releases import RELEASES, ROOT, SUMS, read, sums
 pytestmark = pytest.mark.xdist_group("surface")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 
-last_release = pytest.mark.parametrize("release", RELEASES[-1:], ids=lambda release: release.name)
+is_recorded = read(RELEASES[-1], "version.json") == raftoral.__version__
+last_release = pytest.mark.parametrize(
+    "release", RELEASES[-2:] if is_recorded else RELEASES[-1:], ids=lambda release: release.name
+)
+"""The release before this version, and this version too once it is recorded."""
 
 REMOVED = {
     r"raftoral.(workflow|Workflow.edition) is gone": "`@workflow`",
@@ -158,10 +163,12 @@ def test_shipped_workflows_keep_their_meaning_hashes(release, tmp_path) -> None:
     """Otherwise a cluster would refuse the same file under its deployed version."""
     with tarfile.open(release / "workflows.tar.xz") as archive:
         extract_all(archive, tmp_path)
+    # That of a file which states none.
+    edition = 1 if release_order(release.name) < [2] else 2
     for name, recorded in read(release, "meanings.json").items():
         path = tmp_path / "workflows" / name
         source = Source.from_bytes(name, path.read_bytes())
-        stored = parse_and_check(source, import_loader(path), stored_edition=1).units
+        stored = parse_and_check(source, import_loader(path), stored_edition=edition).units
         hashes = [f"{each.name}@{each.version} {each.meaning_hash()}" for each in stored]
         assert hashes == [each for each in recorded if re.fullmatch(r"\S+@\d+ \w+", each)], name
         made = compile_source(source, import_loader(path))

@@ -23,9 +23,8 @@ def test_a_pickle_of_each_public_class_loads(file):
     """It gives the class that the public name has today or, if that name is gone, another public class."""
     classes = json.loads(file.read_text())["classes"]
     assert len(classes) > 130
-    del classes[
-        "raftoral.client.http:Client"
-    ]  # It held connections, so no instance could be pickled.
+    # It held connections, so no instance could be pickled.
+    classes.pop("raftoral.client.http:Client", None)
     for path, data in classes.items():
         loaded = pickle.loads(data.encode())
         names = (path, f"raftoral:{loaded.__name__}", f"raftoral.types:{loaded.__name__}")
