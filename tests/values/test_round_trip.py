@@ -1,6 +1,8 @@
 """Values of types that are built at random go through a run by every way: equal or refused, never changed."""
 
-from collections import Counter
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from enum import Enum
 from typing import Any
 
 import pytest
@@ -76,3 +78,36 @@ def test_an_undeclared_member_whose_value_is_none_is_refused_as_a_key_too(value)
 def test_a_member_is_still_converted_to_its_text_beside_a_key_that_is_none():
     """That None is the caller's own."""
     assert relayed(dict[str | None, int], {None: 1, Colour.RED: 2})["input"] == {None: 1, "red": 2}
+
+
+class Switch(Enum):
+    """Its values can have no tag."""
+
+    ON = True
+
+
+@dataclass(frozen=True)
+class Shade:
+    """It can be a key."""
+
+    colour: Colour | None = None
+
+
+@pytest.mark.parametrize(
+    ("value", "changing", "exact"),
+    [
+        ({(Colour.NONE, 1)}, Any, set[tuple[Colour, int]]),
+        ({(Colour.NONE, 1)}, set[tuple[Colour | None, float]], set[tuple[Colour, float]]),
+        ({(Colour.NONE, 1): 2}, Any, dict[tuple[Colour, int], int]),
+        ({frozenset({Colour.NONE})}, Any, set[frozenset[Colour]]),
+        (defaultdict(int, {Colour.NONE: 1}), Any, defaultdict[Colour, int]),
+        ({Switch.ON}, Any, set[Switch]),
+        ({Shade(Colour.NONE)}, set[Shade], None),
+    ],
+)
+def test_no_part_of_a_key_loses_its_enum(value, changing, exact):
+    """Only a type that leaves no choice brings the member back."""
+    with pytest.raises(InvalidInput, match=r"would come back as `(NoneType|bool)`"):
+        relayed(changing, value)
+    if exact:
+        assert relayed(exact, value)["input"] == value
