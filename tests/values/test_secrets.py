@@ -445,3 +445,37 @@ def test_a_secret_in_an_inherited_key_is_refused_at_any_depth():
     for kind in (Logins, MoreLogins, Leaf):
         with pytest.raises(InvalidInput, match="clear text"):
             EXACT_VALUES.encode_as({"items": [RAW]}, kind)
+
+
+def test_an_inherited_key_keeps_its_argument_if_a_subclass_reuses_the_variable():
+    """Neither a secret nor a constraint passes from one key to the other."""
+    T = TypeVar("T")
+
+    class Page(TypedDict, Generic[T]):
+        """It declares the key."""
+
+        item: T
+
+    class Logins(Page[holder(SecretStr)], Generic[T]):
+        """Its variable is for its own key."""
+
+        note: T
+
+    class Noted(Logins[str]):
+        """It gives the argument for that."""
+
+    with pytest.raises(InvalidInput, match="clear text"):
+        EXACT_VALUES.encode_as({"item": RAW, "note": "a"}, Noted)
+
+    class Numbers(Page[int], Generic[T]):
+        """Its inherited key has no constraint."""
+
+        count: T
+
+    class Counted(Numbers[Annotated[int, Field(gt=0)]]):
+        """Its own key has one."""
+
+    given = {"item": 0, "count": 1}
+    assert EXACT_VALUES.validate_bare(given, Counted) == given
+    with pytest.raises(InvalidInput, match="count: Expected a value > 0"):
+        EXACT_VALUES.validate_bare({**given, "count": 0}, Counted)
