@@ -177,7 +177,7 @@ WITHOUT_FIELDS = """
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
     run.not_done check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
     definition.calls check.running run.live_keys run.spent_keys run.blockers run.undone_by_hand approval.owner
-    topic.undelivered
+    topic.undelivered run.in_saga
 """
 """The methods that return nothing, one value, or a list of any length."""
 

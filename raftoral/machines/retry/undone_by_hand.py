@@ -26,11 +26,11 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 
-def record(context: CommandContext, run: Run, hold: Hold) -> None:
+def record(context: CommandContext, run: Run, hold: Hold, *, in_saga: bool) -> None:
     """Store the verdict, if it is about a current step that its saga was to undo."""
     if hold.keys != run.key_generation or not context.supports("failed_compensations"):
         return
-    if hold.path.startswith(UNDO) or _was_being_checked(context.txn, run, hold.path):
+    if in_saga or hold.path.startswith(UNDO) or _was_being_checked(context.txn, run, hold.path):
         context.txn.put(keyspace.undone_by_hand_key(run.id, hold.path.removeprefix(UNDO)), b"")
 
 

@@ -49,7 +49,7 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
             f"step `{step:.200}` of run {run.id} has changed since you saw it; see `raftoral show`"
         )
     if hold is not None and hold.has_ended:
-        return _close(context, run, hold, command.verdict)
+        return _close(context, run, hold, command)
     lifecycle.check_live(run)
     if hold is None and not command.checked:
         raise _not_held(context, run, step)
@@ -75,17 +75,19 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     return ok_result("resolved")
 
 
-def _close(context: CommandContext, run: Run, hold: held_steps.Hold, verdict: str) -> Result:
+def _close(
+    context: CommandContext, run: Run, hold: held_steps.Hold, command: ResolveStep
+) -> Result:
     """Remove the record of a step that has ended in doubt."""
-    if verdict == "again":
+    if command.verdict == "again":
         raise UsageError(
             f"step `{hold.name(run)}` of run {run.id} has ended, and cannot be attempted again. Check the other "
             "system, and close the entry with `--result null` if the work was done, or else with `--fail`"
         )
-    if verdict == "fail":
+    if command.verdict == "fail":
         not_done.record(context, run, hold)
     else:
-        undone_by_hand.record(context, run, hold)
+        undone_by_hand.record(context, run, hold, in_saga=command.in_saga)
     closed = held_steps.remove(context.txn, run, hold)
     runs.put(context.txn, closed, run)
     context.events.append(Parked(closed))  # Its owner needs the new record.

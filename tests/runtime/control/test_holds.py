@@ -447,14 +447,16 @@ async def test_a_cancelled_saga_awaits_the_verdict_on_a_step_that_it_may_not_rep
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("how", ["undo", "keyed undo"])
+@pytest.mark.parametrize(
+    ("how", "fault"), [("undo", "slow"), ("keyed undo", "down"), ("keyed undo", "slow")]
+)
 @virtual
-async def test_a_step_whose_check_is_terminated_is_listed_and_undone_only_once(how):
-    """The saga repeats the step after a verdict, or because it is idempotent."""
+async def test_a_step_whose_check_is_terminated_is_listed_and_undone_only_once(how, fault):
+    """The saga repeats the step after a verdict, or because it is idempotent. A first attempt leaves no event."""
     async with serving(card="lost") as node:
         await node.start(pay, how, id="r")
         await state(node)
-        FAULTS["card"] = "slow" if how == "undo" else "down"
+        FAULTS["card"] = fault
         await node.cancel("r")
         if how == "undo":
             await state(node)
@@ -465,6 +467,20 @@ async def test_a_step_whose_check_is_terminated_is_listed_and_undone_only_once(h
         await node.resolve("r", hold.path, "done")
         with pytest.raises(UsageError, match="done by hand"):
             await node.retry("r")
+        with pytest.raises(UsageError, match="done by hand"):
+            await node.retry("r", dry_run=True)
+
+
+@pytest.mark.long
+@virtual
+async def test_a_terminated_run_is_retried_after_a_verdict_on_a_step_outside_a_saga():
+    """Nothing could undo that step again."""
+    async with serving(card="lost", check="declined") as node:
+        await node.start(loop, True, id="r")
+        await state(node)
+        await node.terminate("r")
+        await node.resolve("r", "both/card/card", "done")
+        assert await node.retry("r") == 1
 
 
 @pytest.mark.long
