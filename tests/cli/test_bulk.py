@@ -201,6 +201,8 @@ def test_bulk_retry_leaves_children_out_unless_asked(client, capsys):
         ('status != "completed" and error != "KeyError"', "1", {"cancelled", "terminated"}),
         ('status in ["failed", "terminated"]', "013", set()),
         ('error == "Cancelled"', "2", set()),
+        ('status == "terminated" and id < "3" or id > "0"', "1", {"cancelled", "terminated"}),
+        ('status == "terminated" and id > "2" or id < "1"', "03", set()),
         ('not (status == "terminated" and id < "3")', "01", {"cancelled", "terminated"}),
         ('error != "Cancelled" or workflow == "bill"', "01", {"cancelled", "terminated"}),
         ('id == "3" or id < "3"', "013", {"cancelled"}),
