@@ -1,6 +1,6 @@
 """Values of types that are built at random go through a run by every way: equal or refused, never changed."""
 
-from collections import Counter, defaultdict
+from collections import Counter, UserDict, defaultdict
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
@@ -101,6 +101,9 @@ class Shade:
         ({(Colour.NONE, 1): 2}, Any, dict[tuple[Colour, int], int]),
         ({frozenset({Colour.NONE})}, Any, set[frozenset[Colour]]),
         (defaultdict(int, {Colour.NONE: 1}), Any, defaultdict[Colour, int]),
+        ({Colour.NONE}, list[Colour | None], None),
+        ([Colour.NONE], set[Colour | None], None),
+        (UserDict({Colour.NONE: 1}), dict[Colour | None, int], None),
         ({Switch.ON}, Any, set[Switch]),
         ({Shade(Colour.NONE)}, set[Shade], None),
     ],
@@ -111,3 +114,8 @@ def test_no_part_of_a_key_loses_its_enum(value, changing, exact):
         relayed(changing, value)
     if exact:
         assert relayed(exact, value)["input"] == value
+
+
+def test_a_list_with_a_member_twice_becomes_a_set():
+    """No member is lost there."""
+    assert relayed(set[Colour], [Colour.NONE, Colour.NONE])["input"] == {Colour.NONE}
