@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import date
-from typing import Annotated, Generic, Literal, TypedDict, TypeVar
+from typing import Annotated, Generic, Literal, ReadOnly, TypedDict, TypeVar
 
 import pytest
 from pydantic import (
@@ -479,3 +479,36 @@ def test_an_inherited_key_keeps_its_argument_if_a_subclass_reuses_the_variable()
     assert EXACT_VALUES.validate_bare(given, Counted) == given
     with pytest.raises(InvalidInput, match="count: Expected a value > 0"):
         EXACT_VALUES.validate_bare({**given, "count": 0}, Counted)
+
+
+def test_a_key_that_a_subclass_declares_again_has_its_own_argument():
+    """It may narrow a key that is read-only, or spell out its type."""
+    T = TypeVar("T")
+
+    class Base(TypedDict, Generic[T]):
+        """It declares the key."""
+
+        item: ReadOnly[T]
+
+    class Narrow(Base[object], Generic[T]):
+        """Its annotation looks inherited."""
+
+        item: ReadOnly[T]
+
+    class Page(TypedDict, Generic[T]):
+        """Its key cannot be narrowed."""
+
+        item: T
+
+    class Again(Page[list[T]], Generic[T]):
+        """Its annotation differs."""
+
+        item: list[T]
+
+    for base, item in ((Narrow, RAW), (Again, [RAW])):
+
+        class Logins(base[holder(SecretStr)]):
+            """It gives the argument."""
+
+        with pytest.raises(InvalidInput, match="clear text"):
+            EXACT_VALUES.encode_as({"item": item}, Logins)
