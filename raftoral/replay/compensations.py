@@ -28,7 +28,15 @@ if TYPE_CHECKING:
 class Compensations:
     """The compensations of one run. All collections are keyed by the path of the compensated step."""
 
-    __slots__ = ("_deferred_end", "failed", "parts_in_doubt", "running", "skipped", "unwound")
+    __slots__ = (
+        "_deferred_end",
+        "failed",
+        "in_doubt",
+        "parts_in_doubt",
+        "running",
+        "skipped",
+        "unwound",
+    )
 
     def __init__(self) -> None:
         self.running: dict[str, Branch] = {}
@@ -36,6 +44,8 @@ class Compensations:
         self.skipped: set[str] = set()
         self.unwound: set[str] = set()
         """The activity steps whose saga has compensated."""
+        self.in_doubt: dict[str, Compensate] = {}
+        """The entries that sagas have for steps with an unknown outcome."""
         self.parts_in_doubt: dict[str, dict[str, Position]] = {}
         """The positions of the parts of each step with an unknown outcome. A saga attempts such a step again."""
         self._deferred_end: Callable[[], None] | None = None

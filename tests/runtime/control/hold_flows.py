@@ -1,7 +1,7 @@
 """Workflows whose steps may be held, and a service whose faults the tests choose."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from raftoral import (
@@ -143,7 +143,27 @@ def loop(is_first: bool):
             yield from ContinueAsNew(False)
 
 
-REGISTRY = Registry(workflows=[pay, parent, beside, many, loop], activities=[work, keyed, revert])
+@durable
+def tolerant(is_kept: bool):
+    """Catch a failure that has cancelled a step of a saga, and wait after that saga or inside it."""
+
+    def check():
+        yield from Sleep("1s")
+        yield from step("", "check")
+
+    def body():
+        with suppress(WorkflowFailed):
+            yield from Parallel("both", card=step("undo", "card"), check=check())
+        if not is_kept:
+            yield from ReceiveSignal("go")
+
+    yield from Saga(body())
+    yield from ReceiveSignal("go")
+
+
+REGISTRY = Registry(
+    workflows=[pay, parent, beside, many, loop, tolerant], activities=[work, keyed, revert]
+)
 
 
 def reset(**faults):

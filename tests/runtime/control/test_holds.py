@@ -4,11 +4,12 @@ import asyncio
 
 import pytest
 
-from raftoral import InvalidInput, Queue, RunConflict, RunHeld, UsageError
+from raftoral import InvalidInput, Queue, RunConflict, RunHeld, UnknownDefinition, UsageError
 from raftoral.cli.deploy.canary import _row
 from raftoral.interface.explanations import resolve_commands
 from raftoral.owner import holds
 from raftoral.replay.history import StepResolved, decode
+from raftoral.runtime.control.retry import retry_versions
 from raftoral.runtime.visibility.lookup import Lookup
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.harness.runs.player import _key_ring
@@ -26,6 +27,7 @@ from tests.runtime.control.hold_flows import (
     reset,
     serving,
     state,
+    tolerant,
 )
 from tests.runtime.definitions.releases import Project
 
@@ -481,6 +483,32 @@ async def test_a_terminated_run_is_retried_after_a_verdict_on_a_step_outside_a_s
         await node.terminate("r")
         await node.resolve("r", "both/card/card", "done")
         assert await node.retry("r") == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("is_kept", "has_code"), [(True, True), (False, True), (False, False)])
+@virtual
+async def test_a_step_undone_by_hand_prevents_a_retry_only_while_its_saga_is_open(
+    is_kept, has_code, monkeypatch
+):
+    """Without the run's code, the saga may be open."""
+
+    async def lack_code(*_):
+        raise UnknownDefinition("this node lacks the code")
+
+    async with serving(card="lost", check="declined") as node:
+        await node.start(tolerant, is_kept, id="r")
+        await state(node, after=5)
+        await node.terminate("r")
+        with monkeypatch.context() as patch:
+            if not has_code:
+                patch.setattr(retry_versions, "inspect_run", lack_code)
+            await node.resolve("r", "both/card/card", "done")
+        if is_kept:
+            assert await node.retry("r") == 1
+        else:
+            with pytest.raises(UsageError, match="done by hand"):
+                await node.retry("r")
 
 
 @pytest.mark.long
