@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import time
 from collections import Counter
 from datetime import UTC, datetime
@@ -227,11 +228,11 @@ def test_bulk_retry_does_not_revive_a_stopped_child_through_its_parent(client, c
     client.start("outer", id="p")
     client.terminate(until(lambda: client.list(where='parent == "p"'))[0].id)
     client.wait("p")
-    where = 'workflow == "outer" and status == "failed"'
+    where = 'workflow == "outer" and status == "failed" or id == "q"'
     assert main(["bulk", "retry", "--where", where, "--yes"]) == 0
     assert client.show("p").generation == 0
-    advice = re.search("add `(.*)` to the filter", capsys.readouterr().out)[1]
-    assert main(["bulk", "retry", "--where", f"{where} {advice}", "--yes"]) == 0
+    advice = re.search("to retry them, use `(.*)`", capsys.readouterr().out)[1]
+    assert main(["bulk", "retry", *shlex.split(advice), "--yes"]) == 0
     assert client.show("p").generation == 1
 
 
