@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import date
-from typing import Annotated, Generic, Literal, ReadOnly, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, ReadOnly, TypedDict, TypeVar
 
 import pytest
 from pydantic import (
@@ -505,7 +505,12 @@ def test_a_key_that_a_subclass_declares_again_has_its_own_argument():
 
         item: list[T]
 
-    for base, item in ((Narrow, RAW), (Again, [RAW])):
+    class OfAny(Page[Any], Generic[T]):
+        """Its base leaves the type open."""
+
+        item: T
+
+    for base, item in ((Narrow, RAW), (Again, [RAW]), (OfAny, RAW)):
 
         class Logins(base[holder(SecretStr)]):
             """It gives the argument."""
