@@ -473,15 +473,30 @@ async def test_a_step_whose_check_is_terminated_is_listed_and_undone_only_once(h
             await node.retry("r", dry_run=True)
 
 
+async def close_as_done(node, step, monkeypatch, *, has_code):
+    """Give the verdict, perhaps while no node can replay the run."""
+
+    async def lack_code(*_):
+        raise UnknownDefinition("this node lacks the code")
+
+    with monkeypatch.context() as patch:
+        if not has_code:
+            patch.setattr(retry_versions, "inspect_run", lack_code)
+        await node.resolve("r", step, "done")
+
+
 @pytest.mark.long
+@pytest.mark.parametrize("has_code", [True, False])
 @virtual
-async def test_a_terminated_run_is_retried_after_a_verdict_on_a_step_outside_a_saga():
+async def test_a_terminated_run_is_retried_after_a_verdict_on_a_step_outside_a_saga(
+    has_code, monkeypatch
+):
     """Nothing could undo that step again."""
     async with serving(card="lost", check="declined") as node:
         await node.start(loop, True, id="r")
-        await state(node)
+        await state(node, after=5)
         await node.terminate("r")
-        await node.resolve("r", "both/card/card", "done")
+        await close_as_done(node, "both/card/card", monkeypatch, has_code=has_code)
         assert await node.retry("r") == 1
 
 
@@ -492,18 +507,11 @@ async def test_a_step_undone_by_hand_prevents_a_retry_only_while_its_saga_is_ope
     is_kept, has_code, monkeypatch
 ):
     """Without the run's code, the saga may be open."""
-
-    async def lack_code(*_):
-        raise UnknownDefinition("this node lacks the code")
-
     async with serving(card="lost", check="declined") as node:
         await node.start(tolerant, is_kept, id="r")
         await state(node, after=5)
         await node.terminate("r")
-        with monkeypatch.context() as patch:
-            if not has_code:
-                patch.setattr(retry_versions, "inspect_run", lack_code)
-            await node.resolve("r", "both/card/card", "done")
+        await close_as_done(node, "both/card/card", monkeypatch, has_code=has_code)
         if is_kept:
             assert await node.retry("r") == 1
         else:
