@@ -23,7 +23,8 @@ ROOT = Path(__file__).parents[2]
 GIT = ["git", "-C", ROOT]
 FOLDER = Path(__file__).with_name("released")
 RELEASES = sorted(
-    (path for path in FOLDER.glob("*") if path.is_dir()), key=lambda path: release_order(path.name)
+    (path for path in FOLDER.glob("*") if path.is_dir()),
+    key=lambda path: (release_order(path.name), path.name),
 )
 SUMS = "SHA256SUMS"
 STORIES = "stories"

@@ -22,11 +22,11 @@ from tests.golden.releases import RELEASES, ROOT, SUMS, read, sums
 pytestmark = pytest.mark.xdist_group("surface")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 
-is_recorded = read(RELEASES[-1], "version.json") == raftoral.__version__
+own_records = sum(read(each, "version.json") == raftoral.__version__ for each in RELEASES)
 last_release = pytest.mark.parametrize(
-    "release", RELEASES[-2:] if is_recorded else RELEASES[-1:], ids=lambda release: release.name
+    "release", RELEASES[-1 - own_records :], ids=lambda release: release.name
 )
-"""The release before this version, and this version too once it is recorded."""
+"""The release before this version, and the records of this version."""
 
 REMOVED = {
     r"raftoral.(workflow|Workflow.edition) is gone": "`@workflow`",
