@@ -418,6 +418,8 @@ def test_the_third_item_of_a_checked_verdict_is_its_warnings(monkeypatch, more, 
             services = node._engine.services
             ask_owner = AsyncMock(return_value=[[], b"", *more])
             monkeypatch.setattr(services.verdicts, "_ask_owner", ask_owner)
+            outline = AsyncMock(return_value=Mock(ended=False))
+            monkeypatch.setattr(services.lookup, "outline", outline)
             monkeypatch.setattr(services.routing, "propose_for_run", AsyncMock())
             await node.resolve("r", "step", "done")
 
