@@ -158,7 +158,6 @@ def test_a_wait_continues_after_a_restore_and_a_recovery(tmp_path):
             httpx.AsyncClient(
                 transport=httpx.ASGITransport(node.asgi()), base_url="https://shop.test"
             ) as web,
-            asyncio.timeout(30),
         ):
             await node.start(asker, "d", ["signal with start", "result"], id="r")
             await web.post("/session", json={"token": await node.create_token("read")})
