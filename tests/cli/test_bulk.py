@@ -222,16 +222,17 @@ def test_bulk_retry_revives_a_stopped_run_only_if_the_filter_names_it(
 
 
 @pytest.mark.long
-def test_bulk_retry_does_not_revive_a_stopped_child_through_its_parent(client, capsys):
+@pytest.mark.parametrize("comment", ["", " # since Monday"])
+def test_bulk_retry_does_not_revive_a_stopped_child_through_its_parent(client, capsys, comment):
     """The parent's status is failed. The printed advice selects it."""
     client.deploy(f"{TEXT} workflow outer version 1 () {{ call bill(9) }}")
     client.start("outer", id="p")
     client.terminate(until(lambda: client.list(where='parent == "p"'))[0].id)
     client.wait("p")
-    where = 'workflow == "outer" and status == "failed" or id == "q"'
+    where = 'workflow == "outer" and status == "failed" or id == "q"' + comment
     assert main(["bulk", "retry", "--where", where, "--yes"]) == 0
     assert client.show("p").generation == 0
-    advice = re.search("to retry them, use `(.*)`", capsys.readouterr().out)[1]
+    advice = re.search("to retry them, use `([^`]*)`", capsys.readouterr().out)[1]
     assert main(["bulk", "retry", *shlex.split(advice), "--yes"]) == 0
     assert client.show("p").generation == 1
 
