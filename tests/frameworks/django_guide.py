@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from raftoral import Client, RaftoralError
 from raftoral.transport import unix
 from tests.docs.check import ROOT, blocks_of
 from tests.harness.bench.processes import free_port
@@ -62,9 +63,17 @@ class Site:
                 shell=True, cwd=self.folder, env=self.env, stdout=log, stderr=log, process_group=0,
             )  # fmt: skip
         self._servers.append(server)
-        until(lambda: server.poll() is not None or unix.is_served(self.socket))
+        until(lambda: server.poll() is not None or self.is_ready())
         assert server.poll() is None
         return server
+
+    def is_ready(self):
+        """Return whether the node has started. Its socket is served before it has deployed its workflows."""
+        if not unix.is_served(self.socket):
+            return False
+        with suppress(RaftoralError), Client(f"unix:{self.socket}", patience=1) as client:
+            return not client.status().waiting
+        return False
 
     @property
     def socket(self):

@@ -67,6 +67,7 @@ class School:
             try:
                 until(lambda: unix.is_served(self._socket))
                 with Client(f"unix:{self._socket}", patience=60) as client:
+                    until(lambda: not client.status().waiting)
                     yield client
             finally:
                 process.kill()
