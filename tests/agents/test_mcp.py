@@ -115,7 +115,7 @@ class Counted(WrapperToolset):
         return await super().call_tool(*args)
 
 
-@pytest.mark.in_ci("plain")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["plain", "dynamic", "wrapped", "transport", "entered", "lazy"])
 def test_a_shared_connection_belongs_to_no_attempt(desk, kind):
     """Ann gets her progress until Bob arrives. `process_tool_call` stays in its own attempt."""
@@ -159,7 +159,7 @@ def test_a_connection_that_is_kept_alive_leaves_its_ended_attempt(desk):
     assert (desk.streams, desk.attempts) == ({"ann": ["ann"], "bob": []}, ["ann", None])
 
 
-@pytest.mark.in_ci("plain")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["plain", "dynamic"])
 def test_a_reopened_connection_belongs_to_its_new_run(desk, kind):
     """It does so after it has been shared, too."""

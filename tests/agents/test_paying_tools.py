@@ -138,6 +138,7 @@ def test_a_waiting_approval_needs_a_compatible_tool(ledger, signature, entries):
     assert ledger.entries == entries
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize(("is_adapted", "credits"), [(True, 1), (False, 2)])
 def test_a_chat_that_pays_must_not_give_up(ledger, is_adapted, credits):
     """The model is busy after a credit, and the user asks again if told to. The guide lists the edits."""

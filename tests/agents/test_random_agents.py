@@ -65,8 +65,8 @@ def test_a_crash_after_each_part(seed):
     check(seed, at_every_point=False)
 
 
+@pytest.mark.release
 @needs_engine
-@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("seed", range(12))
 def test_stored_capabilities_are_invisible_too(seed, monkeypatch):
     """Each operation runs once, and the state is that of a plain run whose tools run one at a time."""

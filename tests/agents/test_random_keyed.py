@@ -58,7 +58,7 @@ def check(seed, samples):
         assert Keying.of(seed).varies_requests or ledger.requests == plain.requests, trial
 
 
-@pytest.mark.in_ci(1)
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(30))
 def test_the_law_holds(seed):
     """Only a request that varies may be sent again."""
@@ -82,7 +82,7 @@ def position_of(item):
     return positions.setdefault(item, len(positions))
 
 
-@pytest.mark.in_ci(1)
+@pytest.mark.release
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_law_finds_a_planted_bug(bug, monkeypatch):
     """None of them shows without a crash."""

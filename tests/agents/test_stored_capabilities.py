@@ -291,7 +291,7 @@ def hooks_calling(service):
     return hooks
 
 
-@pytest.mark.in_ci(4)
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("failing", ["tool", "bug in the tool", "model", "activity"])
 def test_each_operation_runs_once(failing):
     """An operation that the agent has acted on stays, whatever fails later."""
@@ -557,6 +557,7 @@ def test_ids_are_stable_and_distinct():
     assert (ids[1], len({*ids[1]})) == (ids[2], 8)
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("given", ["run", "override", "name", "capability"])
 def test_a_run_may_bring_its_model_or_the_option(given):
     """Operations are stored all the same."""
@@ -665,6 +666,7 @@ def test_the_option_accepts_the_loss(caplog):
     )
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_crashes_repeat_no_part(is_stored):
     """That holds with the option on and off."""

@@ -44,6 +44,7 @@ def approve(client, count, cents):
         client.decide(each.id, YES)
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.sampled
 @pytest.mark.parametrize("place", ["", "process", "remote"])
 def test_an_agent_waits_wherever_it_runs(tmp_path, place):

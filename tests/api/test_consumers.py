@@ -96,6 +96,7 @@ with grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)]) as chan
 """
 
 
+@pytest.mark.release
 def test_protoc_compiles_the_proto_file_and_its_stub_calls_a_node(node, tmp_path):
     """Also a method that has the name of a message, and a stream."""
     outputs = ["--python_out=.", "--grpc_python_out=.", "--fatal_warnings"]

@@ -182,7 +182,7 @@ assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 """
 
 
-@pytest.mark.in_ci("import atexit; atexit.register(node.stop)", "")
+@pytest.mark.in_ci("import atexit; atexit.register(node.stop)")
 @pytest.mark.long
 @pytest.mark.parametrize("more", ["", "import atexit; atexit.register(node.stop)", FORKS])
 def test_a_blocking_node_stops_when_the_interpreter_ends(tmp_path: Path, more: str) -> None:
@@ -200,7 +200,7 @@ print(node.id)
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_script_without_a_main_guard_is_told_about_it(tmp_path: Path) -> None:
     """The processes of its activities import it, which must not start another node."""
     done = run_script(

@@ -27,7 +27,7 @@ os.waitpid(child, 0)
 """
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_it_never_takes_over(tmp_path):
     """Not even when the folder is free."""

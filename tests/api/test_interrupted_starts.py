@@ -49,6 +49,7 @@ def test_a_cancelled_start_of_the_transport_frees_its_port():
     assert asyncio.run(run()) > 1
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("server", ["http", "grpc"])
 @pytest.mark.parametrize("how", ["stop", "cancel"])

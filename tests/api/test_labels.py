@@ -40,7 +40,7 @@ def labelled():
     return (yield from Compute("read", read))
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_every_path_gives_labels_that_a_reader_finds(tmp_path, monkeypatch, capsys):
     """The scope `read` is enough to see them, and to filter by them."""

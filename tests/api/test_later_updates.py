@@ -146,6 +146,7 @@ def test_an_acceptance_needs_no_scope_for_values(node):
         assert client.update("act", "ask", 1, start=desk, input=["slow"], wait="accepted") is None
 
 
+@pytest.mark.release
 def test_an_open_update_survives_a_restore(node, tmp_path):
     """Its id gives the response in the new cluster."""
     node.update("kept", "ask", 1, id="u", start=desk, input=["slow"], wait="accepted")

@@ -61,7 +61,7 @@ def watched(monkeypatch):
     return seen
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_waits_of_one_client_share_connections(monkeypatch, watched):
     """Each ends with its own result or error, or on its timeout. Cancelling some strands none."""
 

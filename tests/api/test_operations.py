@@ -269,7 +269,7 @@ def test_a_token_that_may_only_act_starts_runs(callers, new):
 # ------------------------------------------------------------------ workers
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_interceptors_see_each_call_once(tmp_path):
     """In the worker that makes it, or on the node if it comes from outside, whatever its headers say."""
 

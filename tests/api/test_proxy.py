@@ -121,6 +121,7 @@ def test_limits_of_the_proxy_are_typed_errors(site):
         assert b"".join(client.backup()).startswith(b"raftoral backup")
 
 
+@pytest.mark.release
 def test_the_documented_configuration(site, monkeypatch):
     """It ends TLS and keeps the slash in the id of a child run; a path in `proxy_pass` would not."""
     now, port = datetime.now(UTC), free_port()

@@ -137,6 +137,7 @@ def app(environ, respond):
 """
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("thread_count", ["1", "2"])
 def test_a_relayed_stream_does_not_prevent_the_stop_of_a_gunicorn_worker(

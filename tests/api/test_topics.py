@@ -148,6 +148,7 @@ def test_the_debugger_opens_a_subscriber_and_records_a_test(
         assert "this test passes" in output, output
 
 
+@pytest.mark.release
 def test_a_node_without_the_application_forwards_events_and_refuses_what_nobody_can_check(
     app, tmp_path
 ):

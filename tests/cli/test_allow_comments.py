@@ -106,6 +106,7 @@ CONTRACT = "workflow elsewhere version 1 () -> int"
 CALLER = "workflow w version 1 () -> int {\n  call n = PREFIXelsewhere() LIMIT\n  return n\n}\n"
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("place", ["contract", "import", "imported file"])
 def test_a_call_of_another_service_passes_strict_checks(library, place):  # noqa: F811

@@ -43,6 +43,7 @@ def caller(name, child, slip=None):
     return text.replace(", 5)", ", 5.5)").replace(", 0)", ", 0.0)") if slip == "type" else text
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("child", ["fine", "notice"])
 def test_each_slip_is_reported_before_a_run_meets_it(library, child):
     """A difference is refused on every path. A missing child is a warning, since the call waits for it."""

@@ -60,7 +60,7 @@ def node(monkeypatch, tmp_path):
         yield node
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_failing_canary_is_rolled_back_and_everything_says_so(
     node, tmp_path, capsys, caplog, monkeypatch
 ):

@@ -80,6 +80,7 @@ def test_options_that_cannot_work(
     assert told.count("\n") == 1
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("sort", ["folder", "files"])

@@ -165,7 +165,7 @@ def test_the_image_has_the_package_of_this_clone_and_the_application(tmp_path: P
     assert (tmp_path / home / image()[1]["RAFTORAL_APP"].partition(":")[0]).is_file()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_service_waits_for_the_machines_that_its_file_names(
     tmp_path: Path, stack: ExitStack
 ) -> None:

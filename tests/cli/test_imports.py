@@ -49,6 +49,7 @@ def test_commands_for_files_import_no_runtime(command, tmp_path):
     assert not imported_by(command, file) & heavy
 
 
+@pytest.mark.release
 def test_commands_for_runs_import_no_node(tmp_path):
     """They need a client, but no state machine and no compiler."""
     registry = Registry(workflows=[nothing])

@@ -30,6 +30,7 @@ FIELD = '    currency: str = "EUR"\n'
 DOLLARS, EUROS = {"seats": 1, "currency": "USD"}, {"seats": 1}
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize(
     ("plan", "change", "edit", "objection"),
     [

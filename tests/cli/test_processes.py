@@ -46,6 +46,7 @@ def app(tmp_path: Path) -> str:
     return f"{tmp_path / 'app.py'}:registry"
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_node_serves_stops_and_comes_back(tmp_path: Path, app: str, number: int) -> None:
     """One line when it serves, exit 0 within seconds of a signal, and its runs are there again."""
@@ -106,6 +107,7 @@ RunOwner.pending_outcomes = lambda self: ["unstored"]
 """
 
 
+@pytest.mark.release
 def test_a_node_that_is_cut_off_names_the_outcomes_that_it_drops(tmp_path):
     """A thread keeps the stop from ending, so the process exits by itself."""
     (tmp_path / "app.py").write_text(AT_WORK + UNSTORED)
@@ -139,6 +141,7 @@ workflows, activities = Registry(workflows=[waits]), Registry(activities=[gated]
 """
 
 
+@pytest.mark.release
 def test_a_worker_that_is_cut_off_names_the_outcomes_that_it_drops(tmp_path):
     """Its node is frozen, and acknowledges nothing."""
     (app := tmp_path / "app.py").write_text(GATED)
@@ -160,6 +163,7 @@ def test_a_worker_that_is_cut_off_names_the_outcomes_that_it_drops(tmp_path):
     assert "run r, step first: its attempt has finished, but the session ended" in err
 
 
+@pytest.mark.release
 def test_a_node_that_stops_lets_activities_end(tmp_path: Path) -> None:
     """A result that comes in time is kept; nothing else keeps the process, and those runs go on later."""
     (tmp_path / "app.py").write_text(AT_WORK)
@@ -256,6 +260,7 @@ def test_three_nodes_by_join_and_one_stops(tmp_path: Path, app: str) -> None:
         assert clients[0].wait("i", 10).result == "hello two"
 
 
+@pytest.mark.release
 def test_a_folder_in_use_is_told(tmp_path: Path) -> None:
     """A second node on the same folder says so in one line, without a traceback."""
     data = str(tmp_path / "d")

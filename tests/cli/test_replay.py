@@ -52,7 +52,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_what_fits_is_said_in_a_line(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A history that the code repeats is named with its workflow and length."""
     arguments = ["python.rhx", "rwf.rhx", "--app", "keeping.py:registry", "--twice"]

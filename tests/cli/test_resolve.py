@@ -96,6 +96,7 @@ def test_bulk_resolves_all_steps_of_a_run(node):
     assert node.wait("many", 60).status == "completed"
 
 
+@pytest.mark.release
 def test_other_paths_need_the_scope_of_retry(node):
     """The console offers the verdicts."""
     url, token = node.node.url, node.create_token(["read", "act"])
@@ -181,6 +182,7 @@ def test_held_runs_that_are_not_read_count_as_in_doubt(node, monkeypatch):
     assert (sum(each.runs for each in causes), {each.in_doubt for each in causes}) == (3, {True})
 
 
+@pytest.mark.release
 def test_the_console_calls_a_run_held(node):
     """In its label and in a tab, which can be combined with a filter."""
     node.start_run(pay, [], id="fine", labels={"tenant": "a b"}).result()

@@ -209,7 +209,7 @@ def test_a_path_that_is_not_there_is_a_wrong_call(capsys: Capture) -> None:
     assert "cannot read nowhere.rwf: No such file" in capsys.readouterr().err
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_crash_behind_each_event_changes_nothing(capsys: Capture) -> None:
     """Workflows with work under way, children, sagas and signals keep their histories and times."""
     names = ["02_parallel", "08_sliding_window", "16_saga", "22_children"]

@@ -48,7 +48,7 @@ def test_a_worker_needs_an_application(command):
     assert "with --app, or with `app` in [tool.raftoral]" in command("worker", 2)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_the_life_of_a_worker_in_a_project(command, tmp_path):
     """It finds its code and its node without an argument. Its stop cuts off a thread, whose step then waits."""

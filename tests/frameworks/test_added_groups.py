@@ -98,6 +98,7 @@ def test_a_recovery_without_an_added_group_gets_only_its_rows_again(bank, tmp_pa
     bank.check({*run_ids} - lost, lost)
 
 
+@pytest.mark.release
 def test_a_worker_that_outlives_its_cluster_delivers_the_lost_rows_again(bank):
     """Only the worker has the database, so it must notice the restore itself."""
     workflows, api = Registry(workflows=[payment, credit]), {"http": free_address(), "trust": "all"}

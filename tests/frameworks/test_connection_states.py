@@ -343,6 +343,7 @@ def test_the_second_attempt_uses_the_pool_if_the_server_has_no_room(request):
     store.engine.dispose()
 
 
+@pytest.mark.release
 @pytest.mark.processes
 def test_so_does_the_second_attempt_with_djangos_pool(postgres):
     """The project needs a process of its own."""

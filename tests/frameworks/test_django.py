@@ -51,6 +51,7 @@ def test_on_mariadb(mariadb):
     run_cases(database, "(sync or simulated) and not async")
 
 
+@pytest.mark.release
 def test_missing_rows_are_noticed(tmp_path):
     """A lost row parks the run also before a step in a process, and `doctor` names it. A purge is no loss."""
     done = subprocess.run(
@@ -65,6 +66,7 @@ def test_missing_rows_are_noticed(tmp_path):
     )
 
 
+@pytest.mark.release
 def test_a_node_does_not_import_django():
     """Also when it runs an activity."""
     code = """if True:

@@ -63,6 +63,7 @@ def enqueue_for_real(site):
     site.run("-m", "django", "shell", "-c", ENQUEUE)
 
 
+@pytest.mark.release
 def test_a_node_that_starts_during_discovery_leaves_the_real_database_alone(tmp_path):
     """It still delivers the outbox of the test database."""
     site = new_site(tmp_path, settings=SETTINGS, test_orders=DISCOVERED)
@@ -79,6 +80,7 @@ class Runner(DiscoverRunner):
 """
 
 
+@pytest.mark.release
 def test_so_does_a_node_under_a_runner_that_sets_up_the_databases_itself(tmp_path):
     """The real outbox has no receipt that could hold it."""
     settings = f"{SETTINGS}TEST_RUNNER = 'shop.runner.Runner'"
@@ -88,6 +90,7 @@ def test_so_does_a_node_under_a_runner_that_sets_up_the_databases_itself(tmp_pat
     check_discovery(site, "test-db")
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("role", [None, "client"])
 def test_a_start_in_app_config_needs_a_role(tmp_path, role):
     """Otherwise `migrate` would execute runs. A client does not need its server yet."""
@@ -107,6 +110,7 @@ POOL_STAYS_CLOSED = """
 """
 
 
+@pytest.mark.release
 def test_so_does_a_node_with_djangos_pool(tmp_path, postgres):
     """Its polls never open the pool, whose sessions would keep the runner from dropping the test database."""
     name = postgres.new_database()
@@ -151,6 +155,7 @@ class Orders(TransactionTestCase):
 """
 
 
+@pytest.mark.release
 def test_a_poll_fails_no_test_whose_database_is_in_memory(tmp_path):
     """The test's statement waits for the poll, and its rows are delivered."""
     settings = SETTINGS.replace(', "TEST": {"NAME": "test-db"}', "")
@@ -158,6 +163,7 @@ def test_a_poll_fails_no_test_whose_database_is_in_memory(tmp_path):
     assert "Ran 1 test" in site.run("-m", "django", "test", "--noinput").stderr
 
 
+@pytest.mark.release
 def test_a_test_on_the_configured_database_gets_its_run(tmp_path):
     """For a plain test case, Django creates no test database."""
     test_orders = DISCOVERED.replace("TransactionTestCase", "TestCase")
@@ -192,6 +198,7 @@ class Orders(TransactionTestCase):
 """
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("is_clean", [False, True])
 def test_each_test_starts_without_the_runs_of_earlier_ones(tmp_path, is_clean):
     """A restart within a test keeps its runs."""

@@ -127,6 +127,7 @@ def test_the_project_may_give_stop_grace_as_a_duration(site):  # noqa: F811
     assert "TypeError" not in log.read_text()
 
 
+@pytest.mark.release
 def test_the_projects_backups_refuse_an_empty_start_beside_the_variable(site):  # noqa: F811
     """A project may read the setting from that variable."""
     blocks = follow_guide(site)

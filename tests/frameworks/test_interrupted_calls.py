@@ -109,6 +109,7 @@ def test_the_next_commit_is_stored_after_a_cancellation(postgres, driver, has_se
     assert len(cancelled) > 3
 
 
+@pytest.mark.in_ci(1)
 @each_driver
 @each_handle
 def test_a_step_commits_once_after_the_loss_of_its_connection(postgres, driver, has_sessions):
@@ -193,14 +194,8 @@ class Application:
                 await greenlet_spawn(store.engine.dispose)
 
 
+@pytest.mark.in_ci("asyncpg-step-begin")
 @pytest.mark.long
-@pytest.mark.in_ci(
-    "asyncpg-step-begin",
-    "asyncpg-two_binds-begin",
-    "asyncpg-poll-checkout+checkin",
-    "psycopg_async-poll-checkout+checkin",
-    "aiosqlite-failing_step-none",
-)
 @pytest.mark.parametrize(
     ("driver", "call", "listeners"), [*product(pools.ASYNC_DRIVERS, CALLS, LISTENERS)]
 )

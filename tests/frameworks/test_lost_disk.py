@@ -94,6 +94,7 @@ def has_timer(node, run_id):
     return any(each.due for each in node.show(run_id).standing)
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize(("restored_at", "closed"), [(1, False), (1, True), (3, False), (3, True)])
 def test_a_timer_does_not_fire_after_sql_that_preceded_it(
     shop, clock, tmp_path, restored_at, closed
@@ -181,6 +182,7 @@ def test_a_signal_waits_until_a_restored_parent_gets_to_its_child(shop, monkeypa
         assert (shop.states(), node.wait("a").result) == (["delivered"], "left")
 
 
+@pytest.mark.in_ci("postgres-True")
 @pytest.mark.parametrize(
     ("shop", "has_outbox"),
     [("sqlite", False), ("postgres", True), ("mariadb", True)],
@@ -207,6 +209,7 @@ def test_doctor_names_the_lost_runs(shop, has_outbox, tmp_path, capsys):
         until(lambda: notes(node, "lost_runs")[0].text.endswith(": lost-2"))
 
 
+@pytest.mark.in_ci("postgres")
 @pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
 def test_doctor_prints_the_command_that_resends_refused_rows(shop, monkeypatch):
     """An empty node has refused one, and release 0.8 its own starts. Rows that were rightly refused stay so."""

@@ -137,6 +137,7 @@ STARTS = {
 MESSAGES = ("signal", "update", "ask")
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("kind", STARTS)
 def test_a_repeated_start_parks_until_it_is_given_its_rows(app, kind):
     """No SQL is repeated."""
@@ -152,6 +153,7 @@ def test_a_repeated_start_parks_until_it_is_given_its_rows(app, kind):
         assert node.show("a").status == "completed"
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("kind", MESSAGES)
 def test_a_message_that_equals_a_lost_one_parks_also_after_the_reopening(app, kind):
     """Its sender may have repeated it late."""
@@ -171,6 +173,7 @@ def test_a_run_continues_where_the_lost_one_stopped(app, called):
     assert app.entries() == (["a", "b"] if called == "post" else ["a1", "a2", "b1", "b2"])
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("choice", ["delete", "terminate"])
 def test_other_steps_park_too_until_a_person_decides(app, choice):
     """A resume alone decides nothing. The step is attempted at most once, and the search uses up no attempt."""

@@ -106,6 +106,7 @@ def watches(monkeypatch):
     return found
 
 
+@pytest.mark.in_ci("postgres")
 @on_each_database
 @pytest.mark.usefixtures("no_report")
 def test_no_step_builds_on_a_lost_debit(bank, watches):
@@ -127,6 +128,7 @@ def test_no_step_builds_on_a_lost_debit(bank, watches):
     assert (bank.ledger(), bank.wired) == (["kept debit", "kept refund"], [])
 
 
+@pytest.mark.in_ci("postgres")
 @on_each_database
 def test_exactly_the_damaged_runs_are_named(bank, caplog):
     """The log and the warning have live and ended runs, with their steps. A plain step then parks too."""
@@ -154,6 +156,7 @@ def test_exactly_the_damaged_runs_are_named(bank, caplog):
     assert bank.wired == []
 
 
+@pytest.mark.in_ci("fork-postgres")
 @on_each_database
 @pytest.mark.parametrize("road", ["terminate", "fork", "skip", "insert"])
 def test_each_printed_road_leads_to_a_right_ledger(bank, road):
@@ -306,6 +309,7 @@ def test_the_printed_commands_undo_all_that_is_not_lost(bank, compare):
     assert (bank.wired, bank.ledger()) == (["a charge", "a refund"], [])
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("credit", ["post", "wire"])
 def test_a_skip_does_not_let_a_run_continue_on_its_lost_step(bank, compare, credit):
     """The run parks again and stays named, until a cancellation has ended its saga."""
@@ -326,6 +330,7 @@ def test_a_skip_does_not_let_a_run_continue_on_its_lost_step(bank, compare, cred
     assert (bank.ledger(), bank.wired) == ([], [])
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("loops", [False, True])
 def test_a_run_continues_once_its_saga_has_compensated(bank, compare, loops):
     """It counts as repaired, also after a restart. That includes a lost step without a compensation."""
@@ -354,6 +359,7 @@ def monthly(name: str) -> Flow[None]:
     yield from ContinueAsNew("")
 
 
+@pytest.mark.in_ci("postgres")
 @on_each_database
 def test_a_loss_stays_named_until_it_is_repaired_or_its_run_is_gone(bank, compare, capsys):
     """A purge, a new generation, a second loss of the record and a restart do not end that."""
@@ -413,6 +419,7 @@ def test_the_list_of_damaged_runs_says_where_it_is_cut(bank, monkeypatch):
     assert "More than 2 runs have lost commits" in headline(view)
 
 
+@pytest.mark.release
 def test_every_node_shows_a_loss(bank, tmp_path):
     """Of four nodes, one does not store the run. The last has no database."""
     with ExitStack() as stack:
@@ -463,6 +470,7 @@ def start_family(bank, name, **input):
     until(lambda: "approved" in bank.node.show(name).waiting_for)
 
 
+@pytest.mark.in_ci("postgres")
 @on_each_database
 @pytest.mark.usefixtures("no_report")
 def test_no_parent_builds_on_a_lost_commit_of_a_descendant(bank, watches):
@@ -532,6 +540,7 @@ def test_a_plain_step_of_a_parent_parks_once_its_child_is_named(bank, compare, t
     assert bank.wired == []
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.usefixtures("no_report")
 @pytest.mark.parametrize("lost", [1, 39])
 def test_the_loss_of_the_newest_commits_of_a_wide_fan_out_is_found(bank, lost):
@@ -566,6 +575,7 @@ def test_a_step_looks_for_few_rows_and_its_reason_has_all(bank, monkeypatch):
     assert "steps `group0[0]/post`, `group1[0]/post`, `group2[0]/post` and 7 more" in reason
 
 
+@pytest.mark.in_ci("postgres")
 @on_each_database
 def test_purges_retries_forks_and_generations_are_no_loss(bank, compare):
     """The purge comes from a script without the option."""
@@ -718,6 +728,7 @@ def test_a_plain_step_does_not_wait_for_a_database_that_is_down(bank, compare, m
     assert bank.wired == ["plain credit", "undone refund"]
 
 
+@pytest.mark.release
 def test_the_other_members_notice_what_a_stopped_owner_has_committed(bank, watches, tmp_path):
     """No connection breaks, and the new owner of a run withholds its plain step."""
     with ExitStack() as stack:

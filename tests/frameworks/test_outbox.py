@@ -97,7 +97,7 @@ def warnings(node, code):
     return [each for each in node.status().warnings if each.code == code]
 
 
-@pytest.mark.in_ci(2)
+@pytest.mark.in_ci("postgres-postgresql+asyncpg")
 @pytest.mark.parametrize(
     ("shop", "driver"),
     [

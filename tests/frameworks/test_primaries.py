@@ -417,6 +417,7 @@ def test_the_application_still_gets_the_notices_of_psycopg2(postgres):
         assert own == [f"WARNING:  {warning}\n"]
 
 
+@pytest.mark.release
 def test_a_notice_with_fields_counts_in_any_language():
     """That is the form of pg8000."""
     driver = SimpleNamespace(notices=deque(maxlen=100))

@@ -115,6 +115,7 @@ workflow rental version 1 () -> string {
 """
 
 
+@pytest.mark.in_ci("postgres-python")
 @pytest.mark.parametrize(
     ("shop", "language"),
     [("sqlite", "python"), ("sqlite", "rwf"), ("postgres", "python"), ("mariadb", "python")],
@@ -156,6 +157,7 @@ def with_discounts() -> Flow[list[int]]:
         discounts.append(won.value)
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("then", ["resume", "bulk resume", "reopen"])
 def test_in_a_closed_cluster_a_lost_request_can_precede_a_signal(shop, tmp_path, monkeypatch, then):
     """The run parks before each signal, with its time. Each way to continue keeps their order."""
@@ -256,6 +258,7 @@ def start_after_a_backup(shop, data, code):
     return backup
 
 
+@pytest.mark.in_ci("postgres")
 @pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
 def test_a_start_keeps_its_version_after_a_release(shop, tmp_path):
     """It does not take the steps that the release has added. A new row does."""

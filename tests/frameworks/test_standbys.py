@@ -69,6 +69,7 @@ def findings(node):
     return {each.code: each for each in node.status().warnings if each.code in codes}
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("end", ["pg_terminate_backend", "pg_cancel_backend"])
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
 def test_a_step_waits_for_the_standby_although_its_row_is_visible(pair, driver, end):
@@ -152,6 +153,7 @@ def test_without_a_standby_no_row_is_locked_and_no_right_is_needed(pair):
     assert pair.query("select xmax::text from raftoral_outbox") == [("0",)]
 
 
+@pytest.mark.release
 def test_sessions_and_threads_stay_bounded_while_the_standby_is_down(pair, monkeypatch):
     """Attempts and polls time out again and again. Afterwards each step is done once."""
     monkeypatch.setattr(background_calls, "RESPONSE_S", 0.2)
@@ -191,6 +193,7 @@ def test_a_node_stops_while_its_commits_wait(pair):
     assert waiting_sessions(pair)
 
 
+@pytest.mark.release
 def test_doctor_follows_the_standby(pair, monkeypatch):
     """An ordinary role sees enough, and one that may not read the views gets no finding."""
     monkeypatch.setattr(standby_notes, "LONG_WAIT_S", 0.2)

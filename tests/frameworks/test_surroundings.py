@@ -64,6 +64,7 @@ def differences(ours, theirs):
     return {key for key in ours if ours[key] != theirs[key]}
 
 
+@pytest.mark.release
 def test_tasks_and_activities_find_what_a_fresh_db_worker_finds(site):
     """Also after an earlier attempt has changed all of it, and apart from what the manual lists."""
     calls = (
@@ -114,6 +115,7 @@ def redis_server(tmp_path):
             server.kill()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("backend", "threads", "tasks"),
     [
@@ -122,7 +124,6 @@ def redis_server(tmp_path):
         pytest.param("default", 4, 600, marks=pytest.mark.release),
     ],
 )
-@pytest.mark.in_ci(1)
 def test_nothing_grows_with_the_number_of_tasks(site, redis_server, backend, threads, tasks):
     """Neither connections nor the variables of failed tasks, even without the collector. Failures reach the log."""
     url, redis = redis_server
@@ -225,6 +226,7 @@ out = {
 """
 
 
+@pytest.mark.release
 def test_first_guesses_are_not_silently_wrong(site):
     """A misplaced option, a schedule's zone, a task as a step, and a duration as a time."""
     with (site.path / "settings.py").open("a") as file:

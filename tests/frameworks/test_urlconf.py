@@ -13,6 +13,7 @@ node.start()
 """
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize(
     ("start", "expected"),
     [
@@ -32,6 +33,7 @@ WAITS = "assert node.run('probe', timeout=60)"
 IN_THREAD = "threading.Thread(target=node.list).start()"
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("call", [WAITS, IN_THREAD, "node.start()"], ids=["run", "thread", "start"])
 def test_the_urlconf_may_call_the_node(tmp_path, call):
     """No attempt waits for that import."""
@@ -50,6 +52,7 @@ thread, urlpatterns = "MainThread", []
 """
 
 
+@pytest.mark.release
 def test_attempts_wait_for_a_urlconf_that_starts_the_node(tmp_path):
     """Its later lines may connect receivers."""
     site = new_site(tmp_path, urls=STARTS_NODE)
@@ -81,12 +84,14 @@ assert run.result(60)
 """
 
 
+@pytest.mark.release
 def test_no_activity_is_called_without_the_urlconf(tmp_path):
     """Its receivers would miss the activity's writes. The run continues once the import works."""
     site = new_site(tmp_path, urls=f"open('mended'){URLS}")
     assert site.run("main.py", WAITS_FOR_THE_IMPORT).stdout.split()[0] == "parked"
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("source", ["setting", "variable"])
 def test_the_urlconf_reads_its_urls_with_the_prefix_of_the_site(tmp_path, source):
     """Django keeps the first value. A server's `django.setup` sets no prefix."""

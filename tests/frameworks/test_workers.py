@@ -103,7 +103,7 @@ class Branch:
         await until_async(lambda: self.node._with_engine(is_gone))
 
 
-@pytest.mark.in_ci("SIGSTOP-before-False-31", "SIGSTOP-before-True-1")
+@pytest.mark.in_ci("SIGSTOP-before-False-31")
 @pytest.mark.parametrize(
     ("name", "moment", "once", "cents"),
     [

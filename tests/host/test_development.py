@@ -32,6 +32,7 @@ with BlockingNode(first := registry(), data="data", listen="127.0.0.1:0", groups
 """
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("is_served", [False, True])
 def test_a_node_is_refused_if_no_edit_restarts_its_holder(tmp_path, is_served):
     """A program of a process that a reloader has started inherits the variable, and is no such process itself."""
@@ -58,6 +59,7 @@ HOOKS = {
 }
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("where", HOOKS)
 def test_a_node_is_refused_in_the_master_of_gunicorn(tmp_path, where):
     """The hook that the error names works."""

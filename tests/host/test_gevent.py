@@ -42,6 +42,7 @@ assert state() == before
 """
 
 
+@pytest.mark.release
 def test_the_loop_of_a_client_is_hidden_from_other_greenlets(tmp_path):
     """Django refuses queries in a thread that seems to run a loop."""
     folder = Folder(tmp_path, app=APP, program=PROGRAM)

@@ -247,6 +247,7 @@ UNTAXED_FOR_OLD_RUNS = TAXED.replace("@durable\n", "@durable(version=2, since=1)
 RELEASE_THAT_SKIPS_PROXIES = "fe7b4b3c"
 
 
+@pytest.mark.release
 def test_the_release_check_names_the_runs_that_a_kept_decorator_changes(tmp_path):
     """Release 1.0.0 skipped it. With `__wrapped__` for their version they continue, and new runs are right."""
     (tmp_path / "app").mkdir()

@@ -124,6 +124,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("part", RAISING)
 def test_an_embedded_node_survives_logging_that_raises(tmp_path, part):
     """A filter for request ids does so on the node's threads."""
@@ -132,6 +133,7 @@ def test_an_embedded_node_survives_logging_that_raises(tmp_path, part):
     assert re.search(r"logging raised LookupError at \S+app.py:6, .* WARNING raftoral", done.stderr)
 
 
+@pytest.mark.release
 def test_commands_survive_logging_that_raises(tmp_path):
     """The step fails once on a worker."""
     folder = Folder(tmp_path, app=RAISING_APP.format(RAISING["filter"]))
@@ -162,6 +164,7 @@ def logging_job():
 """
 
 
+@pytest.mark.release
 def test_a_blocked_handler_stalls_no_run_of_a_command(tmp_path):
     """It gets the record later, outside of any event loop, where Django allows queries."""
     folder = Folder(

@@ -57,6 +57,7 @@ def pay(card: str):
 """
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("blocked", ["until the stop", "for good"])
 def test_a_blocked_handler_stalls_no_run_and_no_exit(tmp_path, blocked):

@@ -92,6 +92,7 @@ def test_a_helper_that_calls_itself_is_read_once(tmp_path: Path) -> None:
     assert read.call_count < 10
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["contextlib", "dataclasses", "inspect", "asyncio.tasks"])
 def test_any_function_can_be_read(name: str) -> None:

@@ -376,6 +376,7 @@ def test_hints_show_the_types_that_are_not_written(editor: Editor) -> None:
     ]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-32"])
 def test_edits_fit_the_text_of_the_editor_in_its_encoding(tmp_path, encoding):

@@ -176,6 +176,7 @@ def test_a_syntax_error_leaves_the_other_lines_navigable(project):
     assert "line 6" in project.ask("rename", "main.rwf", "(c|art:", newName="basket")["message"]
 
 
+@pytest.mark.release
 def test_a_contract_is_compared_with_the_files_of_the_application(project):
     """Without a pyproject.toml, a workflow of that name may belong to another application."""
     text = "workflow gate version 1 (height: int)\nworkflow w version 1 () { call gate(1) }\n"

@@ -14,6 +14,7 @@ from tests.migration.folders import has_everything, unpacked
 pytestmark = [pytest.mark.rocksdb, pytest.mark.processes, pytest.mark.long]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("step", three_nodes.STEPS)
 def test_the_next_start_finishes_after_a_crash(step, tmp_path):
     """All three nodes die at once."""
@@ -31,6 +32,7 @@ def test_the_next_start_finishes_after_a_crash(step, tmp_path):
     asyncio.run(story())
 
 
+@pytest.mark.release
 def test_a_majority_waits_for_the_last_node(tmp_path, caplog):
     """The waiting nodes name it, and continue when it starts."""
     shown = unpacked("three", tmp_path)

@@ -111,7 +111,7 @@ def edit_in_the_repl(shell, language):
         os.close(theirs)
 
 
-@pytest.mark.in_ci("python")
+@pytest.mark.release
 @pytest.mark.parametrize("language", SOURCES)
 def test_a_new_project_is_tested_developed_and_installed(shell, language, tmp_path):
     """The commands need no argument, and the installed package is the version of the checkout."""
@@ -171,6 +171,7 @@ def test_a_new_project_survives_a_lost_disk_with_a_bucket(shell, tmp_path):
             until(lambda: http.get("/trials/c-1").json()["result"] == "subscribed to team")
 
 
+@pytest.mark.release
 def test_the_vendored_wheel_is_the_installed_one_without_its_c_module(shell, wheel, tmp_path):
     """Pip accepts it."""
     shell.folder = tmp_path

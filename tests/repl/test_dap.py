@@ -18,7 +18,7 @@ from raftoral_repl.session import Session
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_an_editor_sets_breakpoints_steps_back_and_reads_variables() -> None:
     """Branches are threads, values can be opened, and a bad request does not end the session."""
     from debugpy.common.messaging import JsonIOStream, JsonMessageChannel, MessageHandlingError

@@ -118,7 +118,7 @@ def test_no_command_breaks_the_session_or_changes_the_record(seed: int) -> None:
     assert session.run.histories[0].trace.history == before
 
 
-@pytest.mark.in_ci(4)
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(
     "file", sorted(Path(DEMO).parent.glob("*.rwf")), ids=lambda path: path.stem

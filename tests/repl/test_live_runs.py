@@ -106,6 +106,7 @@ def fails_after(kind, old, new):
 BOTH = pytest.mark.parametrize("kind", ["py", "rwf"])
 
 
+@pytest.mark.in_ci(1)
 @BOTH
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_the_test_of_a_parked_run_fails_until_the_fix(node, session, kind, is_cancelled):
@@ -155,6 +156,7 @@ def test_a_signal_during_a_long_pause_becomes_a_test(node, session, kind):
     assert fails_after(kind, *change)
 
 
+@pytest.mark.in_ci(1)
 @BOTH
 def test_an_outage_until_the_deadline_becomes_a_test(node, session, kind):
     """The fallback calls the same activity, so the mock must fail exactly as often as the test attempts it."""
@@ -179,6 +181,7 @@ def test_a_fork_starts_now(node, session):
     assert "withdrawn" in "".join(result.output)
 
 
+@pytest.mark.release
 def test_a_fork_reads_what_has_arrived_since_the_run_was_opened(node, session):
     """That is an update, an invalid signal and a valid one. The recorded test sends those that were received."""
     start(node, "lesson")

@@ -129,8 +129,8 @@ def events_of(history):
     return {each.trace.run_id: [*each.trace.history[1:]] for _, each in history.tree()}
 
 
+@pytest.mark.in_ci("0-rwf")
 @pytest.mark.long
-@pytest.mark.in_ci("0-rwf", "1-py", "8-rwf")
 @pytest.mark.parametrize(("seed", "language"), [(n, each) for n in range(30) for each in FILES])
 def test_a_reload_diverges_exactly_when_a_replay_does(seed, language):
     """It keeps the events before a difference, and its fork replays. A comment or an ended child creates no fork."""

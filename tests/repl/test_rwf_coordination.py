@@ -23,6 +23,7 @@ def test_each_hint_for_a_send_works():
     assert "lab.measure" in typed(session, start, mocks)
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize(
     ("commands", "line"),
     [

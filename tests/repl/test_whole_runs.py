@@ -94,7 +94,7 @@ INCIDENTS = {
 }
 
 
-@pytest.mark.in_ci("failed-child", "held-child", "verdict", "cancelled-while-held")
+@pytest.mark.in_ci("failed-child")
 @pytest.mark.parametrize("name", INCIDENTS)
 def test_an_incident_guards_later_versions(node, session, name):
     """One command records it, and the test fails without each handler or compensation that it used."""

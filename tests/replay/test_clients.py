@@ -278,6 +278,7 @@ SDKS = {
 """Each SDK, with the kinds of its errors if its own retries are off."""
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("name", SDKS)
 def test_an_sdk_proves_a_refusal_only_by_its_count_of_resends(name):
     """A resend may follow a lost response. Without retries, that response is what the SDK reports."""

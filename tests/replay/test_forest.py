@@ -60,7 +60,7 @@ def test_replay_is_a_fixed_point(flow: Workflow[Any, Any]) -> None:
         assert isinstance(decode(history[-1]), RunEnded | ContinuedAsNew)
 
 
-@pytest.mark.in_ci(3)
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @trees
 def test_at_each_prefix_it_stands_where_one_by_one_has_led(flow: Workflow[Any, Any]) -> None:

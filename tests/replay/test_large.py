@@ -171,7 +171,7 @@ def newsletter(count: int, limit: int) -> Flow[int]:
     return sum(outcomes.values())
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_limit_bounds_the_branches_at_once_and_not_the_items(file):
     most = HISTORY_EVENTS_MAX
     assert run(newsletter, most, 50).result == sum(range(most))

@@ -289,6 +289,7 @@ def test_the_status_of_an_sdk_error_counts(file, attributes, outcome, monkeypatc
     assert outcome_of(_chain(ValueError(), kind(), "cause")) == outcome
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("statuses", [[500], [503, 409]])
 def test_a_saga_stops_asking_a_service_that_never_tells(statuses):

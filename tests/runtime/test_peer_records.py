@@ -269,7 +269,7 @@ def _intercept(
     return responses
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node without the group reads through its peers what a member reads locally."""

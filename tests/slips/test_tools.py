@@ -34,6 +34,7 @@ def python(path, *arguments):
     )
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("failed", [[], ["first", "second", "replay"]])
 def test_only_the_setting_fails_tests(failed, write):
     """`-W error` fails none, and each test counts a line that the log has once."""

@@ -63,6 +63,7 @@ def test_it_agrees_with_memory(in_memory, monkeypatch, seed):
     compare_with_memory(in_memory, seed, 600 if seed else 200)
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 def test_writes_beside_compactions_are_kept(in_memory, monkeypatch):
     """A compaction runs in another thread."""
@@ -79,6 +80,7 @@ def test_writes_beside_compactions_are_kept(in_memory, monkeypatch):
         assert [*disk.scan(*ALL)] == [*model.scan(*ALL)]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 def test_after_damage_each_read_is_right_or_raises(in_memory):
     """No key vanishes and no old value returns, after a flipped bit, a zeroed page, or a short or missing file.
@@ -125,6 +127,7 @@ def test_after_damage_each_read_is_right_or_raises(in_memory):
     assert seen["refused"] > 50
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("keys", [None, (b"b", b"c")])
 def test_a_compaction_erases_deleted_values(in_memory, each_engine, keys):

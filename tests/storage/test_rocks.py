@@ -554,6 +554,7 @@ for n in range(group.last_index() + 1, 1_000_000):
 )
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("each_engine")

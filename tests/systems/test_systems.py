@@ -43,7 +43,7 @@ def imitated(name, folder, *arguments):
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_a_node_works_on_macos(tmp_path):
     """It serves, restarts and is backed up; key files are flushed to the drive."""

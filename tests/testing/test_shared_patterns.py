@@ -101,7 +101,7 @@ class Lab:
         assert self.keys == {f"measure-{job}" for job in jobs}
 
 
-@pytest.mark.in_ci("cancel-python", "terminate-rwf")
+@pytest.mark.in_ci("cancel-python")
 @pytest.mark.long
 @pytest.mark.parametrize("stop", [Lab.cancel, Lab.terminate])
 def test_a_job_that_is_stopped_at_any_moment_loses_no_seat(language, stop):
@@ -121,6 +121,7 @@ def test_a_job_that_is_stopped_at_any_moment_loses_no_seat(language, stop):
     assert moment > 5
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.usefixtures("short_histories")
 def test_a_pool_never_has_too_many_holders(language):

@@ -89,6 +89,7 @@ if {}:
 """
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("condition", "report"),

@@ -56,7 +56,7 @@ def grown(flow: Workflow[Any, Any], crash_after: int = -1) -> tuple[World, list[
     return one, [re.sub(r" attempt \d+| \(\d+ attempts\)", "", describe(e)) for e in one.events()]
 
 
-@pytest.mark.in_ci(3)
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("flow", FOREST, ids=lambda flow: flow.name)
 def test_a_crash_after_any_event_changes_nothing(flow: Workflow[Any, Any]) -> None:

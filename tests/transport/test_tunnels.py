@@ -313,7 +313,7 @@ class Site:
         asyncio.run(main())
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_live_cluster_moves_to_urls_and_back(tmp_path):
     """Node by node, while a run waits."""
 

@@ -54,7 +54,7 @@ def test_pyright_reports_the_planted_mistakes_and_nothing_else(sample: Path) -> 
     assert lines == WRONG, [each["message"] for each in errors]
 
 
-@pytest.mark.in_ci("python")
+@pytest.mark.release
 @pytest.mark.parametrize("language", ["python", "rwf"])
 def test_a_new_project_passes_strict_pyright(tmp_path: Path, language: str) -> None:
     """`tests/packaging` runs the project's own strict mypy."""

@@ -42,7 +42,7 @@ def order(port, name):
         Transactions(engine, outbox=True).start(connection, "transfer", [name], id=name)
 
 
-@pytest.mark.in_ci("asyncpg-killed", "psycopg-frozen", "django+pool-demoted", "psycopg2-writable")
+@pytest.mark.in_ci("asyncpg-killed")
 @pytest.mark.parametrize(("stack", "loss"), [(stack, loss) for stack in STACKS for loss in LOSSES])
 def test_work_continues_on_the_new_primary(tmp_path, stack, loss):
     """Steps are between two statements at the loss. An order that only the old primary has is never delivered."""

@@ -67,6 +67,7 @@ def lose(folder, *groups):
             store.drop(group)
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("step", "group", "taking"),

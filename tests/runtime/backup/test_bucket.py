@@ -221,6 +221,7 @@ def test_the_command_checks_its_upload_and_overwrites_nothing(store, capsys):
     check_restores(store.url, "new")
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("faults", "cause", "added"),

@@ -117,6 +117,7 @@ def test_timers_from_before_a_lost_release_fire_on_the_earlier_version(old, tmp_
     assert lost == KEYS
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("as_new", [False, True])
 @pytest.mark.parametrize("reopens", [False, True])
 def test_a_lost_move_is_repeated_before_the_timer(old, tmp_path, monkeypatch, as_new, reopens):

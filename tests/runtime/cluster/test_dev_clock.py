@@ -162,7 +162,7 @@ def test_only_development_mode_has_an_offset():
     on_node(check, dev=False)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_offset_stays_with_the_data(tmp_path, capsys):
     """It survives a restart and a restore, commands and pages count with it, and no node can join."""
     import httpx

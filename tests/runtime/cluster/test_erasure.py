@@ -122,6 +122,7 @@ def enrol(secret: bytes) -> Flow[None]:
     yield from Checkpoint("secret", secret)
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @without_seats()
 def test_a_node_erases_a_replica_that_moves_and_all_data_when_it_leaves(tmp_path):

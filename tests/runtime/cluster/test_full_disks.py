@@ -150,6 +150,7 @@ def test_equal_disks_that_fill_together_stop_no_node(
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_a_node_with_a_full_disk_makes_way_for_others_with_room(
     tmp_path: Path, disks: dict[str, Level]
 ) -> None:

@@ -61,6 +61,7 @@ with raftoral.Client(sys.argv[1], timeout=60) as client:
 """
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("is_node_old", [False, True], ids=["old partners", "old node"])

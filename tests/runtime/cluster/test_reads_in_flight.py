@@ -224,7 +224,7 @@ def leaves_during(prepare, request, moment, keys):
     return bool(left)
 
 
-@pytest.mark.in_ci("plain-show", "plain-history", "plain-wait", "plain-signal", "plain-update")
+@pytest.mark.in_ci("plain-show")
 @pytest.mark.parametrize("name", REQUESTS)
 def test_a_request_continues_on_another_member(name, keys):
     """The caller sees no error and no long delay, whenever the replica is closed."""

@@ -65,10 +65,9 @@ registry = Registry.of(__name__)
 RESULTS = {"retrying": "retrying", "undeclared": "undeclared", "saga": "SoldOut", "race": "race"}
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.parametrize("goes_back", [False, True], ids=["finished", "rolled back"])
-@pytest.mark.in_ci("finished")
 def test_each_step_works_once_after_the_outage(tmp_path, goes_back):
     """Only the step whose activity declares nothing needs a verdict."""
     (app := tmp_path / "app.py").write_text(APP)

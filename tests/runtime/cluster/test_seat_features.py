@@ -115,7 +115,7 @@ async def check_what_is_shown(first, capsys):
     assert (page.count("25.0% of new runs"), page.count("<td>seat")) == (4, 1)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_seat_owns_runs_and_serves_requests_but_is_no_voter(tmp_path, capsys):
     """Its copy is no part of a majority, and a restored cluster continues its runs without it."""
 

@@ -57,7 +57,7 @@ async def _until_waits(node: Node, words: str) -> None:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_equal_processes_found_one_cluster_that_outlives_new_addresses_and_a_lost_disk(
     tmp_path: Path,
 ) -> None:

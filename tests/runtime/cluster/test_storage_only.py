@@ -217,6 +217,7 @@ async def test_its_seat_does_not_block_the_next_change(tmp_path):
         await finish(at(pods, FIRST), await start_parents(at(pods, FIRST)))
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("leaving", [FIRST, THIRD])
 @in_virtual_time
 async def test_either_kind_of_node_can_leave(tmp_path, leaving):
@@ -232,6 +233,7 @@ async def test_either_kind_of_node_can_leave(tmp_path, leaving):
         assert ("--storage-only" in found["few_nodes"].hint) == (leaving == THIRD)
 
 
+@pytest.mark.release
 @in_virtual_time
 async def test_one_application_node_survives_nothing_but_can_be_replaced_and_released(tmp_path):
     """Two storage-only nodes elect a leader that changes the members."""
@@ -268,6 +270,7 @@ async def test_an_application_node_reports_the_ended_runs_of_a_lost_owner(tmp_pa
         outlet.add.assert_called_once_with(ended)
 
 
+@pytest.mark.release
 @in_virtual_time
 async def test_one_application_node_takes_over_if_the_two_reach_only_the_third(tmp_path):
     """Each could otherwise keep its groups. They share them again when the link is back."""

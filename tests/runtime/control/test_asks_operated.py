@@ -112,6 +112,7 @@ def test_a_run_migrates_while_it_waits_for_a_response(tmp_path):
         assert [*(await app.view()).result] == ["seat", 2]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("plain", ["", "d", "r"])
 def test_payloads_and_responses_are_encrypted(tmp_path, plain):

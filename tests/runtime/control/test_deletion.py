@@ -165,6 +165,7 @@ def test_refusals_say_what_to_do_and_delete_nothing():
     on_cluster(test)
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("retried", ["r", "r/0/kid"])
 def test_either_a_retry_or_a_deletion_wins(retried):

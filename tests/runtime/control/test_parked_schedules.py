@@ -69,6 +69,7 @@ def objections(folder):
     return " ".join(done.stdout.split())
 
 
+@pytest.mark.release
 def test_a_run_waits_for_the_field_that_a_rollback_has_removed(release, tmp_path):
     """It does not start without that value."""
     given = [{"kilos": 2, "fragile": True}]
@@ -93,6 +94,7 @@ def last_day():
     return now - timedelta(days=1), now
 
 
+@pytest.mark.release
 def test_a_new_version_that_moves_a_parameter_is_refused(release, tmp_path):
     """A restart would release it without a deploy. A comment says that no caller passes values by position."""
     with release("")():

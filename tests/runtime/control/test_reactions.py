@@ -194,6 +194,7 @@ def test_callbacks_and_rwf_workflows_are_waited_for_too():
     on_node(test, "")
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("cools", ["", "100ms"])
 def test_every_member_reads_what_any_member_has_acknowledged(cools):

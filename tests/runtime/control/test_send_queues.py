@@ -88,7 +88,7 @@ def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"raftoral.runtime.control.delivery.send_queues.{name}", 0.001)
 
 
-@pytest.mark.in_ci(4)
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("leave_early", [False, True], ids=["waiting", "leaving"])
 @pytest.mark.parametrize("seed", range(6))
 def test_children_begin_once_and_their_ends_are_told_once(seed: int, leave_early: bool) -> None:

@@ -130,7 +130,7 @@ async def test_a_migrated_generation_keeps_its_version(tmp_path, successor):
         assert (await node.history("r", generation=0)).version == 2
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_random_moves_keep_the_laws_in_a_cluster():
     """The stories are those of `tests.harness.runs.loops`."""
     for seed in range(WITH_LOOPS, WITH_LOOPS + 2):

@@ -128,6 +128,7 @@ PAY = 'Compute("pay", "send", "card", stay).raises("Refused")'
 PAY_IN_CHILD = 'CallWorkflow("pay", "flow", "card", stay)'
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("last", "fields"),

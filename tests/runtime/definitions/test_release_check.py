@@ -83,6 +83,7 @@ def keys(tmp_path, monkeypatch):
     return str(tmp_path / "keys")
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(("nodes", "is_encrypted"), [(1, False), (1, True), (5, False)])
 @run
@@ -159,6 +160,7 @@ async def test_a_node_that_joins_with_recorded_code_and_dev_are_exempt(tmp_path,
         assert named(await hotel.restart(hotel.code(RENAMED_STEP), 3)) == {"quoted"}
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(("edit", "expected"), [(HARMLESS, set()), (RENAMED_STEP, QUOTED)])
 @run
@@ -366,6 +368,7 @@ async def test_a_node_without_a_replica_reads_batches_in_parts(tmp_path, monkeyp
             assert "group 1, which is unavailable" in checks[-1].warnings[0]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(("nodes", "is_encrypted"), [(1, False), (3, True)])
 @run

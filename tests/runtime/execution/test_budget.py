@@ -244,7 +244,7 @@ async def print_garbage():
     print(json.dumps(found))
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_runs_leave_nothing_for_the_cycle_collector():
     """Each collection stops the whole application.
 

@@ -78,7 +78,7 @@ async def test_a_run_continues_after_its_caller_has_given_up():
     assert 0.1 < longest_pause(calls, 1013) < 2 * HOLD_S
 
 
-@pytest.mark.long
+@pytest.mark.release
 @run
 async def test_a_run_with_a_long_step_moves_once_it_is_paused():
     """The error says so."""

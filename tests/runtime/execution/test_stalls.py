@@ -199,6 +199,7 @@ async def test_long_steps_sleeps_waits_and_pauses_park_nothing():
         assert [(await node.show(each)).status for each in ("r", "paused")] == ["running", "paused"]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("trouble", ["election", "lagging replica", "full disk"])
 def test_trouble_of_the_group_parks_nothing(trouble, monkeypatch):

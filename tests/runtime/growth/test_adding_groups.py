@@ -135,7 +135,7 @@ async def test_nodes_stay_ready_and_a_new_process_waits_for_the_added_group(tmp_
         await site.ready(2)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @in_virtual_time
 async def test_seats_become_voters_in_all_zones_and_their_runs_go_on(tmp_path, monkeypatch):
     """`doctor` has advised the growth."""
@@ -170,7 +170,7 @@ async def test_doctor_warns_of_a_group_near_its_bound(tmp_path, monkeypatch):
         assert (warning.group, "--grow-to 2" in warning.hint) == (1, True)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @without_seats()
 @in_virtual_time
 async def test_look_ups_are_spread_and_need_only_one_member(tmp_path):

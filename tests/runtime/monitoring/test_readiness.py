@@ -12,6 +12,7 @@ from tests.runtime.pods import Pods, address, eventually
 from tests.virtual import run
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(("count", "zones"), [(3, ""), (6, ""), (4, "aabc"), (6, "aaabbc")])
 def test_the_next_disk_may_go_as_soon_as_a_replacement_is_ready(tmp_path, count, zones):

@@ -80,7 +80,7 @@ def real_node(**settings):
     )
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_a_worker_runs_tasks_threads_and_processes():
     """Values of the largest size pass too, and it leaves no thread or session."""

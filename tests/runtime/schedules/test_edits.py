@@ -72,6 +72,7 @@ async def test_the_same_put_neither_waits_nor_warns_while_a_time_is_due():
         assert await node.schedule("s") == first
 
 
+@pytest.mark.release
 @in_virtual_time
 async def test_an_edit_that_would_discard_a_due_time_changes_nothing():
     """The wait is bounded, and a pause is the way on."""
