@@ -31,6 +31,8 @@ def debit(limit: str) -> Flow[None]:
         case "attempt":
             step = step.retry(1)
         case "once":
+            step = step.at_most_once()
+        case "once in time":
             step = step.timeout("100ms").at_most_once()
     yield from step
     if limit == "later":

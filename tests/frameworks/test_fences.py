@@ -61,7 +61,7 @@ def open_bank(request):
     [
         ("postgres", "timeout"),
         ("postgres", "deadline"),
-        ("postgres", "once"),
+        ("postgres", "once in time"),
         ("mariadb", "timeout"),
     ],
 )
@@ -284,7 +284,7 @@ def test_a_saga_keeps_querying_until_the_database_responds(open_bank, limit, com
             until(lambda: started.status().holds)
             node.resolve(started.id, "undo/debit#outcome", "again")
         assert node.wait(started.id).error.name != "CompensationFailed"
-        assert bank.calls == bank.finish() or (limit, bank.finish()) == ("once", [])
+        assert bank.calls == bank.finish()
 
 
 @pytest.mark.long
