@@ -55,14 +55,19 @@ class Site:
         assert done.returncode == 0 or not check, f"{command}\n{done.stdout}{done.stderr}"
         return (done.stdout + done.stderr).strip()
 
-    def serve(self, command):
-        """Start a server, and wait for its node."""
+    def start(self, command):
+        """Start a server."""
         with (self.folder / "server.log").open("a") as log:
             server = subprocess.Popen(
                 f"exec {command.rstrip(' &')}",
                 shell=True, cwd=self.folder, env=self.env, stdout=log, stderr=log, process_group=0,
             )  # fmt: skip
         self._servers.append(server)
+        return server
+
+    def serve(self, command):
+        """Start a server, and wait for its node."""
+        server = self.start(command)
         until(lambda: server.poll() is not None or self.is_ready())
         assert server.poll() is None
         return server

@@ -133,7 +133,7 @@ def test_the_projects_backups_refuse_an_empty_start_beside_the_variable(site):  
     blocks = follow_guide(site)
     settings = next(each.title for each in blocks if each.title.endswith("settings.py"))
     site.add(settings, '\nimport os\nRAFTORAL["backups"] = os.environ["RAFTORAL_BACKUPS"] = "gone"')
-    server = site.serve("python manage.py raftoral start")
+    server = site.start("python manage.py raftoral start")
     log = site.folder / "server.log"
     until(lambda: "has no data" in log.read_text())
     assert "For a new cluster, create that folder" in log.read_text()
