@@ -21,7 +21,7 @@ from importlib import import_module
 
 import pytest
 
-from tests.replay.clients import kind_of, refusing
+from tests.replay.clients import kind_of, kinds_of, refusing
 
 pytestmark = [pytest.mark.long]
 
@@ -156,7 +156,7 @@ HTTP = {
     "303": "lost",
     "see 429": "lost",
     "see 404": "resend_denied",
-    "see 400": "resend_refused",
+    "see 400": "resend_denied",
 }
 
 
@@ -199,8 +199,7 @@ def test_a_library_that_passes_an_error_on_may_have_resent():
 
 
 def test_a_redirect_adds_doubt_only_after_a_request_that_can_work():
-    """By default httpx follows none, and reports it as an error."""
-    import httpx
+    """The redirect of a read is harmless."""
     import requests
     import tenacity
 
@@ -212,8 +211,53 @@ def test_a_redirect_adds_doubt_only_after_a_request_that_can_work():
     retrying = tenacity.Retrying(stop=tenacity.stop_after_attempt(2), reraise=True)
     # Tenacity repeats a whole function, which may have done work before its GET.
     assert kinds_by_script(partial(retrying, read), ["404"]) == {"404": "resend_denied"}
-    unfollowed = kinds_by_script(lambda url: httpx.post(url).raise_for_status(), ["see"])
-    assert unfollowed == {"see": "bug"}
+
+
+def _unfollowed_by_httpx(method, url):
+    import_module("httpx").request(method, url, timeout=PATIENT).raise_for_status()
+
+
+def _unfollowed_by_urllib(method, url):
+    handler = urllib.request.HTTPRedirectHandler()
+    handler.redirect_request = lambda *_: None
+    request = urllib.request.Request(url, method=method)  # noqa: S310  It is on loopback.
+    try:
+        urllib.request.build_opener(handler).open(request, timeout=PATIENT)
+    except urllib.error.HTTPError as error:
+        error.close()
+        raise
+
+
+@pytest.mark.parametrize("client", [_unfollowed_by_httpx, _unfollowed_by_urllib])
+def test_a_redirect_that_is_not_followed_leaves_doubt_even_if_it_is_declared(client):
+    """So it does if the activity reports it by an error of its own."""
+
+    class Moved(Exception):
+        pass
+
+    def translating(url):
+        try:
+            client("POST", url)
+        except Exception as error:
+            raise Moved from error
+
+    with http_service("see") as port:
+        url = f"http://127.0.0.1:{port}"
+        assert kinds_of(client, "POST", url) == kinds_of(translating, url) == ["resend_denied"] * 2
+        assert kinds_of(client, "GET", url) == ["other"] * 2
+
+
+def test_the_status_of_a_redirect_counts_on_an_error_of_the_application():
+    """Its method is not known."""
+
+    class ApiError(Exception):
+        def __init__(self, status_code):
+            self.status_code = status_code
+
+    def call(status):
+        raise ApiError(status)
+
+    assert [kinds_of(call, status)[1] for status in (303, 400)] == ["resend_denied", "other"]
 
 
 def test_a_second_provider_does_not_inherit_the_first_ones_refusal():
@@ -288,6 +332,16 @@ def test_an_sdk_proves_a_refusal_only_by_its_count_of_resends(name):
     if name != "stripe":  # It keeps no count, but sends an idempotency key of its own.
         resent |= {"reset 400": "resend_refused", "reset 412": "resend_denied"}
     assert kinds_by_script(client, resent) == resent
+
+
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize("name", ["openai", "anthropic", "botocore"])
+def test_a_redirect_inside_an_sdk_leaves_doubt(name):
+    """botocore follows none, and the others report only what came after it."""
+    expected = {"see 400": "resend_denied", "see 404": "resend_denied", "see": "resend_denied"}
+    if name != "botocore":
+        expected |= {"see 429": "lost", "303": "lost"}
+    assert kinds_by_script(partial(SDKS[name][0], retries=0), expected) == expected
 
 
 def test_a_response_that_botocore_cannot_parse_is_lost():

@@ -11,6 +11,7 @@ import errno
 import re
 from contextlib import suppress
 from enum import IntEnum
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from raftoral.replay.errors.frames import module_of
@@ -54,6 +55,8 @@ class Resend(IntEnum):
     """The library does not say. A temporary refusal then proves nothing, since libraries resend during outages."""
     RECORDED = 2
     """No refusal proves anything, since it may be a consequence of the earlier request."""
+    REDIRECTED = 3
+    """Likewise, and a refusal is not even that of the same request: the server has pointed to another."""
 
 
 def _unrecorded(_error: Any, _frames: Sequence[FrameType]) -> Resend:
@@ -127,7 +130,7 @@ def _resend_after(responses: Iterable[tuple[str, int]]) -> Resend:
     """Judge the method and the status of each response that a client has followed, or answered with credentials."""
     statuses = {status for method, status in responses if method.upper() not in _SAFE_METHODS}
     if not statuses.isdisjoint(_REDIRECTS_AFTER_WORK):
-        return Resend.RECORDED
+        return Resend.REDIRECTED
     return Resend.POSSIBLE if statuses else Resend.NONE
 
 
@@ -135,17 +138,34 @@ def _locals_of(frames: Sequence[FrameType], *functions: str) -> list[Mapping[str
     return [each.f_locals for each in frames if name_of(each) in functions]
 
 
-def _unfollowed_redirect(error: Any) -> Finding:
-    """Classify a redirect that httpx, which follows none by default, reports as an error."""
-    response = error.response
-    is_after_work = _resend_after([(response.request.method, response.status_code)])
-    return UNEXPLAINED if is_after_work is Resend.RECORDED else ""
+def redirects_of(error: Any, finding: Finding, frames: Sequence[FrameType]) -> Resend:
+    """Judge the redirects that any library's error shows: its own status, and those that led to its response.
+
+    A request whose method is not known may have been an unsafe one.
+    """
+    responses = []
+    if finding in _REDIRECTS_AFTER_WORK:
+        responses.append((_method_of(error, frames), int(finding)))
+    with suppress(Exception):  # It has no response in the manner of httpx and requests.
+        responses += [(each.request.method, each.status_code) for each in error.response.history]
+    return _resend_after(responses)
 
 
-def _httpx_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
+def _method_of(error: Any, frames: Sequence[FrameType]) -> str:
+    """Return the method of the request that has failed, or an empty string."""
+    for name in ("response.request.method", "request_info.method"):
+        with suppress(Exception):  # The attribute is missing, or its property raises.
+            return str(attrgetter(name)(error))
+    for each in _locals_of(frames, "urllib.request.http_response"):
+        return str(each["request"].get_method())
+    for each in _locals_of(frames, "botocore.client._make_api_call"):
+        return str(each.get("request_dict", {}).get("method", ""))
+    return ""
+
+
+def _httpx_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
     senders = (each for each in frames if each.f_code.co_name == "_send_handling_redirects")
     histories = [each.f_locals.get("history") for each in senders]
-    histories.append(getattr(getattr(error, "response", None), "history", None))
     return _resend_after(
         (each.request.method, each.status_code) for history in histories for each in history or ()
     )
@@ -165,9 +185,8 @@ def _aiohttp_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
 
 def _requests_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
     """Besides redirects, requests may have got its response from the resend of a ``Retry`` adapter."""
-    responses = [*getattr(getattr(error, "response", None), "history", ())]
-    for each in _locals_of(frames, "requests.sessions.resolve_redirects"):
-        responses += each["hist"]
+    calls = _locals_of(frames, "requests.sessions.resolve_redirects")
+    responses = [response for each in calls for response in each["hist"]]
     retries = ()
     with suppress(AttributeError):  # It has no response, or one that was not received.
         retries = error.response.raw.retries.history
@@ -354,7 +373,6 @@ _HTTPX: Final = Client(
         "ConnectError ConnectTimeout PoolTimeout ProxyError",
         HTTPStatusError=_classify_response,
     ),
-    _rows(HTTPStatusError=_unfollowed_redirect),
     resend=_httpx_resend,
     readers=("httpx._models.json", "httpx2._models.json"),
 )
