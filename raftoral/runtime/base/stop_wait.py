@@ -1,7 +1,7 @@
 """How long the stop of a node or worker waits for the attempts in flight.
 
 Every attempt has a grace period. Unless the user has stated that period, the stop then waits without a limit for the
-attempts that are not safe to repeat: a supervisor's kill does them no more harm than an interruption would.
+attempts that are not safe to repeat: an interruption would leave them for an operator to resolve.
 """
 
 from __future__ import annotations

@@ -57,9 +57,9 @@ class Liveness:
         """Return whether a node was heard from within the last election timeout."""
         return node == self._node or self._host.heard(node) <= self._election_s
 
-    def is_dead(self, node: NodeId) -> bool:
+    def is_dead(self, node: NodeId, *, may_be_starting: bool = False) -> bool:
         """Return whether a node is considered dead, so that its runs may be taken over."""
         if self.responds(node):
             return False
         silent_s = self._silent_s.setdefault(node, 0.0)
-        return self._host.is_refused(node) or silent_s >= self._takeover_s
+        return (self._host.is_refused(node) and not may_be_starting) or silent_s >= self._takeover_s

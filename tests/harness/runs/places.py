@@ -19,6 +19,7 @@ from tests.harness.runs.real_stage import RealPlayer, RealStage
 from tests.harness.runs.record import Violation
 from tests.harness.runs.rwf_player import RwfPlayer
 from tests.harness.runs.rwf_printer import activity_of, declarations
+from tests.harness.runs.stops import StoppingPlayer, StoppingStage
 from tests.harness.runs.story import dumps, trees
 from tests.harness.runs.worker_stage import WorkerPlayer, WorkerStage
 from tests.harness.runs.world_stage import WorldPlayer, WorldStage
@@ -53,6 +54,11 @@ def on_cluster(story):
 def on_workers(story):
     """Play a story on three simulated nodes whose activities are all on workers."""
     return _agreed(play(story, WorkerStage(crc32(dumps(story).encode())), WorkerPlayer))
+
+
+def with_stops(story):
+    """Play a story on three simulated nodes that are all stopped gracefully, where others crash."""
+    return play(story, StoppingStage(crc32(dumps(story).encode())), StoppingPlayer)
 
 
 def in_slices(story):
@@ -141,6 +147,7 @@ PLACES = {
     "node": play,
     "cluster": on_cluster,
     "workers": on_workers,
+    "stops": with_stops,
     "slices": in_slices,
     "marks": with_marks,
     "edits": with_edits,

@@ -102,6 +102,8 @@ class Record:
     violations: list[Violation] = field(default_factory=list)
     requests: list[Request] = field(default_factory=list)
     outages: list[tuple[int, int]] = field(default_factory=list)
+    only_stops: bool = False
+    """Whether each of these outages is a graceful stop."""
     followed: dict[int, list[Event]] = field(default_factory=dict)
     """The events of ``r0`` that `follow` yielded, by generation."""
     watched: list[RunView] = field(default_factory=list)

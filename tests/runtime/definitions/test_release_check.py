@@ -394,6 +394,7 @@ async def test_a_step_in_its_first_attempt_keeps_its_name_call_and_key(
             assert named(await hotel.restart(code, owner)) == {"quoted"}
         for pod in sorted(range(nodes), key=lambda each: each != owner):
             assert not await hotel.restart(marked, pod)
+        await hotel.node().resolve("quoted", "quote", "again")  # The stop has cut it off.
         await hotel.send("quoted", *SIGNALS[1:])
         await hotel.node().reaches("quoted", "completed")
         assert not (await hotel.check(hotel.code(keyed, {"private": "other"}))).warnings

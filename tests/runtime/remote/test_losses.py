@@ -42,7 +42,7 @@ async def test_an_interruption_does_not_hide_the_loss_of_an_owner(tmp_path):
     """Each attempt has its own number."""
     numbers = []
 
-    @activity("work")
+    @activity("work", idempotent=True)
     async def work() -> None:
         numbers.append(current_attempt().attempt)
         await asyncio.sleep(100)
@@ -68,7 +68,7 @@ async def test_five_lost_workers_in_a_row_park_a_run(tmp_path):
         await site.offer(site.work("w"))
         await site.client.start("one", "work", [100], id="r")
         for is_killed in [True] * 4 + [False] * 6 + [True]:
-            worker = await site.worker(site.work("w"))
+            worker = await site.worker(site.work("w", idempotent=True))
             await eventually(lambda: site.running, 16)
             worker.kill() if is_killed else await worker.stop(0)
             await eventually(lambda: not site.running, 1)
@@ -163,7 +163,7 @@ async def test_a_thread_outlives_its_owner_and_keeps_its_slot(tmp_path):
         assert (await site.client.wait("r")).result == 2
 
 
-def in_parts(done, seconds):
+def in_parts(done, seconds, **options):
     """Return an activity with four parts, which it records in ``done``."""
 
     async def page(number):
@@ -176,7 +176,7 @@ def in_parts(done, seconds):
             await remember(f"page-{number}", page, number)
         return [current_attempt().attempt, current_attempt().last_heartbeat]
 
-    return activity("parts")(work)
+    return activity("parts", **options)(work)
 
 
 @in_virtual_time
@@ -184,7 +184,7 @@ async def test_a_stopping_owner_ends_a_step_after_its_part_and_cuts_others_at_it
     """Both resume after the restart."""
     async with cluster(tmp_path, stop_grace=timedelta(seconds=8)) as site:
         done = []
-        await site.worker(in_parts(done, 2), site.work("w"))
+        await site.worker(in_parts(done, 2), site.work("w", idempotent=True))
         await site.start_work("long", 12)
         await site.client.start("one", "parts", [], id="r")
         await asyncio.sleep(3)
@@ -206,7 +206,7 @@ async def test_a_draining_worker_takes_nothing_and_finishes_what_fits_its_grace(
     """The rest restarts at once, from its parts and its last heartbeat."""
     async with cluster(tmp_path) as site:
         done = []
-        first = await site.worker(site.work("v"), in_parts(done, 1.45))
+        first = await site.worker(site.work("v"), in_parts(done, 1.45, idempotent=True))
         await site.start_work("short", 2)
         await site.client.start("one", "parts", [], id="long")
         await asyncio.sleep(0.05)
@@ -214,7 +214,7 @@ async def test_a_draining_worker_takes_nothing_and_finishes_what_fits_its_grace(
         await site.client.start("one", "work", [], id="new")
         await stopping
         assert site.sessions() == []
-        await site.worker(site.work("w"), in_parts(done, 0))
+        await site.worker(site.work("w"), in_parts(done, 0, idempotent=True))
         views = [
             await site.client.reaches(each, "completed", 1) for each in ("short", "new", "long")
         ]

@@ -180,8 +180,8 @@ def program_error(code, *, is_cause=False):
 @pytest.mark.parametrize(
     ("error", "stop_after_s", "option", "status"),
     [
-        (program_error(-15), 1.5, "", "completed"),
-        (program_error(143, is_cause=True), 0.5, "", "completed"),
+        (program_error(-15), 1.5, "", "interrupted"),
+        (program_error(143, is_cause=True), 0.5, "", "interrupted"),
         (program_error(-15), 0.5, "once", "held"),
         (program_error(-15), 2.2, "", "held"),
         (program_error(1), 0.5, "", "held"),
@@ -206,10 +206,8 @@ async def test_only_sigterm_near_a_stop_is_an_interruption(
             await site.engines[0].wind_down()
             await site.stop(0)
             await site.add(0, registry=registry)
-        if status == "held":
-            assert ((await site.held("r"))[0], len(calls)) == ("CalledProcessError", 1)
-        else:
-            assert (await site.client.wait("r")).status == status
+        name = "CalledProcessError" if status == "held" else "Interrupted"
+        assert ((await site.held("r"))[0], len(calls)) == (name, 1)
 
 
 @pytest.mark.sampled

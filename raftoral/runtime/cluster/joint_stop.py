@@ -1,0 +1,101 @@
+"""Keeps a stopping voter in its groups while a stopping peer needs their majority.
+
+`docker compose stop` signals all nodes at once. The idle ones would end first, and a node that still waits for a charge
+could store neither its parts nor its result, nor renew its permit. So a node that has finished its own work stays until
+such peers have finished theirs.
+
+It does not stay for a peer that is not stopping, since that one would start more work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RaftoralError
+from raftoral.runtime.base.storing import STALLED_S
+from raftoral.runtime.base.tasks import poll_until
+from raftoral.system.loggers import OwnLogger
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.groups.host import Host
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.base.stop_wait import StopWait
+    from raftoral.runtime.cluster.node_reports import NodeReports
+    from raftoral.runtime.execution.driver.executor import Executor
+
+log = OwnLogger("raftoral.node")
+
+ASK_EVERY_S: Final = 0.1
+
+
+class JointStop:
+    """Both sides of the question which groups a stopping node still needs. Call all methods on the node's loop."""
+
+    def __init__(
+        self,
+        routing: Routing,
+        host: Host,
+        reports: NodeReports,
+        executors: Mapping[GroupId, Executor],
+    ) -> None:
+        self._host, self._reports, self._executors = host, reports, executors
+        self._needed_groups = routing.serve_peer("node.needed_groups", self._serve_needed_groups)
+
+    async def _serve_needed_groups(self, _sender: NodeId) -> list[int]:
+        """Return the groups in which this node has an attempt that must not be repeated, or an outcome to store."""
+        return [
+            group
+            for group, each in self._executors.items()
+            if any(each.unrepeatable_attempts()) or any(each.unstored_outcomes())
+        ]
+
+    async def stay(self, wait: StopWait, grace_ends: float) -> None:
+        """Return once no stopping peer needs this node. A limited ``wait`` ends soon after its grace period."""
+        if not (peers := await self._needy_peers()):
+            return
+        log.warning(
+            "this node stays until node %s has stored its steps, since it is stopping too and needs a majority",
+            ", ".join(map(str, peers)),
+        )
+
+        async def follow() -> None:
+            while await self._needy_peers():  # noqa: ASYNC110  Only the peers know.
+                await asyncio.sleep(ASK_EVERY_S)
+
+        following = asyncio.create_task(follow())
+        try:
+            await wait.for_unrepeatable(lambda: not following.done())
+            left_s = grace_ends + STALLED_S - asyncio.get_running_loop().time()
+            await poll_until(following.done, left_s)
+        finally:
+            following.cancel()
+
+    async def _needy_peers(self) -> list[NodeId]:
+        """Return the stopping peers that have work in a group which needs this node's vote."""
+        host = self._host
+        present = [
+            node for node in self._reports.known if node != host.node and self._responds(node)
+        ]
+        stopping = [node for node in present if self._reports.known[node].stops]
+        groups = {group for group in host.groups if self._lacks_majority(group, stopping)}
+        needy = []
+        for node in stopping if groups else ():
+            with suppress(RaftoralError, TimeoutError):  # It has ended, or has an earlier release.
+                async with asyncio.timeout(STALLED_S):
+                    if groups.intersection(await self._needed_groups.send(node)):
+                        needy.append(node)
+        return needy
+
+    def _responds(self, node: NodeId) -> bool:
+        return not self._host.is_refused(node) and self._host.heard(node) < STALLED_S
+
+    def _lacks_majority(self, group: GroupId, stopping: list[NodeId]) -> bool:
+        """Return whether this node votes in a group whose voters that stay are no majority."""
+        me, voters = self._host.node, self._host.groups[group].raw.conf.voters
+        staying = [each for each in voters if each not in (me, *stopping) and self._responds(each)]
+        return me in voters and 2 * len(staying) <= len(voters)

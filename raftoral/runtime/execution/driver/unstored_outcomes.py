@@ -1,0 +1,95 @@
+"""Keeps the outcomes that a stopping node could not store in their group, and proposes them after its next start.
+
+The nodes of a cluster are stopped in turn, and the last one finishes a charge when its group has no majority any more.
+If it dropped the result, the step would be attempted again after the start. So the node writes the step's event to its
+own folder, encrypted if the run is. An attempt that the stop has cut off gets a row too; see `raftoral.owner.stops`.
+
+A row applies only while this node owns the run, and the step stands where it stood. Otherwise another owner has
+decided on the step, and the row is dropped.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftoral.errors import RaftoralError
+from raftoral.ids import RunId
+from raftoral.replay.waits import ComputeWait
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftoral.machines.records.runs import Run
+    from raftoral.runtime.execution.driver.driver import CachedRun
+
+
+class _Row(NamedTuple):
+    path: str
+    state: list[int]
+    """See `_state_of`."""
+    event: bytes
+    """Empty if the attempt was cut off."""
+
+
+def _state_of(run: Run, wait: ComputeWait) -> list[int]:
+    """Return what changes with a failed attempt of a step, a verdict, a retry of its run, or a new run of that id."""
+    return [run.started_at, run.generation, wait.since, wait.not_before or 0]
+
+
+class UnstoredOutcomes:
+    """The rows of one group. ``write`` replaces the record that was read as ``stored``."""
+
+    def __init__(
+        self, stored: Iterable[list[Any]] = (), write: Callable[[list[Any]], None] = lambda _: None
+    ) -> None:
+        self.by_run: dict[RunId, list[_Row]] = {
+            RunId(run_id): [_Row(*row) for row in rows] for run_id, rows in stored
+        }
+        self._write = write
+
+    async def keep(self, cache: Iterable[CachedRun]) -> None:
+        """Write what these runs have not stored, beside the rows of an earlier stop that still wait."""
+        rows = dict(self.by_run)
+        for cached in [*cache]:
+            run, vault, own = cached.core.run, cached.vault, []
+            for wait, event in cached.core.unstored_ends():
+                state, stored = _state_of(run, wait), event
+                if event and vault is not None:
+                    stored = b""  # Without its codec, the step is held.
+                    with suppress(RaftoralError):
+                        stored = await vault.sealer.seal_event(event, run.search)
+                own.append(_Row(wait.path, state, stored))
+            if own:
+                rows[cached.id] = own
+        if rows != self.by_run:
+            self.by_run = rows
+            self._save()
+
+    def restore(self, cached: CachedRun) -> bool:
+        """Give a run the outcomes of its steps. Return False while they are being decrypted."""
+        core, vault = cached.core, cached.vault
+        if core.replay is None or not core.is_owner:
+            return True
+        rows = self.by_run[cached.id]
+        if vault is not None and not vault.ensure_decrypted(e.event for e in rows if e.event):
+            return False
+        is_pending = False
+        for path, state, event in rows:
+            wait = core.replay.waits.get(path)
+            if isinstance(wait, ComputeWait) and _state_of(core.run, wait) == state:
+                core.restore_end(wait, vault.event(event) if event and vault else event)
+                is_pending = True
+        if not is_pending:
+            self.drop([cached.id])
+        return True
+
+    def drop(self, run_ids: list[RunId]) -> None:
+        """Forget the rows of these runs. The record is deleted with the last one, since it holds values."""
+        for run_id in run_ids:
+            del self.by_run[run_id]
+        if run_ids and not self.by_run:
+            self._save()
+
+    def _save(self) -> None:
+        self._write([[run_id, [[*row] for row in rows]] for run_id, rows in self.by_run.items()])

@@ -1,0 +1,192 @@
+"""A graceful stop is no crash: it neither drops a known outcome nor repeats a step that is not safe to repeat."""
+
+# ruff: noqa: D103
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from raftoral import activity, remember
+from raftoral.ids import GroupId
+from raftoral.security.keys import KeyRing, create_ring
+from tests.runtime.pods import eventually
+from tests.runtime.remote.rig import app, cluster, in_virtual_time, one
+
+pytestmark = pytest.mark.long
+
+SHORT = timedelta(seconds=1)
+SECRET = "receipt-4711"
+
+
+def charging(calls, **options):
+    """Return an activity that does its work at once, and responds after five seconds."""
+
+    async def charge() -> str:
+        calls.append("charge")
+        await asyncio.sleep(5)
+        return SECRET
+
+    return activity("charge", **options)(charge)
+
+
+def in_two_parts(calls):
+    """Return an activity with two parts, each like `charging`."""
+
+    async def page(number: int) -> int:
+        calls.append(number)
+        await asyncio.sleep(5)
+        return number
+
+    async def charge() -> list[int]:
+        return [await remember(f"page{number}", page, number) for number in (1, 2)]
+
+    return activity("charge")(charge)
+
+
+async def stop(site, pod):
+    await site.engines[pod].wind_down()
+    await site.stop(pod)
+
+
+async def start_charge(site, calls):
+    """Start a run, and return the pods once it charges. Its owner is the last."""
+    await site.client.start("one", "charge", [], id="r")
+    await eventually(lambda: calls)
+    owner = await site.owner("r")
+    return sorted(site.engines, key=lambda pod: pod == owner)
+
+
+async def result_of(site):
+    return await site.client.handle(one, "r").result()
+
+
+async def start(site, pods, code, **settings):
+    for pod in pods:
+        site.start(pod, registry=code, **settings)
+    await site.ready(*pods)
+
+
+@in_virtual_time
+async def test_idle_nodes_stay_until_a_stopping_peer_has_stored_its_result(tmp_path):
+    calls = []
+    code = app(charging(calls))
+    async with cluster(tmp_path, 3, lambda *_: code) as site:
+        pods = await start_charge(site, calls)
+        await asyncio.gather(*(stop(site, pod) for pod in pods))
+        await start(site, pods[:2], code)
+        assert (await result_of(site), calls) == (SECRET, ["charge"])
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@in_virtual_time
+async def test_a_result_without_a_majority_is_stored_after_the_next_start(tmp_path, is_encrypted):
+    """The others wait for its node, although that starts later. Then the folder's copy is deleted."""
+    create_ring(keys := tmp_path / "keys")
+    calls, settings = [], {"encryption": KeyRing(keys)} if is_encrypted else {}
+    code = app(charging(calls))
+    async with cluster(tmp_path, 3, lambda *_: code, **settings) as site:
+        pods = await start_charge(site, calls)
+        store = site.engines[pods[-1]].host.store
+        for pod in pods:
+            await stop(site, pod)
+        assert (SECRET in repr(store.unstored_outcomes(GroupId(1)))) is not is_encrypted
+        await start(site, pods[:2], code)
+        await asyncio.sleep(3)
+        await start(site, pods[2:], code)
+        assert (await result_of(site), calls) == (SECRET, ["charge"])
+        await eventually(lambda: not site.engines[pods[-1]].host.store.unstored_outcomes(1))
+
+
+@pytest.mark.parametrize("is_idempotent", [False, True])
+@in_virtual_time
+async def test_a_node_that_stopped_unseen_and_stays_away_has_its_step_held(tmp_path, is_idempotent):
+    calls = []
+    code = app(charging(calls, idempotent=is_idempotent))
+    async with cluster(tmp_path, 3, lambda *_: code) as site:
+        pods = await start_charge(site, calls)
+        for pod in pods:
+            await stop(site, pod)
+        await start(site, pods[:2], code)
+        if is_idempotent:
+            assert await result_of(site) == SECRET
+        else:
+            assert await site.held("r") == ("Interrupted", "its node was stopped while it ran")
+        assert len(calls) == 1 + is_idempotent
+
+
+@pytest.mark.parametrize("how", ["alone", "one of three", "in turn", "killed"])
+@in_virtual_time
+async def test_an_attempt_that_a_stop_cuts_off_is_held(tmp_path, how):
+    """That is so even if a supervisor kills the node while it waits. A verdict continues the step."""
+    calls = []
+    code = app(charging(calls))
+    settings = {} if how == "killed" else {"stop_grace": SHORT}
+    async with cluster(tmp_path, 1 if how == "alone" else 3, lambda *_: code, **settings) as site:
+        pods = await start_charge(site, calls)
+        stopped = pods if how == "in turn" else pods[-1:]
+        if how == "killed":
+            stopping = asyncio.create_task(site.engines[pods[-1]].wind_down())
+            await asyncio.sleep(1)
+            await site.stop(pods[-1])
+            await stopping
+        else:
+            for pod in stopped:
+                await stop(site, pod)
+            await start(site, stopped, code)
+        assert await site.held("r") == ("Interrupted", "its node was stopped while it ran")
+        (hold,) = (await site.client.show("r")).holds
+        assert (hold.in_doubt, calls) == (True, ["charge"])
+        await site.client.resolve("r", "s", "again")
+        assert (await result_of(site), len(calls)) == (SECRET, 2)
+
+
+@pytest.mark.parametrize("stops", ["worker", "owner"])
+@pytest.mark.parametrize("is_idempotent", [False, True])
+@in_virtual_time
+async def test_a_remote_attempt_that_a_stop_cuts_off_is_held(tmp_path, stops, is_idempotent):
+    calls = []
+    charge = charging(calls, idempotent=is_idempotent)
+    async with cluster(tmp_path, 1, lambda *_: app(), stop_grace=SHORT) as site:
+        worker = await site.worker(charge)
+        await start_charge(site, calls)
+        if stops == "worker":
+            await worker.stop(1)
+            await site.worker(charge)
+        else:
+            await stop(site, 0)
+            await start(site, [0], app())
+        if is_idempotent:
+            assert await result_of(site) == SECRET
+        else:
+            assert (await site.held("r"))[0] == "Interrupted"
+        assert len(calls) == 1 + is_idempotent
+
+
+@in_virtual_time
+async def test_a_stopping_worker_returns_a_step_after_its_current_part(tmp_path):
+    calls = []
+    async with cluster(tmp_path, 1, lambda *_: app()) as site:
+        worker = await site.worker(in_two_parts(calls))
+        await start_charge(site, calls)
+        await worker.stop(7)
+        assert calls == [1]
+        await site.worker(in_two_parts(calls))
+        assert (await result_of(site), calls) == ([1, 2], [1, 2])
+
+
+@pytest.mark.parametrize("together", [True, False])
+@in_virtual_time
+async def test_a_stop_between_two_parts_repeats_none(tmp_path, together):
+    """Without a majority, the finished part cannot be stored. The stop ends all the same, and the step is held."""
+    calls = []
+    code = app(in_two_parts(calls))
+    async with cluster(tmp_path, 3, lambda *_: code) as site:
+        pods = await start_charge(site, calls)
+        for batch in [pods] if together else [[pod] for pod in pods]:
+            await asyncio.gather(*(stop(site, pod) for pod in batch))
+        await start(site, pods, code)
+        if together:
+            assert (await result_of(site), calls) == ([1, 2], [1, 2])
+        else:
+            assert ((await site.held("r"))[0], calls) == ("Interrupted", [1])
