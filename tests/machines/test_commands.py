@@ -72,6 +72,9 @@ EVERY: list[Command] = [
     commands.Reschedule("nightly", Index(3), Millis(1_000), Millis(2_000)),
     commands.RefuseStart(RunId("s@1"), "w", Version(0), b"", b"", "InvalidInput", "why", Millis(1)),
     commands.StartParked(1, b"start"),
+    commands.NoteChildStart(b"parent", True),
+    commands.CorrectCalls("r", b"chain", [b"event"]),
+    commands.CorrectStart("r/0/c", b"parent", "child", 0, b"input"),
     commands.NoteFork(RunId("r-1"), RunId("f-1")),
     commands.PutQueue("emails", 10, 100, 60_000, 1, True, "q-1"),
     commands.AskPermits(

@@ -220,7 +220,7 @@ def _unfollowed_by_httpx(method, url):
 def _unfollowed_by_urllib(method, url):
     handler = urllib.request.HTTPRedirectHandler()
     handler.redirect_request = lambda *_: None
-    request = urllib.request.Request(url, method=method)  # noqa: S310  It is on loopback.
+    request = urllib.request.Request(url, method=method)
     try:
         urllib.request.build_opener(handler).open(request, timeout=PATIENT)
     except urllib.error.HTTPError as error:
@@ -337,7 +337,7 @@ def test_an_sdk_proves_a_refusal_only_by_its_count_of_resends(name):
 @pytest.mark.in_ci(1)
 @pytest.mark.parametrize("name", ["openai", "anthropic", "botocore"])
 def test_a_redirect_inside_an_sdk_leaves_doubt(name):
-    """botocore follows none, and the others report only what came after it."""
+    """Botocore follows none, and the others report only what came after it."""
     expected = {"see 400": "resend_denied", "see 404": "resend_denied", "see": "resend_denied"}
     if name != "botocore":
         expected |= {"see 429": "lost", "303": "lost"}

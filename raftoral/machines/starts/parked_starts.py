@@ -4,6 +4,7 @@ That is a mismatch between deployed code, so the parent must not take it for a f
 run with version 0, and has no code, owner or permit. It collects messages like any other run. The group's leader gives
 it a version once one accepts it (`raftoral.runtime.control.sweeps.parked_starts`).
 
+A release may also correct its parent's call; see `raftoral.machines.runs.refused_calls`.
 If it is cancelled or terminated before that, it ends at once, and a parent that awaits it gets the refusal.
 
 A scheduled run whose input is refused waits in the same way. Its schedule treats it like any parked run.
@@ -18,6 +19,7 @@ from raftoral.errors import InvalidInput, UnknownDefinition, UsageError
 from raftoral.ids import Index, Version
 from raftoral.machines import commands
 from raftoral.machines.base import ok_result
+from raftoral.machines.children import children
 from raftoral.machines.context import check_sealed, unpack_value
 from raftoral.machines.events import AlarmSet, RunCreated
 from raftoral.machines.queues import queued_runs
@@ -72,6 +74,39 @@ def command_for(begin: Begin, error: RaftoralError) -> commands.StartRun | None:
     )
 
 
+def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
+    """Give a parked start the call that its parent has now. One that was stopped meanwhile reports its end again."""
+    old, parent = runs.find(context.txn, command.run_id), children.parent_of(command.parent)
+    former = None if old is None else children.parent_of(old.parent)
+    if old is None or not old.unstarted or parent is None or former is None:
+        return ok_result("dropped")
+    if former.asked >= parent.asked or replace(former, asked=parent.asked) != parent:
+        return ok_result("dropped")
+    run = old._replace(parent=command.parent)
+    first, *others = runs.history(context.txn, old.id)
+    if old.live:
+        given, started = unpack_value(command.input), history.decode(first)
+        check_sealed(old, given)
+        assert isinstance(started, history.RunStarted), "every history starts with RunStarted"
+        first = history.encode(started._replace(name=command.name, input=given), floats=True)
+        request = replace(
+            start_requests.get(context.txn, old.id),
+            name=command.name,
+            version=Version(command.version),
+            input=command.input,
+            parent=command.parent,
+        )
+        run = run._replace(name=command.name, input_hash=starting.input_hash(request))
+        run = start_requests.park(context.txn, run, request)
+        times = runs.event_times(context.txn, old.id)
+        run = runs.put_history(context.txn, run, [first, *others], times)
+        context.events.append(RunCreated(run, first))
+    elif isinstance(end := history.decode(others[-1]), history.RunEnded):
+        run = children.report_end(context, run, end)
+    runs.put(context.txn, run, old)
+    return ok_result("corrected")
+
+
 def start(context: CommandContext, command: commands.StartParked) -> Result:
     """Give a parked start its version and its validated input, or store the new reason for which it waits."""
     accepted = commands.decode(command.start)
@@ -81,6 +116,8 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
     is_waiting = old is not None and old.live and old.unstarted and old.paused is None
     if old is None or not is_waiting or old.generation != command.generation:
         return ok_result("dropped")
+    if accepted.parent != old.parent and context.supports("corrected_calls"):
+        return ok_result("dropped")  # Its call has been corrected since.
     request = start_requests.get(context.txn, old.id)
     if accepted.refusal:
         parked = start_requests.park(context.txn, old, replace(request, refusal=accepted.refusal))

@@ -1,6 +1,7 @@
 """Starts the children that wait for code (`raftoral.machines.starts.parked_starts`), once a version accepts them.
 
 After a deploy, it also resumes the runs that are parked for a refused message (`raftoral.owner.asks.park_reason`).
+It tells each parent which of its children wait, and has `RefusedCalls` correct the calls that a release has changed.
 """
 
 from __future__ import annotations
@@ -10,19 +11,24 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import InvalidInput, RaftoralError, UnknownDefinition
-from raftoral.ids import MANAGEMENT
+from raftoral.ids import MANAGEMENT, RunId
 from raftoral.machines.asks import asks
-from raftoral.machines.commands import Resume, StartParked
+from raftoral.machines.base import value_of
+from raftoral.machines.children.children import parent_of
+from raftoral.machines.commands import NoteChildStart, Resume, StartParked
 from raftoral.machines.records import park_kinds, runs, start_requests
+from raftoral.machines.runs import refused_calls
 from raftoral.machines.starts import parked_starts
 from raftoral.replay.history import RunStarted, decode
 from raftoral.system.loggers import OwnLogger
 
 if TYPE_CHECKING:
-    from raftoral.ids import GroupId, RunId
+    from raftoral.ids import GroupId
     from raftoral.kv import Reader
+    from raftoral.machines.commands import StartRun
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.starts import Starts
+    from raftoral.runtime.control.sweeps.refused_calls import RefusedCalls
 
 log = OwnLogger("raftoral.outbox")
 
@@ -39,11 +45,15 @@ BATCH_MAX: Final = 32
 class ParkedStarts:
     """Tries the parked starts of the groups that this node leads. All methods must be called on the node's loop."""
 
-    def __init__(self, routing: Routing, starts: Starts) -> None:
+    def __init__(self, routing: Routing, starts: Starts, calls: RefusedCalls) -> None:
+        self._calls = calls
+        self._noted: set[bytes] = set()
+        """The `Run.parent` of the parked starts whose parents have been told."""
+        self._has_news = False
         self._routing = routing
         self._starts = starts
         self._led: set[GroupId] = set()
-        self._due_at = 0.0
+        self._due_at = self._rests_until = 0.0
         self._checked_index = 0
         self._resends_due = 0
         self._task: asyncio.Task[None] | None = None
@@ -56,19 +66,30 @@ class ParkedStarts:
         else:
             self._led.discard(group)
 
+    def on_parked(self) -> None:
+        """Make a pass soon, since a start has been parked, or a run has lost its owner."""
+        self._has_news = True
+
     def tick(self) -> None:
         """Start a pass if one is due, or if the catalog may have changed since the last one."""
         if not self._led or (self._task is not None and not self._task.done()):
             return
+        if self._starts.loader.unchecked:
+            return  # Without its code, this node would pass a message that its target refuses.
         loop, index = asyncio.get_running_loop(), self._routing.applied(MANAGEMENT)
+        if self._has_news and loop.time() >= self._rests_until:
+            self._has_news, self._due_at = False, 0.0
         if loop.time() < self._due_at and index == self._checked_index:
             return
         if index != self._checked_index:
+            self._calls.futile.clear()
             self._resends_due = (
                 2  # A run may park just after the first pass, for a refusal from before the deploy.
             )
         self._due_at, self._checked_index = loop.time() + CHECK_EVERY_S, index
-        if self._resends_due or any(map(self._waiting, self._led)):
+        if self._resends_due or any(
+            self._waiting(each) or self._parked(each) for each in self._led
+        ):
             self._task = loop.create_task(self._try_all(resends=self._resends_due > 0))
             self._resends_due = max(0, self._resends_due - 1)
 
@@ -83,17 +104,36 @@ class ParkedStarts:
             return []
         return [*runs.parked_start_ids(self._routing.state(group))]
 
+    def _parked(self, group: GroupId) -> list[RunId]:
+        """Return the parked runs of a group, if their calls could be corrected."""
+        if not (self._routing.is_here(group) and self._routing.supports("corrected_calls")):
+            return []
+        return [*runs.parked_ids(self._routing.state(group))]
+
     async def _try_all(self, *, resends: bool) -> None:
         clock = asyncio.get_running_loop().time
         started_at = clock()
+        noted, self._noted = self._noted, set()
         for group in sorted(self._led):
+            await self._correct_all(group)
             waiting = self._waiting(group)
             for at in range(0, len(waiting), BATCH_MAX):
                 batch = waiting[at : at + BATCH_MAX]
-                await asyncio.gather(*(self._try(group, run_id) for run_id in batch))
+                await asyncio.gather(*(self._try(group, run_id, noted) for run_id in batch))
             if resends:
                 await self._resend_all(group)
-        self._due_at = max(self._due_at, clock() + PAUSE_FACTOR * (clock() - started_at))
+        self._rests_until = clock() + PAUSE_FACTOR * (clock() - started_at)
+        self._due_at = max(self._due_at, self._rests_until)
+
+    async def _correct_all(self, group: GroupId) -> None:
+        for number, run_id in enumerate(self._parked(group), 1):
+            if number % BATCH_MAX == 0:
+                await asyncio.sleep(0)
+            try:
+                self._routing.check_here([group])
+                await self._calls.correct(group, run_id)
+            except Exception as error:  # It runs the application's code. The next pass tries again.
+                log.debug("cannot correct the calls of run %s: %s", run_id, type(error).__name__)
 
     async def _resend_all(self, group: GroupId) -> None:
         try:
@@ -107,15 +147,17 @@ class ParkedStarts:
         except RaftoralError as error:
             log.debug("cannot send the refused messages of group %d again: %s", group, error)
 
-    async def _try(self, group: GroupId, run_id: RunId) -> None:
+    async def _try(self, group: GroupId, run_id: RunId, noted: set[bytes]) -> None:
         try:
             self._routing.check_here([group])
-            if command := await self._command(group, run_id):
+            if command := await self._command(group, run_id, noted):
                 await self._routing.propose(group, command.encode())
         except RaftoralError as error:
             log.debug("cannot try the start of run %s: %s", run_id, error)  # The next pass does.
 
-    async def _command(self, group: GroupId, run_id: RunId) -> StartParked | None:
+    async def _command(
+        self, group: GroupId, run_id: RunId, noted: set[bytes]
+    ) -> StartParked | None:
         """Return the command that starts a run, or changes its reason; None if nothing has changed."""
         state = self._routing.state(group)
         run = runs.find(state, run_id)
@@ -134,7 +176,19 @@ class ParkedStarts:
             )
         except (InvalidInput, UnknownDefinition) as error:
             start = replace(request, refusal=parked_starts.refusal_of(error))
+        if not (start.refusal and run.parent in noted) and not await self._note(run.parent, start):
+            return None
+        self._noted.add(run.parent)
         return None if start == request else StartParked(run.generation, start.encode())
+
+    async def _note(self, packed_parent: bytes, start: StartRun) -> bool:
+        """Tell a parent whether its child starts. Return False if it has corrected the call meanwhile."""
+        parent = parent_of(packed_parent)
+        if parent is None or not parent.path or not self._routing.supports("corrected_calls"):
+            return True
+        note = NoteChildStart(packed_parent, bool(start.refusal)).encode()
+        result = await self._routing.propose_for_run(RunId(parent.id), note)
+        return bool(value_of(result) != refused_calls.SUPERSEDED)
 
 
 def _awaits_deploy(state: Reader, run_id: RunId) -> bool:

@@ -1,0 +1,63 @@
+"""Corrects the refused calls of the runs that no node can continue; see `raftoral.machines.runs.refused_calls`.
+
+After a release that corrects such a call, the run's history replays on no node, so the run loses its owner. The group's
+leader then finds the calls that its own code makes, and has them recorded.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from raftoral.machines.commands import CorrectCalls
+from raftoral.machines.records import park_kinds, runs
+from raftoral.machines.runs import refused_calls
+from raftoral.registry.definition import python_definition
+from raftoral.replay.checking import corrections
+from raftoral.runtime.execution.replays.guard import TRIAL, TooSlow
+from raftoral.runtime.execution.replays.trial_inputs import plain_events
+
+if TYPE_CHECKING:
+    from raftoral.ids import GroupId, RunId
+    from raftoral.registry.loader import Loader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.execution.replays.guard import Guard
+    from raftoral.runtime.execution.replays.watchdog import Watchdog
+
+
+class RefusedCalls:
+    """Tries this node's code on such runs. All methods must be called on the node's loop."""
+
+    def __init__(self, routing: Routing, loader: Loader, guard: Guard) -> None:
+        self._routing, self._loader, self._guard = routing, loader, guard
+        self.futile: set[tuple[object, ...]] = set()
+        """The histories, each with its refused calls, that this code does not correct. Clear it after a deploy."""
+
+    async def correct(self, group: GroupId, run_id: RunId) -> None:
+        """Correct a run's refused calls, if it has no owner, and this node's code replays it only with others."""
+        reader = self._routing.state(group)
+        run = runs.find(reader, run_id)
+        if run is None or not run.live or run.owner or run.unstarted:
+            return
+        workflow = self._loader.local_workflow(run.name, run.version)
+        if workflow is None or park_kinds.of_fault(run) in park_kinds.HARMFUL_TO_REPLAY:
+            return
+        refused = refused_calls.paths(reader, run)
+        if not refused or (key := (run.chain, *refused)) in self.futile:
+            return
+        sealer = self._routing.encryption.sealer() if run.encrypted else None
+        events = await plain_events(sealer, runs.history(reader, run_id))
+        begin, edited = self._loader.start(python_definition(workflow)), events
+
+        def job(_: Watchdog) -> list[bytes]:
+            return corrections.corrected(run_id, begin, events, refused)
+
+        with suppress(TooSlow):
+            edited = await self._guard.run_job((TRIAL, run.name, run.version), job, run=run)
+        calls = [new for old, new in zip(events, edited, strict=True) if new != old]
+        if not calls:
+            self.futile.add(key)
+            return
+        if sealer is not None:
+            calls = [await sealer.seal_event(each, run.search) for each in calls]
+        await self._routing.propose(group, CorrectCalls(run_id, run.chain, calls).encode())
