@@ -76,6 +76,7 @@ EVERY: list[Command] = [
     commands.CorrectCalls("r", b"chain", [b"event"]),
     commands.CorrectStart("r/0/c", b"parent", "child", 0, b"input"),
     commands.NoteFork(RunId("r-1"), RunId("f-1")),
+    commands.PassSteps(RunId("r-1"), 0, ["pay"], "f-1", 1),
     commands.PutQueue("emails", 10, 100, 60_000, 1, True, "q-1"),
     commands.AskPermits(
         NodeId(2), "boot1x1", 3, [1], [2, 3], ["a", "b"], ["", "x"], [5, 1], [7, 8], ["old"], "r-1"

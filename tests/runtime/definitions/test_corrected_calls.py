@@ -24,7 +24,9 @@ registry = Registry(workflows=[fine, loan, """
 
 CHILD = 'return (yield from CallWorkflow("c", {}))'
 DETACHED = 'yield from StartWorkflow("c", {})\n    yield from ReceiveSignal("never", int)'
-MESSAGE = 'yield from StartWorkflow("c", "fine", 5)\n    yield from RunRef("r/0/c").signal({})\n    yield from ReceiveSignal("never", int)'
+MESSAGE = """yield from StartWorkflow("c", "fine", 5)
+    yield from RunRef("r/0/c").signal({})
+    yield from ReceiveSignal("never", int)"""
 
 
 def edit(step, call):

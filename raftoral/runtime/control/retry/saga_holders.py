@@ -1,0 +1,138 @@
+"""Passes the steps of open sagas to a fork, or back to a retried run; see `raftoral.machines.starts.saga_holders`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftoral.errors import RaftoralError, ResultExpired, Unavailable, UnknownRun, UsageError
+from raftoral.ids import RunId
+from raftoral.machines.commands import PassSteps
+from raftoral.machines.records import runs
+from raftoral.machines.starts import saga_holders
+from raftoral.machines.starts.saga_holders import Holder
+from raftoral.runtime.base.routing import rerouted
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+
+    from raftoral.interface.views import RunView
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.visibility.lookup import Lookup
+
+
+class _Held(NamedTuple):
+    """Some steps, and the last run of their chain."""
+
+    run: RunView
+    steps: list[str]
+
+
+@dataclass
+class SagaHolders:
+    """One node's way to the holders. ``has_undone`` tells whether a terminated run may have compensated anything."""
+
+    routing: Routing
+    lookup: Lookup
+    has_undone: Callable[[RunView], Awaitable[bool]]
+
+    def __post_init__(self) -> None:
+        self._method = self.routing.serve_plain("run.saga_holders", self._read_here)
+
+    @asynccontextmanager
+    async def passing(self, source: RunView, steps: list[str], fork_id: str) -> AsyncIterator[None]:
+        """Make a fork the holder of ``steps`` while the block starts it. Raises `UsageError` if another run is."""
+        try:
+            held = await self._follow(source, steps, fork_id) if steps else []
+        except UsageError as error:
+            advice = f"{error}, or fork before that step"
+            raise UsageError(f"run {source.id} cannot be forked there: {advice}") from None
+        passed: list[_Held] = []
+        try:
+            for each in held:
+                await self._pass(each, Holder(fork_id, source.generation + 1))
+                passed.append(each)
+            yield
+        except RaftoralError as error:
+            # After any other error, it is certain that the fork has not started.
+            for each in () if isinstance(error, Unavailable) else passed:
+                with suppress(RaftoralError):
+                    await self._pass(each, Holder("", 0), former=fork_id)
+            raise
+
+    async def why_taken(self, run: RunView) -> str:
+        """Return why a run cannot get back the steps that it has passed on, or ""."""
+        try:
+            await self._follow(run, [*await self._read(run.id)], run.id)
+        except UsageError as error:
+            return str(error)
+        return ""
+
+    async def take_back(self, run: RunView) -> None:
+        """Make a run that is about to be retried the holder of its steps again."""
+        own = await self._read(run.id)
+        for each in await self._follow(run, [*own], run.id):
+            if each.run.id != run.id:
+                await self._pass(each, Holder(run.id, run.generation + 1))
+        for former in {each.id for each in own.values()}:
+            steps = [path for path, each in own.items() if each.id == former]
+            await self._pass(_Held(run, steps), Holder("", 0), former=former)
+
+    async def _follow(
+        self, run: RunView, steps: Collection[str], taker: str, seen: Collection[str] = ()
+    ) -> list[_Held]:
+        """Return the runs from which ``taker`` can take these steps of ``run``. Raises `UsageError` if it cannot."""
+        holders, by_holder = await self._read(run.id) if steps else {}, defaultdict(list)
+        for path in steps:
+            holder = holders.get(path)
+            # A chain leads back to one of its runs if a retry was interrupted while it took the steps back.
+            is_last = holder is None or holder.id == taker or holder.id in seen
+            by_holder[None if is_last else holder].append(path)
+        held = []
+        for holder, paths in by_holder.items():
+            if holder is None:
+                held.append(_Held(run, paths))
+            else:
+                discarded = await self._discarded(holder, paths[0])
+                held += await self._follow(discarded, paths, taker, [*seen, run.id])
+        return held
+
+    async def _discarded(self, holder: Holder, path: str) -> RunView:
+        """Return a holder that was terminated before it undid anything. Raises `UsageError` for any other."""
+        try:
+            run = await self.lookup.show(RunId(holder.id))
+        except UnknownRun, ResultExpired:
+            advice = (
+                "It is gone, and may have undone it; if it never started, fork again with its id"
+            )
+        else:
+            is_untouched = run.generation == holder.generation
+            if is_untouched and run.status == runs.TERMINATED and not await self.has_undone(run):
+                return run
+            advice = "Retry or fork that run instead"
+            if is_untouched and not run.ended:
+                advice = "Continue with that run, or discard it with `raftoral terminate`"
+        raise UsageError(f"{saga_holders.explain(path, holder.id)}. {advice}")
+
+    async def _pass(self, held: _Held, holder: Holder, former: str = "") -> None:
+        run = held.run
+        command = PassSteps(RunId(run.id), run.generation, held.steps, *holder, former)
+        await self.routing.propose_for_run(command.run_id, command.encode())
+
+    @rerouted
+    async def _read(self, run_id: str) -> dict[str, Holder]:
+        if not self.routing.supports("saga_holders"):
+            return {}
+        rows = await self._method.on_group(await self.routing.find_group(run_id), run_id)
+        return {path: Holder(*holder) for path, *holder in rows}
+
+    async def _read_here(self, run_id: str) -> list[list[Any]]:
+        checked_id, routing = runs.check_known_id(run_id), self.routing
+        group = await routing.find_group(checked_id)
+        routing.check_here([group])
+        await routing.barrier(group)
+        routing.check_here([group])
+        holders = saga_holders.of_run(routing.state(group), checked_id)
+        return [[path, *holder] for path, holder in holders.items()]
