@@ -1,0 +1,74 @@
+"""Holds a step whose call of an MCP tool may have worked.
+
+The tool ``pay`` of an MCP server does its work, and its response comes too late. Pydantic AI would let the model call it
+again, and the next attempt of an ``idempotent`` activity would repeat the call. But that declaration rests on the
+idempotency key, which an MCP server never gets.
+
+So such a call is repeated only after a verdict, unless its server marks the tool as read-only or idempotent. Each
+request has the mark ``~sent-N``. ``~closed-N`` follows once another request may: after an error that says what has
+happened, or when the step is held for it.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from raftoral.agents.capabilities.operations import kind_of_error
+from raftoral.errors import UsageError
+from raftoral.replay.activity.context import current
+from raftoral.replay.errors.error_kinds import ErrorKind
+from raftoral.replay.errors.tracebacks import causes_of
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from pydantic_ai.tools import ToolDefinition
+
+    from raftoral.agents.keyed.turn import KeyedTurn
+
+_NO_RESPONSE: Final = (-32000, -32001)
+"""The codes with which an MCP client reports a closed connection, and a timeout."""
+
+
+def is_unsafe(tool: ToolDefinition) -> bool:
+    """Return whether a tool is one of an MCP server, which does not say that it may be called again."""
+    metadata = tool.metadata or {}
+    if not {"meta", "annotations"} <= metadata.keys():
+        return False
+    hints = metadata["annotations"] or {}
+    return not (hints.get("readOnlyHint") or hints.get("idempotentHint"))
+
+
+async def call_once(
+    turn: KeyedTurn, part: str, tool: str, send: Callable[[], Awaitable[Any]]
+) -> Any:
+    """Send the call that is stored as ``part``, unless an earlier request of it has an unknown outcome."""
+    number = next(each for each in count() if turn.peek(f"{part}/~closed-{each}") is None)
+    sent, closed = f"{part}/~sent-{number}", f"{part}/~closed-{number}"
+    if turn.peek(sent) is not None:
+        await turn.save_outcome(closed, True)
+        _hold(tool)
+    await turn.save_outcome(sent, True)
+    try:
+        return await send()
+    except Exception as error:
+        await turn.save_outcome(closed, True)
+        if _is_unanswered(error):
+            _hold(tool)
+        raise
+
+
+def _is_unanswered(error: Exception) -> bool:
+    codes = (getattr(getattr(each, "error", None), "code", None) for each in causes_of(error))
+    return any(each in _NO_RESPONSE for each in codes) or kind_of_error(error) == ErrorKind.LOST
+
+
+def _hold(tool: str) -> NoReturn:
+    memory = current().memory
+    memory.doubt = (
+        f"the MCP tool {tool} was called and has not responded, and it gets no idempotency key. Check what it has "
+        "done. To call it again, resolve the step with `--again`; otherwise give the step its result, or fail it. "
+        "If it is always safe to repeat, let its server set `readOnlyHint` or `idempotentHint`"
+    )
+    raise UsageError(memory.doubt)
