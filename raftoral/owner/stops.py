@@ -49,7 +49,10 @@ def failure(wait: ComputeWait, cause: str, heartbeat: Value = None) -> WorkflowF
     """Return the failure of an attempt that was cut off. It passes the last heartbeat on."""
     last = wait.last_heartbeat if heartbeat is None else heartbeat
     details = {} if last is None else {LAST_HEARTBEAT: last}
-    return WorkflowFailed("Interrupted", f"{cause} while it ran", details)
+    message = f"{cause} while it ran"
+    if wait.has_lost_code:
+        message = "its node was lost, and may have attempted it with other code, under another key or other arguments"
+    return WorkflowFailed("Interrupted", message, details)
 
 
 def as_attempted(wait: ComputeWait) -> ComputeWait:

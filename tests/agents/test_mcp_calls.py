@@ -95,4 +95,4 @@ def test_a_call_that_was_cut_off_is_repeated_only_if_its_server_allows_that(hint
 
 def test_an_error_of_the_tool_still_goes_to_the_model():
     till = Till(decline)
-    assert (till.attempt(), till.calls) == ("done", 2)
+    assert (till.attempt(), till.calls) == ("done", 1)

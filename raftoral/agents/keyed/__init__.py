@@ -10,6 +10,7 @@ Inside ``desk~by.deps.id-ID``::
 
     turn-RESPONSES-INPUT   a turn, named after the responses in its first history, and that history with the prompt
     ~begun                 an attempt has sent this prompt, if ``by`` names it
+    ~renamed               the step was held, since another agent had left work for this id
     ~several               an attempt had several turns with this id
     ~several-RESPONSES     and their histories had the same responses
     ~ambiguous             and they were refused
@@ -21,6 +22,7 @@ Inside a turn::
     request-2-REQUEST/refund-CALL/~started     the arguments of a call; also ``~started-approved``, ``~started-output``
     request-2-REQUEST/refund-CALL/~asked       the arguments that its approver sees
     request-2-REQUEST/refund-CALL/~outer       the call that made this one through ``ctx.tool_manager``, if any
+    request-2-REQUEST/refund-CALL/~sent-0      a request to an MCP server; ``~closed-0`` allows another
     request-2-REQUEST/refund-CALL              the outcome of the call
     request-2-REQUEST/output-CALL/~values      the values of an output that has no function
     request-2-REQUEST/output-CALL/~verdict     the outcome of its validators

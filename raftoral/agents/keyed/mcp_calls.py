@@ -1,7 +1,7 @@
 """Holds a step whose call of an MCP tool may have worked.
 
-The tool ``pay`` of an MCP server does its work, and its response comes too late. Pydantic AI would let the model call it
-again, and the next attempt of an ``idempotent`` activity would repeat the call. But that declaration rests on the
+The tool ``pay`` of an MCP server does its work, and its response comes too late. Pydantic AI would let the model call
+it again, and the next attempt of an ``idempotent`` activity would repeat the call. But that declaration rests on the
 idempotency key, which an MCP server never gets.
 
 So such a call is repeated only after a verdict, unless its server marks the tool as read-only or idempotent. Each
