@@ -8,9 +8,9 @@ from tests.harness.runs.story import trees
 
 FAULTS = (
     *("no", "busy", "limited", "lost", "lost", "hang", "bug", "bug"),
-    *("401", "409", "429", "500", "503", "late_429", "late_busy", "late_bug"),
+    *("401", "409", "429", "500", "503", "late_401", "late_429", "late_busy", "late_bug"),
 )
-LATE_REFUSALS = {"late_429": "429", "late_busy": "busy"}
+LATE_REFUSALS = {"late_401": "401", "late_429": "429", "late_busy": "busy"}
 DECLARATIONS = (["Exception"], ["StatusError"], ["TimeoutError", "ConnectionRefusedError"])
 OPTIONS = (
     *({"idempotent": True}, {"best_effort": True}, {"once": True}),

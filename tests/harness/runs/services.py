@@ -7,7 +7,7 @@ The options of a step say how its service behaves:
     both without doing the work. ``lost`` does it and loses the response, ``hang`` responds very late, and ``big``
     returns more than can be stored. ``limited`` refuses and states a retry delay.
     Of the HTTP statuses, only ``500`` follows the work. With ``late_429`` and ``late_busy``, a second request is
-    refused after the work. The activity raises an error that it does not declare before the work (``bug``), or has a
+    refused after the work, and with ``late_401`` it is denied. The activity raises an error that it does not declare before the work (``bug``), or has a
     ``late_bug`` after it.
 ``bare``
     The activity declares nothing. All others have ``retry=True``.
@@ -63,7 +63,7 @@ class StatusError(Exception):
 
 WITHOUT_WORK = ("no", "busy", "limited", "bug", "401", "409", "429", "503")
 ERRORS = {
-    **dict.fromkeys(("401", "409", "429", "500", "503", "late_429"), StatusError),
+    **dict.fromkeys(("401", "409", "429", "500", "503", "late_401", "late_429"), StatusError),
     "bug": ValueError,
     "late_bug": KeyError,
     "late_busy": ConnectionRefusedError,
@@ -103,6 +103,13 @@ class Call:
     def seconds(self):
         """How long the service takes to respond."""
         return HANG_S if self.behavior == "hang" else self.options.get("takes", 0)
+
+    @property
+    def is_wrongly_declared(self):
+        """Whether it raises an error after its work, although its step says that this error means no work."""
+        declared = {*self.options.get("raises", ())}
+        is_late = self.behavior.startswith("late_")
+        return is_late and bool({"Exception", ERRORS[self.behavior].__name__} & declared)
 
     @property
     def part(self):
@@ -248,11 +255,7 @@ class Services:
     def is_hidden(self, key):
         """Return whether each call that worked under a key then raised an error that its step wrongly declares."""
         worked = [each for each in self.calls if each.key == key and each.has_worked]
-        return bool(worked) and all(
-            each.behavior.startswith("late_")
-            and {"Exception", ERRORS[each.behavior].__name__} & {*each.options.get("raises", ())}
-            for each in worked
-        )
+        return bool(worked) and all(each.is_wrongly_declared for each in worked)
 
     def speaking_part(self, call) -> str:
         """Do the part of a call, in its attempt."""

@@ -37,17 +37,6 @@ def _is_purged_hold(record, step):
     return may_be_purged and is_replaced and any(each.held for each in step.of(h.AttemptFailed))
 
 
-def _is_terminated_unheld(step):
-    """Return whether `terminate` has ended a run while the step was being attempted or retried."""
-    path = step.calls[0].path
-    return any(
-        getattr(history.events[-1], "status", "") == "terminated"
-        and path not in open_holds(history.events[:-1])
-        and all(each.path != path for each in history.of(h.ActivityEnded))
-        for history in step.histories
-    )
-
-
 def _precedes(record, at, call, *, is_retried):
     """Return whether an event came before a call. In one millisecond, only a retry between them shows that."""
     retries = record.accepted(call.run, "retry") if is_retried else ()
@@ -85,7 +74,7 @@ def lasting_work_is_known(record):
             record.tally.judges()
         elif record.tally.judges(
             best_effort=first.options.get("best_effort"),
-            other_error_after_work=sum(not record.services.is_hidden(key) for key in lasting)
+            declared_error_after_work=sum(not record.services.is_hidden(key) for key in lasting)
             <= is_known
             and any(map(record.services.is_hidden, lasting)),
             stopped_and_listed=len(lasting) == 1 and not is_raised and _is_listed(record, step),
@@ -95,7 +84,6 @@ def lasting_work_is_known(record):
             new_keys=current != lasting
             and not is_raised
             and len(current) <= (is_known or _is_listed(record, step)),
-            terminated_while_attempted=_is_terminated_unheld(step),
             compensation_skipped=any(
                 each.name.removesuffix("#outcome") == f"undo/{first.path}"
                 for each in record.accepted(first.run, "skip")
@@ -155,12 +143,8 @@ def only_repeatable_work_is_repeated(record):
                     start <= other.started and one.started <= end + record.slack_ms
                     for start, end in record.outages
                 ),
-                run_retried=len(step.histories) > 1
-                and (
-                    record.services.is_hidden(one.key)
-                    or _is_terminated_unheld(step)
-                    or first.service == "unbook"
-                ),
+                declared_error_after_work=len(step.histories) > 1
+                and record.services.is_hidden(one.key),
             ):
                 yield "accounting/work is repeated without a verdict", other.key
 

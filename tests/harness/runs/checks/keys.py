@@ -20,12 +20,8 @@ def _repeated_calls(record, run):
 
 
 def _fresh_starts(record, run):
-    """Return the times after which a path names another step, or `terminate` may have interrupted it."""
-    ends = [
-        each.times[-1]
-        for each in record.histories[run]
-        if each.continued or any(end.status == "terminated" for end in each.of(h.RunEnded))
-    ]
+    """Return the times after which a path names another step."""
+    ends = [each.times[-1] for each in record.histories[run] if each.continued]
     return ends + record.restarts(run) + record.replacements(run)
 
 

@@ -6,9 +6,9 @@ from raftoral.replay.history import ActivityEnded
 
 
 def _has_worked(record, key, until):
-    """Return whether a service worked under a key before a time. A `late_bug` hides that, as documented."""
+    """Return whether a service worked under a key before a time. A step that declares the error after it hides that."""
     calls = [each for each in record.services.calls if each.key == key and each.started < until]
-    return any(each.has_worked and each.behavior != "late_bug" for each in calls)
+    return any(each.has_worked and not each.is_wrongly_declared for each in calls)
 
 
 def outcomes_hide_no_work(record):
