@@ -95,7 +95,7 @@ class HttpTransport:
     async def _history(self, op: runs.History) -> HistoryView:
         """Fetch a history. The node need not decode and describe its events."""
         body = await self._short_body(op, ONLY_BYTES)
-        if "joined" not in body:  # The node is of release 1.2, or withholds the values.
+        if "joined" not in body:  # The node withholds the values.
             return op.result_of(from_plain(body, op.spec.response))
         return history_bytes.result_of(op, from_plain(body, HistoryBytes))
 

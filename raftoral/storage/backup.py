@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 FIRST_LINES: Final = (b"raftoral backup 1\n", b"raftoral backup 2\n")
-"""The second marks a cluster of format 9 or later. Release 1.2 refuses it, and would misread its runs otherwise."""
+"""Backups of a format before 9 have the first. Release 1.2 refuses the second, since it would misread those runs."""
 
 _PART: Final = Struct(">cI")
 _HEAD, _GROUP, _CHUNK, _END = b"H", b"G", b"C", b"Z"
@@ -73,9 +73,9 @@ class BackupWriter:
     def __init__(self) -> None:
         self._hash = sha256()
 
-    def head(self, head: Head, *, is_for_last_release: bool = False) -> bytes:
+    def head(self, head: Head) -> bytes:
         """Return the format line and the header."""
-        line = FIRST_LINES[0 if is_for_last_release else 1]
+        line = FIRST_LINES[-1]
         self._hash.update(line)
         return line + self._encode_part(_HEAD, pack_record(astuple(head)))
 

@@ -309,12 +309,12 @@ def test_other_hosts_are_refused(ask: Ask, host: str) -> None:
 
 @pytest.mark.parametrize(
     ("agent", "status"),
-    [("raftoral/1.1.0", 400), ("raftoral/1.2.0", 200), ("raftoral/x", 200), ("curl/0.1", 200)],
+    [("raftoral/1.2.0", 400), ("raftoral/2.0.0", 200), ("raftoral/x", 200), ("curl/0.1", 200)],
 )
-def test_a_client_before_release_1_2_is_refused(ask: Ask, agent: str, status: int) -> None:
+def test_a_client_before_release_2_0_is_refused(ask: Ask, agent: str, status: int) -> None:
     """The message names the release that it needs. Other programs are served."""
     answer = ask("GET", "/v1/runs", headers={"user-agent": agent})
-    assert (answer.status_code, "needs release 1.2" in answer.text) == (status, status == 400)
+    assert (answer.status_code, "needs release 2.0" in answer.text) == (status, status == 400)
 
 
 def test_the_host_that_it_was_bound_to_is_served(node: FakeNode) -> None:

@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from raftoral import Decision, InvalidInput, cli, formats
+from raftoral import Decision, InvalidInput, cli
 from raftoral.owner import decisions
 from raftoral.replay.history import TimerStarted, is_kind
 from raftoral.runtime import engine
@@ -222,12 +222,9 @@ def is_parked(node, run_id):
     return node.show(run_id).park_code == "unread_outbox"
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
-def test_a_run_parks_before_its_timer_in_a_long_outage(shop, tmp_path, monkeypatch, is_upgraded):
+def test_a_run_parks_before_its_timer_in_a_long_outage(shop, tmp_path, monkeypatch):
     """A resume, a direct signal, a cancellation or the database's return ends that, and a restart does not."""
     monkeypatch.setattr(outbox_questions, "CHECK_EVERY_S", 0.01)
-    if not is_upgraded:
-        monkeypatch.setitem(formats.FEATURES, "unread_outbox", 99)
     ids = "resumed", "direct", "cancelled", "signalled", "silent"
     shop.is_cut_off = True
     shop.send("signalled", "go", "in time")

@@ -1,4 +1,4 @@
-"""The peer methods are a protocol between releases: nodes of 1.2 call them too."""
+"""The peer methods are a protocol between releases: nodes of the last release call them too."""
 
 import asyncio
 import re

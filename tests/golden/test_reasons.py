@@ -1,4 +1,4 @@
-"""The sentences that code still reads. Stored runs and nodes of 1.2 have them, so they never change."""
+"""The sentences that code still reads. Stored runs and nodes of 2.0 have them, so they never change."""
 
 import re
 from pathlib import Path

@@ -28,25 +28,7 @@ last_release = pytest.mark.parametrize(
 )
 """The release before this version, and the records of this version."""
 
-REMOVED = {
-    r"raftoral.(workflow|Workflow.edition) is gone": "`@workflow`",
-    r"raftoral.Registry.workflow is gone": "`registry.workflow`",
-    r"raftoral.Registry.warn_of_unresolved_types is gone": "`Registry.warn_of_unresolved_types`",
-    r"raftoral.Registry.editable is gone": "`Registry.editable`",
-    r"raftoral.(Call|Start|Receive|Restart) is gone": "`Call`, `Start`, `Receive`, `Restart`",
-    r"raftoral.client.http.Client is gone": "`raftoral.client.http`",
-    r"raftoral.runtime.services.histories.Steps is gone": "`.services.histories`",
-    r".*NodeConfig.(join_timeout_s|retained_runs) is gone": "`join_timeout_s`, `retained_runs`",
-    r".*NodeConfig.*backups_from_variable.*": "`RAFTORAL_BACKUPS`",
-    r"raftoral.(Activity|Workflow).(delay|apply_async) is gone": "`delay` and `apply_async`",
-    r"raftoral.Node.command is gone": "`Node.command`",
-    r".*pause.timers.*": "`pause_timers`",
-    r".*Definition.in_format is gone": "`Definition.in_format`",
-    r"raftoral.testing.Tested.cells is gone": "`Tested.cells`",
-    r"raftoral.testing.World.chance is gone": "`World.chance`",
-    r"raftoral.testing.World.start.*": "`World.start`",
-    r"raftoral.\w+.set_queue: .*": "`set_queue`",
-}
+REMOVED = {}
 """Each break since the last release, with the words by which its upgrade step names it."""
 
 GAINED_FIELDS = r"no longer so: .* is schema EmptyRequest"

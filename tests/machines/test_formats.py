@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import fields
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from raftoral.machines.cluster import management
 from raftoral.replay import history
 from tests.machines.group_zero import Zero
 
-WRITTEN = [Path(__file__).with_name(f"format-{number}.txt") for number in (1, 8, 9)]
+WRITTEN = [Path(__file__).with_name(f"format-{number}.txt") for number in (1, 8, 9, 10)]
 """Every command and event of a format, with its fields. Those of a release never change."""
 
 RENAMED = {"permits.turn": "permits.renewal", "tend.turns": "tend.renewals"}
@@ -41,8 +42,9 @@ def _listed(file: Path) -> set[str]:
 
 def test_nothing_is_written_that_the_format_lacks() -> None:
     """A new command, event or field needs a new format."""
-    first, last_release, newest = map(_listed, WRITTEN)
-    assert first <= last_release <= newest == _known()
+    formats = [*map(_listed, WRITTEN)]
+    assert all(earlier <= later for earlier, later in pairwise(formats))
+    assert formats[-1] == _known()
     assert [*RELEASES] == [*range(OLDEST, NEWEST + 1)]
 
 

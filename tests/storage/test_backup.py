@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from io import BytesIO
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -33,12 +34,13 @@ def read(data: bytes) -> dict[GroupHeader, list[bytes]]:
     return {place: list(chunks) for place, chunks in BackupReader(BytesIO(data), "x").groups()}
 
 
-@pytest.mark.parametrize("is_old", [True, False])
-def test_the_last_release_is_kept_from_the_newest_format(is_old) -> None:
-    """It refuses any first line but its own. This release reads both."""
-    writer = BackupWriter()
-    data = writer.head(HEAD, is_for_last_release=is_old) + writer.end()
-    assert (data.startswith(b"raftoral backup 1\n"), read(data)) == (is_old, {})
+def test_a_backup_with_the_first_line_of_earlier_formats_is_read() -> None:
+    """This release writes the other line, which release 1.2 refuses."""
+    assert BackupWriter().head(HEAD).startswith(b"raftoral backup 2\n")
+    with patch("raftoral.storage.backup.FIRST_LINES", [b"raftoral backup 1\n"]):
+        writer = BackupWriter()
+        data = writer.head(HEAD) + writer.end()
+    assert (data.startswith(b"raftoral backup 1\n"), read(data)) == (True, {})
 
 
 def test_what_was_written_is_read() -> None:

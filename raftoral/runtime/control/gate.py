@@ -78,7 +78,7 @@ class Gate:
     async def reopen(self) -> bool:
         """Open the cluster and its held outboxes, and return whether anything was closed."""
         await self._routing.barrier(MANAGEMENT)
-        if not (self._routing.supports("reopen") and closed_warnings(self._routing.topology)):
+        if not closed_warnings(self._routing.topology):
             return False
         await self._routing.propose(MANAGEMENT, Reopen().encode())
         await self._routing.barrier(MANAGEMENT)

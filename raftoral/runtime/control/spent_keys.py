@@ -32,8 +32,6 @@ class SpentKeys:
 
     async def of_family(self, run_id: str) -> list[str]:
         """Return the entries for a run that replaces or forks ``run_id``. Expired runs add none."""
-        if not self._routing.supports("renewed_keys"):
-            return []
         entries, family, done = set[str](), [run_id], 0
         while batch := family[done : min(done + BATCH, RUNS_MAX)]:
             done += len(batch)
@@ -44,8 +42,7 @@ class SpentKeys:
 
     async def note_fork(self, source_id: RunId, fork_id: RunId) -> None:
         """Make a fork one of its source's family. Call it before the fork starts."""
-        if self._routing.supports("renewed_keys"):
-            await self._routing.propose_for_run(source_id, NoteFork(source_id, fork_id).encode())
+        await self._routing.propose_for_run(source_id, NoteFork(source_id, fork_id).encode())
 
     @rerouted
     async def _read(self, run_id: str) -> list[list[str]]:

@@ -300,10 +300,7 @@ class CallChecks:
 
         responses = await self._calls_method.on_all([*map(asdict, calls)])
         is_complete = len(responses) == len(self._routing.nodes())
-        # Release 1.2 does not send the last item.
-        cautions = {
-            node: each[len(calls)] if each[len(calls) :] else () for node, each in responses.items()
-        }
+        cautions = {node: each[len(calls)] for node, each in responses.items()}
         results: dict[Call, list[str]] = {}
         for at, call in enumerate(calls):
             known: list[list[str]] = [

@@ -34,8 +34,6 @@ class ParkedRuns:
 
     async def block(self, run_ids: Sequence[str]) -> bool:
         """Return whether one of these runs, or a descendant that it awaits, is parked or cannot be reached."""
-        if not self._routing.supports("kept_times"):
-            return False
         family, done = [*run_ids], 0
         try:
             async with asyncio.timeout(TIMEOUT_S):

@@ -26,8 +26,8 @@ REFUSED_ROWS: Final = "refused_rows"
 LATE_SIGNALS: Final = "late_signals"
 WARNINGS: Final = (REFUSED_ROWS, SHARED_OUTBOX, MISSING_ROWS, NO_STANDBY, READ_ONLY_STEPS)
 """The codes that `raftoral doctor` reports as warnings."""
-_CODES: Final = ("lost_runs", REFUSED_ROWS, LATE_SIGNALS, "other_cluster", SHARED_OUTBOX)
-"""Those that a worker may send. Only one of 1.2 sends ``other_cluster``."""
+_CODES: Final = ("lost_runs", REFUSED_ROWS, LATE_SIGNALS, SHARED_OUTBOX)
+"""Those that a worker may send."""
 
 
 class Note(NamedTuple):

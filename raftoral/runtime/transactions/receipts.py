@@ -130,8 +130,6 @@ class Receipts:
     async def claim_outbox(self, table: str, label: str, verdict: str) -> str:
         """Record a relay's verdict on an outbox, if it has one, and return the `outbox_claims.standing`."""
         routing, digest = self._routing, sha256(table.encode()).digest()
-        if not routing.supports("claimoutbox"):
-            return outbox_claims.OWN  # This cluster is not new, since release 1.2 has run it.
         standing = outbox_claims.standing(routing.topology, digest)
         if verdict and standing not in (verdict, outbox_claims.OWN):
             held_label = (label or table) if verdict == outbox_claims.HELD else ""

@@ -18,7 +18,6 @@ from raftoral.errors import DefinitionRefused
 from raftoral.testing import replay
 from tests.archives import extract_all
 from tests.golden.edition_1.record import ENDED, HERE, WAITING
-from tests.golden.releases import ROOT
 from tests.harness.bench.processes import free_port
 from tests.waiting import until
 
@@ -27,15 +26,12 @@ pytestmark = [pytest.mark.long, pytest.mark.xdist_group("edition_1")]
 
 @pytest.fixture(scope="module", params=["plain", "encrypted"])
 def upgraded(request, tmp_path_factory):
-    """Upgrade the application's code, and start it on the stored data. Each test has runs of its own."""
+    """Start the application's upgraded code on the stored data. Each test has runs of its own."""
     folder = tmp_path_factory.mktemp(request.param)
     with tarfile.open(HERE / f"{request.param}.tar.xz") as archive:
         extract_all(archive, folder)
     shutil.copy(HERE / "shop.py", folder)
-    shutil.copy(HERE / "flows.py.txt", folder / "flows.py")
-    tool = [sys.executable, ROOT / "tools/upgrade_to_2.py", "--write", folder]
-    asked = subprocess.run(tool, capture_output=True, text=True, check=False).stdout
-    assert "a compensation now gets `seats` as it is at this step" in asked
+    shutil.copy(HERE / "upgraded_flows.py.txt", folder / "flows.py")
     keys = folder / "keys.json" if request.param == "encrypted" else None
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(folder)

@@ -68,23 +68,15 @@ def test_a_single_node_with_backups_starts_after_a_rollback_and_a_second_upgrade
             until(lambda before=before: len({*backups.glob("*.backup")} - before) > 1)
 
 
-def test_a_restore_of_the_last_release_keeps_its_way_on_and_its_backup_starts_closed(tmp_path):
-    """A run that `--pause-timers` has parked waits for `bulk resume`."""
+def test_a_cluster_that_the_last_release_has_restored_stays_closed(tmp_path):
+    """So does one that this release restores from the same backup."""
     machine = Machine(tmp_path)
     with machine.node(machine.last, "lost") as client:
         client.start("trial", id="t")
         machine.run(machine.last, "backup file --node lost")
-    machine.run(machine.last, "restore file --data paused")
-    with machine.node(machine.last, "paused", "--pause-timers") as client:
-        client.signal("t", "begin")
-        until(lambda: client.show("t").park_code == "restored_timer")
-    with machine.node({}, "paused") as client:
-        client.start("trial", id="new")
-        client.signal("new", "begin")
-        assert client.wait("new").result == "expired"
-        assert (client.show("t").park_code, client.reopen()) == ("restored_timer", False)
-        machine.run({}, "bulk resume --yes --node paused")
-        until(lambda: client.show("t").ended)
-    machine.run({}, "restore file --data closed")
-    with machine.node({}, "closed") as client:
-        assert client.reopen()
+    for data, release in ("theirs", machine.last), ("ours", {}):
+        machine.run(release, f"restore file --data {data}")
+        with machine.node({}, data) as client:
+            assert client.reopen()
+            client.signal("t", "begin")
+            assert client.wait("t").result == "expired"

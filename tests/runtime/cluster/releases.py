@@ -27,10 +27,11 @@ EARLIER = {
     6: "7089956b3fc17e955ce220692e721a6715fb37fc",
     7: "1ed2372b018f3dbb16f62e31f2dd7ab70d9e803f",
     8: "d09777d8d6d89a8b2dc3b290e8cfbb60d9468117",
+    9: "ab7d9f134a7ca87b982e2e41a2e226947c7f830e",
 }
 """The commit of the first release of each format."""
-LAST = "e5b3147930f3a2961f6d3ccefce805ba11625d46"
-LAST_NAME, LAST_FORMAT = "1.2.0", 8
+LAST = EARLIER[9]
+LAST_NAME, LAST_FORMAT = "2.0.0", 9
 """The last release, from which the rolling upgrade in CI starts."""
 ROOT = Path(__file__).parents[3]
 

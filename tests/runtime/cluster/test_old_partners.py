@@ -1,4 +1,4 @@
-"""Nodes and workers of releases before 1.2 are refused, with advice."""
+"""Nodes and workers of releases before 2.0 are refused, with advice."""
 
 import asyncio
 
@@ -69,34 +69,34 @@ def releases(monkeypatch):
 
 
 @in_virtual_time
-async def test_a_node_does_not_restart_beside_release_1_1(tmp_path, releases):
-    """It names that node. The running nodes go on, and it starts once that one has 1.2."""
+async def test_a_node_does_not_restart_beside_release_1_2(tmp_path, releases):
+    """It names that node. The running nodes go on, and it starts once that one has 2.0."""
     async with cluster(tmp_path, nodes=3) as site:
         await site.stop(2)
-        releases[2] = ["1.1.0", NEWEST]
-        with pytest.raises(UsageError, match=r"node 2 \(pod-1\) runs release 1\.1\.0.*Stop all"):
+        releases[2] = ["1.2.0", NEWEST]
+        with pytest.raises(UsageError, match=r"node 2 \(pod-1\) runs release 1\.2\.0.*Stop all"):
             await site.add(2, registry=app())
         await site.stop(2)
         await asyncio.sleep(10)
         assert await site.client.run("series", []) == []
-        releases[2] = ["1.2.0", NEWEST]
+        releases[2] = ["2.0.0", NEWEST]
         await site.add(2, registry=app())
 
 
 @pytest.mark.parametrize("joiners", [[1], [1, 2]])
 @in_virtual_time
-async def test_nodes_that_a_majority_needs_wait_beside_release_1_1(
+async def test_nodes_that_a_majority_needs_wait_beside_release_1_2(
     tmp_path, releases, caplog, joiners
 ):
     """They are voters by then, so the cluster would stop with them."""
     async with cluster(tmp_path, nodes=1) as site:
-        releases[1] = ["1.1.0", NEWEST]
+        releases[1] = ["1.2.0", NEWEST]
         joining = asyncio.gather(*(site.add(each, registry=app()) for each in joiners))
         await asyncio.sleep(20)
         assert not joining.done()
-        assert "node 1 (pod-0) runs release 1.1.0" in caplog.text
+        assert "node 1 (pod-0) runs release 1.2.0" in caplog.text
         assert await site.client.run("series", []) == []
-        releases[1] = ["1.2.0", NEWEST]
+        releases[1] = ["2.0.0", NEWEST]
         await joining
 
 
@@ -106,6 +106,6 @@ async def test_a_worker_with_an_old_nonce_gets_no_session(tmp_path, end):
     """The end of the nonce says what a worker reads."""
     async with cluster(tmp_path) as site:
         hand = ByHand(site)
-        with pytest.raises(InvalidInput, match=r"a release before 1\.2; upgrade it"):
+        with pytest.raises(InvalidInput, match=r"a release before 2\.0; upgrade it"):
             await hand.send("open", Open(f"n{end}", "w", [hand.offer], (1, 1)))
         assert site.sessions() == []

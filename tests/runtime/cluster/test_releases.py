@@ -177,7 +177,7 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
         restart_with(cluster, third, new, "--zone", "c")
         assert cluster.get(first, "/v1/status")["format"] == LAST_FORMAT
         cluster.wait_full()
-        until(lambda: "rolled back to release 1.2" in run_upgrade(third).stdout)
+        until(lambda: "rolled back to release 2.0" in run_upgrade(third).stdout)
         shown = run_upgrade(third, "--finish")
         assert (shown.returncode, "finished the upgrade" in shown.stdout) == (0, True), shown
         until(lambda: _zones(cluster) == "abcd")

@@ -81,8 +81,9 @@ def test_each_step_works_once_after_the_outage(tmp_path, goes_back):
 
         for name in RESULTS:
             cluster.post(first, "/v1/runs", {"name": name, "id": name})
+        retrying = {*RESULTS} - {"undeclared"}
         until(
-            lambda: all(any(e["error"] for e in show(run).get("attempts", ())) for run in RESULTS)
+            lambda: all(any(e["error"] for e in show(run).get("attempts", ())) for run in retrying)
         )
         for member in cluster.members:
             restart_with(cluster, member, {})

@@ -34,6 +34,7 @@ from raftoral.replay.history import (
     decode,
     encode,
 )
+from raftoral.replay.rules import CURRENT, Rules
 from raftoral.runtime.control.delivery.send_queues import SendQueues
 
 if TYPE_CHECKING:
@@ -165,9 +166,9 @@ class World:
         for _ in range(self.chance.randrange(3)):
             await asyncio.sleep(0)
 
-    def supports(self, feature: str) -> bool:
-        """Refuse what cannot start, as before the upgrade that parks such children."""
-        return feature != "parked_starts"
+    def rules(self) -> Rules:
+        """Return the rules of new runs."""
+        return CURRENT
 
     async def from_stored(
         self,
@@ -274,6 +275,10 @@ def child_of(parent: str) -> Any:
         path = f"c{number}"
         detached = number in (2, 3)
         given = {"n": number} if number % 2 else [number]
-        return ChildRequested(path, f"{parent}/0/{path}", name, number % 2, given, close, detached)
+        request = ChildRequested(
+            path, f"{parent}/0/{path}", name, number % 2, given, close, detached
+        )
+        # Without the declaration, a child that cannot start would be parked.
+        return request._replace(raises="InvalidInput UnknownDefinition")
 
     return make

@@ -29,7 +29,6 @@ from raftoral import (
     durable,
 )
 from raftoral.replay.history import CallbackEnded, decode
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.control import approvals as service
 from raftoral.testing import World, run
 from tests.harness.runs.player import _key_ring
@@ -265,20 +264,6 @@ async def test_a_retry_keeps_the_decision_and_the_open_request():
         assert await node.handle(refused, "r").result("1m") is True
         assert await node.approvals() == []
         await node.decide(approval.id, YES)
-
-
-@virtual
-async def test_an_approval_waits_for_the_end_of_the_upgrade(monkeypatch):
-    """Older nodes could not read its events."""
-    monkeypatch.setattr(registration, "NEWEST", 8)
-    async with virtual_node(registry()) as node:
-        assert await asked(node, expense) == await node.approvals() == []
-        assert "upgrade --finish" in (await node.reaches("r", "parked")).reason
-        monkeypatch.undo()
-        await node.finish_upgrade()
-        await node.resume("r")
-        await asyncio.sleep(2)
-        assert len(await node.approvals()) == 1
 
 
 def test_a_world_lists_and_decides():

@@ -27,13 +27,16 @@ from raftoral import (
     activity,
     durable,
 )
+from raftoral.formats import WRITTEN
 from raftoral.interface.explanations import why
 from raftoral.kv import Overlay
 from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
 from raftoral.registry.definition import rwf_definition
+from raftoral.replay.history import rules_number
+from raftoral.replay.rules import RELEASE_1_2, RELEASE_2_0
 from raftoral.runtime.cluster import registration
-from raftoral.runtime.history.rhx import child_requests
+from raftoral.runtime.control import starts
 from raftoral.testing import World, run
 from tests.lang.pair_runs import compiled
 from tests.runtime.control.asks import virtual
@@ -221,32 +224,15 @@ def test_a_catch_declares_the_refusal_that_it_names(clause):
     assert waits("")
 
 
-@durable
-def form() -> Flow[str]:
-    """Expect the refusal of a child twice."""
-    for key in ("first", "second"):
-        with suppress(WorkflowFailed):
-            yield from CallWorkflow(key, "fare", miles="many").raises(InvalidInput)
-            return "accepted"
-        yield from ReceiveSignal("go")
-    return "refused"
-
-
 @virtual
-async def test_a_declaration_holds_across_an_upgrade(monkeypatch):
-    """It is stored only once every node can read it."""
-    monkeypatch.setattr(registration, "NEWEST", 8)
-    async with virtual_node(Registry.of(form)) as node:
-        await node.deploy(fare("fare"))
-        old = await node.start(form, id="old")
+async def test_a_parked_child_gets_the_rules_that_the_format_allows(monkeypatch):
+    """A node of the last release would refuse a start with newer rules, and its replica would differ."""
+    monkeypatch.setattr(registration, "NEWEST", WRITTEN)
+    async with virtual_node(registry()) as node:
+        await node.start(trip, "missing", id="r")
         await asyncio.sleep(5)
-        monkeypatch.undo()
-        await node.finish_upgrade()
-        for _ in range(2):
-            await old.signal("go")
-        assert await old.result("1m") == "refused"
-        history = await node.history("old")
-        assert [each.raises for each in child_requests(history)] == ["", "InvalidInput"]
+        assert (await node.show("r/0/fare")).park_code == "refused_start"
+        assert rules_number((await node.history("r/0/fare")).events[0]) == RELEASE_2_0.number
 
 
 @pytest.mark.long
@@ -466,10 +452,9 @@ def latecomer() -> Flow[list[bool]]:
 @virtual
 async def test_a_sender_from_before_the_upgrade_continues(monkeypatch):
     """It cannot park, so a refusal would fail it."""
-    monkeypatch.setattr(registration, "NEWEST", 8)
+    monkeypatch.setattr(starts, "CURRENT", RELEASE_1_2)
     async with virtual_node(Registry.of(latecomer, mailer)) as node:
         old = await node.start(latecomer)
         monkeypatch.undo()
-        await node.finish_upgrade()
         await old.signal("go")
         assert await old.result("1m") == [True, False]

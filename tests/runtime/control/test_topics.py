@@ -45,7 +45,6 @@ from raftoral.machines.runs import mail
 from raftoral.machines.topics import hubs
 from raftoral.registry.definition import python_definition
 from raftoral.replay import topic_ids
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.control.delivery import topic_events
 from raftoral.storage.memory import MemoryNodeStore
 from raftoral.testing import Signal, World, run
@@ -548,24 +547,6 @@ def test_a_recovery_renews_a_subscription_that_its_hub_has_lost():
     world.signal("run", "wake")
     world.run()
     assert world.result() == [1, 2]
-
-
-@virtual
-async def test_topics_wait_for_the_end_of_the_upgrade(monkeypatch):
-    """Older nodes could not apply their commands."""
-    monkeypatch.setattr(registration, "NEWEST", 8)
-    async with virtual_node(registry()) as node:
-        handle = await started(node, ship)
-        assert "upgrade --finish" in (await node.reaches("r", "parked")).reason
-        with pytest.raises(UnknownDefinition, match="upgrade --finish"):
-            await publish(node, 1)
-        with pytest.raises(DefinitionRefused, match="upgrade --finish"):
-            await node.deploy(BILL)
-        monkeypatch.undo()
-        await node.finish_upgrade()
-        await publish(node, 1)
-        await node.resume("r")
-        assert await handle.result("1m") == [1]
 
 
 @virtual

@@ -34,8 +34,6 @@ class KeptChildren:
 
     async def command(self, group: GroupId, limit: int) -> Forget:
         """Return the next purge of a local group. A child whose ancestors cannot be read is left for a later one."""
-        if not self._routing.supports("kept_children"):
-            return Forget(limit)
         due = retention.due_children(self._routing.state(group), self._log_time(group), limit)
         known = await self._live_keys({run_id for each in due.values() for run_id, _ in each})
         kept: list[RunId] = []

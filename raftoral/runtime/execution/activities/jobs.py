@@ -51,7 +51,7 @@ class JobRequest(NamedTuple):
     part_refusal: bytes
     run_labels: str = ""
     run_generation: int = 0
-    """Only an activity process gets it, since a worker of 1.2 would reject the field."""
+    """A node of 2.0 does not send it to a worker."""
 
     @classmethod
     def of(

@@ -11,7 +11,6 @@ import asyncio
 import logging
 import math
 from collections import defaultdict, deque
-from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -299,8 +298,7 @@ class Link:
         """Say which activities may be attempted again, for the steps that call them by name."""
         repetitions = {name: Repetition.of(each) for name, each in self.taker.activities.items()}
         if any(repetitions.values()):
-            with suppress(InvalidInput):  # A node of 1.2 neither knows nor needs this request.
-                await self._call("declare", protocol.Declare(self.session, repetitions))
+            await self._call("declare", protocol.Declare(self.session, repetitions))
 
     def _next_exchange(self, number: int, last_state: str) -> protocol.Exchange | None:
         """Build the next exchange and reserve its slots, or return None if there is no reason for one."""
