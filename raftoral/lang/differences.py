@@ -3,11 +3,7 @@
 A change is *breaking* if something that a caller could do with the old version no longer works: what it could
 *send* is refused, or what it could *read* is gone. A type that no caller reaches may change freely.
 
-Each change has a text and one of three levels:
-
-- ``SAFE``: it breaks no caller.
-- ``WARNED``: it may break one, but earlier releases have deployed such changes, so a deploy only warns.
-- ``REFUSED``: a deploy needs ``--breaking``. Only these count as `Difference.breaks`.
+A deploy of a breaking change needs ``--breaking``.
 
 A `Unit` is a compiled `.rwf` workflow. Its tables are lists of rows: ``[name, fields]`` for signals and records,
 ``[name, fields, result type]`` for updates, ``[name, type, ...]`` for queries and ``[name, cases]`` for enums. A field
@@ -19,7 +15,7 @@ A text starts with its subject, as in ``signal NAME:`` or ``record NAME:``. `cha
 
 from __future__ import annotations
 
-from enum import IntEnum
+from itertools import starmap
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.lang.boundary import show
@@ -39,15 +35,8 @@ class Difference(NamedTuple):
 
 def differences(old: Unit, new: Unit) -> list[Difference]:
     """Return the interface changes from ``old`` to ``new``, breaking changes first."""
-    changes = [
-        Difference(text, level == _Level.REFUSED) for text, level in _compare(old, new).items()
-    ]
+    changes = starmap(Difference, _compare(old, new).items())
     return sorted(changes, key=lambda difference: (not difference.breaks, difference.text))
-
-
-def unrefused_breaks(old: Unit, new: Unit) -> list[str]:
-    """Return the changes that can break a caller, but of which a deploy only warns."""
-    return sorted(text for text, level in _compare(old, new).items() if level == _Level.WARNED)
 
 
 def moved_parameters(old: Unit, new: Unit) -> list[str]:
@@ -75,13 +64,8 @@ def moved_names(old: Sequence[str], new: Sequence[str]) -> list[str]:
     ]
 
 
-class _Level(IntEnum):
-    SAFE = 0
-    WARNED = 1
-    REFUSED = 2
-
-
-def _compare(old: Unit, new: Unit) -> dict[str, _Level]:
+def _compare(old: Unit, new: Unit) -> dict[str, bool]:
+    """Return the text of each change, and whether it breaks."""
     sent, read = _Comparison(old, new, is_sent=True), _Comparison(old, new, is_sent=False)
     sent.fields("input", old.inputs, new.inputs)
     read.type("the result", old.output, new.output)
@@ -101,7 +85,7 @@ def _compare(old: Unit, new: Unit) -> dict[str, _Level]:
         if name not in old.raises:
             read.add(f"error {name} is new", breaks=False)
         elif name in errors and name in new_errors:
-            read.fields(f"error {name}", errors[name], new_errors[name], _Level.WARNED)
+            read.fields(f"error {name}", errors[name], new_errors[name])
     callbacks, new_callbacks = _callback_types(old), _callback_types(new)
     for name in callbacks.keys() & new_callbacks.keys():
         kinds, now = callbacks[name], new_callbacks[name]
@@ -118,24 +102,23 @@ class _Comparison:
     def __init__(self, old: Unit, new: Unit, *, is_sent: bool) -> None:
         self._old, self._new = (dict([*unit.records, *unit.enums]) for unit in (old, new))
         self._is_sent = is_sent
-        self._changes: dict[str, _Level] = {}
+        self._changes: dict[str, bool] = {}
         self._reached: list[tuple[str, str, str]] = []
         """The kind, the old name and the new name of each record and enum that callers reach."""
 
-    def add(self, text: str, *, breaks: bool, level: _Level = _Level.REFUSED) -> None:
-        level = level if breaks else _Level.SAFE
-        self._changes[text] = max(level, self._changes.get(text, level))
+    def add(self, text: str, *, breaks: bool) -> None:
+        self._changes[text] = breaks or self._changes.get(text, False)
 
     def names(self, noun: str, old: Node, new: Node) -> list[tuple[Node, Node]]:
         """Compare the names in two tables, and return the pairs of rows with the same name."""
         before, after = _by_name(old), _by_name(new)
         for name in after.keys() - before.keys():
-            self.add(f"{noun} {name} is new", breaks=not self._is_sent, level=_Level.WARNED)
+            self.add(f"{noun} {name} is new", breaks=not self._is_sent)
         for name in before.keys() - after.keys():
             self.add(f"{noun} {name} was removed", breaks=self._is_sent)
         return [(row, after[name]) for name, row in before.items() if name in after]
 
-    def fields(self, owner: str, old: Node, new: Node, level: _Level = _Level.REFUSED) -> None:
+    def fields(self, owner: str, old: Node, new: Node) -> None:
         """Compare two lists of ``[name, type, default]``."""
         before, after = _by_name(old), _by_name(new)
         for name, row in after.items():
@@ -144,23 +127,20 @@ class _Comparison:
                 text = f"{owner}: {name} ({show(row[1])}) is new"
                 if _is_required(row):
                     text += " and required"
-                self.add(text, breaks=is_required, level=level)
+                self.add(text, breaks=is_required)
                 continue
-            self.type(f"{owner}: {name}", before[name][1], row[1], level)
+            self.type(f"{owner}: {name}", before[name][1], row[1])
             if is_required and not _is_required(before[name]):
-                now = _Level.WARNED if before[name][1] == row[1] else level
-                self.add(f"{owner}: {name} is now required", breaks=True, level=now)
+                self.add(f"{owner}: {name} is now required", breaks=True)
         for name in before.keys() - after.keys():
-            self.add(f"{owner}: {name} was removed", breaks=True, level=level)
+            self.add(f"{owner}: {name} was removed", breaks=True)
 
-    def type(self, subject: str, old: Node, new: Node, level: _Level = _Level.REFUSED) -> None:
-        # `fits` queues records and enums for `finish`, which may refuse their changes. So skip it for a changed
-        # type that names one, where a break is only a warning.
-        fits = (old == new or level == _Level.REFUSED or not _is_named(new)) and self.fits(old, new)
+    def type(self, subject: str, old: Node, new: Node) -> None:
+        fits = self.fits(
+            old, new
+        )  # Even if they are equal, since it queues their records and enums.
         if old != new:
-            self.add(
-                f"{subject} changed from {show(old)} to {show(new)}", breaks=not fits, level=level
-            )
+            self.add(f"{subject} changed from {show(old)} to {show(new)}", breaks=not fits)
 
     def fits(self, old: Node, new: Node) -> bool:
         """Return whether a change of type is safe, apart from its records and enums, which `finish` compares."""
@@ -177,31 +157,21 @@ class _Comparison:
             return True
         return bool(old == new) or (self._is_sent and new == ["json"])
 
-    def finish(self) -> dict[str, _Level]:
+    def finish(self) -> dict[str, bool]:
         """Compare the records and enums that were reached, and return all changes."""
         for kind, name, new_name in self._reached:  # The list grows meanwhile.
             old, new = self._old[name], self._new[new_name]
             if kind == "record":
                 self.fields(f"record {name}", old, new)
                 continue
-            level = _Level.WARNED if name == new_name else _Level.REFUSED
             for (case, before), (_, after) in self.names(f"case of {name}", old, new):
-                self.fields(f"case of {name} {case}", before, after, level)
+                self.fields(f"case of {name} {case}", before, after)
         return self._changes
 
 
 def _is_required(field: Node) -> bool:
     """Return whether a sender must give a field: it has no default, and its type is not optional."""
     return not field[2] and field[1][0] != "optional"
-
-
-def _is_named(kind: Node) -> bool:
-    """Return whether a type is a record or an enum, perhaps inside lists, maps and optionals."""
-    return (
-        _is_named(kind[1])
-        if kind[0] in ("list", "map", "optional")
-        else kind[0] in ("record", "enum")
-    )
 
 
 def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:

@@ -134,7 +134,7 @@ def test_a_call_of_another_service_passes_strict_checks(library, place):  # noqa
 
 @pytest.mark.long
 def test_the_other_warnings_of_a_deploy_name_their_code_and_can_be_silenced(library):  # noqa: F811
-    """These are a queue, a change for callers, and a deployed caller of an edited function."""
+    """These are a queue, and a deployed caller of an edited function."""
 
     def is_silenced(code, text, *others):
         status, printed = library.run(
@@ -150,8 +150,6 @@ def test_the_other_warnings_of_a_deploy_name_their_code_and_can_be_silenced(libr
     assert is_silenced(
         "RWF0705", f'{fine}\nworkflow q version 1 () {{\n call fine("a", 1) limit "slow" @\n}}\n'
     )
-    library.node.deploy("workflow d version 1 (n: int = 1) { }")
-    assert is_silenced("RWF0709", "workflow d version 2 (n: int) { @\n}\n")
     library.node.set_version("q", 1, "retiring")
     caller = f'{fine} @\nworkflow c version 1 () {{ call fine("a", 1) }}\n'
     library.node.deploy(caller.replace("@", ""))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral.lang.differences import differences, unrefused_breaks
+from raftoral.lang.differences import differences
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
 
@@ -41,15 +41,15 @@ workflow gate version 1 (event: Event, raw: json, all: list<Sent>) -> Shown rais
         ("deep: int", "deep: string", "refused"),
         (" Faulted", "", "refused"),
         (" Faulted", " Faulted Reset", ""),
-        (" Shut", " Shut Ajar", "warned"),
-        ("card", "badge", "warned"),
-        ("since", "from", "warned"),
-        (" = 0", "", "warned"),
-        ("why", "reason", "warned"),
+        (" Shut", " Shut Ajar", "refused"),
+        ("card", "badge", "refused"),
+        ("since", "from", "refused"),
+        (" = 0", "", "refused"),
+        ("why", "reason", "refused"),
     ],
 )
 def test_a_change_is_judged_by_its_direction(old, new, verdict):
     """What callers could send is still accepted, and what they could read is still there."""
     units = [read(Source("g.rwf", text)).units[0] for text in (SOURCE, SOURCE.replace(old, new))]
     is_refused = any(each.breaks for each in differences(*units))
-    assert "refused" * is_refused + "warned" * bool(unrefused_breaks(*units)) == verdict
+    assert "refused" * is_refused == verdict

@@ -13,7 +13,7 @@ import pytest
 import raftoral
 from raftoral.lang.calls import VERSION_DIFFERS
 from raftoral.lang.diagnostics import Diagnostics
-from raftoral.lang.differences import unrefused_breaks
+from raftoral.lang.differences import moved_parameters
 from raftoral.lang.format import format_source
 from raftoral.lang.pages import Example, pages
 from raftoral.lang.read import read
@@ -42,7 +42,7 @@ def codes(example: Example, folder: Path) -> list[str]:
     found = read(source, load)
     reported = [one.code for one in found.diagnostics.all()]
     for old, new in pairwise(found.units):
-        if old.name == new.name and any(unrefused_breaks(old, new)):
+        if old.name == new.name and moved_parameters(old, new):
             reported.append(VERSION_DIFFERS)
     if "app.py" in example.files:
         path = folder / f"app_{abs(hash(example.files['app.py']))}.py"

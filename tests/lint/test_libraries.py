@@ -30,8 +30,8 @@ def diagnostics(folder, text):
         ('log.info("a"); bound.error("b"); shared.success("c"); logger.debug("d")', []),
         ('structlog.get_logger().bind(a=1).warning("a")', []),
         ('own = logger.bind(a=1); own = own.bind(b=2); own.info("a")', []),
-        ('log.info("a")  # raftoral: allow RPY16 because it logs', []),
-        ('logger.info("a")  # raftoral: allow RPY14 because it logs', []),
+        ('log.info("a")  # raftoral: allow RPY16 because it logs', ["RPY24"]),
+        ('logger.info("a")  # raftoral: allow RPY14 because it logs', ["RPY24"]),
         ('log.info("a", at=time.time())', ["RPY10"]),
         ('logger.add("file.log")', ["RPY14"]),
         ('logger.bind(a=1).bind(b=2).add("file.log")', ["RPY14"]),
@@ -41,7 +41,7 @@ def diagnostics(folder, text):
     ],
 )
 def test_only_logging_is_accepted(tmp_path, line, codes):
-    """A comment that earlier releases needed counts as used."""
+    """So an allow comment on such a line is unused."""
     assert [each.code for each in diagnostics(tmp_path, HEAD + line)] == codes
 
 

@@ -100,12 +100,12 @@ def test_a_package_of_another_distribution_is_a_library(place):
         stored(place("site-packages", sibling_of="other"))
 
 
-def test_an_allowed_sibling_is_not_refused_for_what_it_contains(place):
-    """Release 0.5 never read it."""
+@pytest.mark.parametrize("allow", [ALLOW, ""])
+def test_a_sibling_is_refused_for_what_it_contains(place, allow):
+    """An allow comment at its import does not hide that."""
     rates = RATES.replace("    return 1000", "    import time\n    time.time()\n    return 1000")
-    assert stored(place("site-packages", allow=ALLOW, rates=rates)).name == "post"
     with pytest.raises(DefinitionRefused, match="RPY10"):
-        stored(place("site-packages", rates=rates))
+        stored(place("site-packages", allow=allow, rates=rates))
 
 
 def test_a_version_that_was_deployed_without_its_sibling_still_matches(place):
@@ -166,8 +166,9 @@ def test_an_undeclared_folder_is_a_library(place, tool):
 
 
 def test_a_version_that_was_deployed_without_its_source_folder_still_matches(place):
-    """Release 0.6 did not read that folder, and so accepted whatever it has."""
-    rates = RATES.replace("    return 1000", "    import time\n    time.time()\n    return 1000")
+    """Release 0.6 did not read that folder, and so accepted what now needs an allow comment."""
+    clock = "    import time\n    time.time()  # raftoral: allow RPY10 because it is unused\n"
+    rates = RATES.replace("    return 1000", f"{clock}    return 1000")
     deployed = stored(place("apps", allow=ALLOW, rates=rates, tool="other = 1"))
     post = place("apps", allow=ALLOW, rates=rates, tool=POETRY)
     assert stored(post) != deployed

@@ -75,7 +75,7 @@ PLAIN = [
     (int | Plan | None, 3, 3),
     (tuple[int, ...], (1, 2), (1, 2)),
     (Iterator[Effect], "Ann", "Ann"),
-    (Iterator[Receipt], {"id": "r"}, Receipt("r")),  # As release 0.9 has read it.
+    (Iterator[Receipt], {"id": "r"}, {"id": "r"}),
 ]
 
 

@@ -164,7 +164,7 @@ class _Routes(Handlers):
                     classes = top if type(top := stack.pop()) is tuple else (top,)
                     if any(not isinstance(each, type) or each in kind.__mro__ for each in classes):
                         return True
-                case "POP_JUMP_IF_FALSE" | "POP_JUMP_FORWARD_IF_FALSE" if not stack:
+                case "POP_JUMP_IF_FALSE" if not stack:
                     n = self._index[argument]  # To the next clause.
                 case "RERAISE":
                     return False

@@ -28,12 +28,6 @@ def accepted(customer: str):
 
 
 @durable
-def with_comments_of_earlier_releases():
-    yield from Compute("a", "send").timeout(settings.LIMIT)  # raftoral: allow RPY12 because it is not compared
-    yield from Compute("b", "send").queue(mails)  # raftoral: allow RPY16 because it is not compared
-
-
-@durable
 def refused(pool):
     yield from Compute("a", "send", settings.SENDER).timeout("1s")  ### RPY12: `settings.SENDER`
     yield from Compute("b", "send").timeout(os.environ["LIMIT"])  ### RPY12: `os.environ`

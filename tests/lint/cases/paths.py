@@ -32,9 +32,8 @@ def pure(name: str, scan: Scan, terms: str = Path("terms.txt").read_text()):
 
 
 @durable
-def with_comments_of_earlier_releases(name: str):
-    yield from Compute("a", "read", Path(name))  # raftoral: allow RPY12 because it is only a name
-    yield from Compute("b", "read", INBOX)  # raftoral: allow RPY16 because it is only a name
+def allowed(name: str):
+    yield from Compute("a", "read", Path(name), INBOX)
     return Path(name).read_text()  # raftoral: allow RPY12 because the file never changes
 
 
@@ -61,7 +60,7 @@ def not_known_to_be_paths(
     if isinstance(either, str):
         either.replace("a", "b")
     unknown.is_dir()  # raftoral: allow RPY38 because it is an entry of an archive
-    unknown.get(Path("a")).is_dir()  # raftoral: allow RPY12 because it is an entry of an archive
+    unknown.get(Path("a")).is_dir()
 
 
 @durable

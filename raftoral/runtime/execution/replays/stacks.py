@@ -63,8 +63,7 @@ def _locking_lines(code: CodeType) -> set[int | None]:
     return {
         each.positions.lineno
         for each in dis.get_instructions(code)
-        if each.positions
-        and (each.opname in ("BEFORE_WITH", "LOAD_SPECIAL") or "acquire" in each.argrepr)
+        if each.positions and (each.opname == "LOAD_SPECIAL" or "acquire" in each.argrepr)
     }
 
 

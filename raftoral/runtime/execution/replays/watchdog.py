@@ -57,10 +57,6 @@ class StepTooLong(BaseException):
     """Raised inside a workflow's step. It is a `BaseException`, so that `except Exception` cannot swallow it."""
 
 
-class _Withdrawn(BaseException):
-    """Replaces a pending `StepTooLong` that came too late, and is caught immediately."""
-
-
 class Watchdog:
     """Limits each ``with watchdog: ...`` block in one thread to ``limit_s`` seconds."""
 
@@ -172,16 +168,7 @@ class Watchdog:
     def _withdraw(self) -> None:
         """Cancel a `StepTooLong` that was requested but has not been raised yet."""
         traps.remove_trap(self._watched)
-        # Clearing a pending exception leaves a flag set in CPython 3.11. That slows every call, and under a
-        # debugger the first call never returns. So replace the exception with another one, and catch that here.
-        try:
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(
-                ctypes.c_ulong(self._watched), ctypes.py_object(_Withdrawn)
-            )
-            while True:
-                pass
-        except _Withdrawn:
-            pass
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._watched), None)
 
     def pace(self) -> bool:
         """Restart the limit within a block. This is a `Scheduler.pause` that never pauses."""
