@@ -3,18 +3,86 @@
 `isinstance` reads ``__class__``, and `getattr` calls ``__getattr__``. Either evaluates a lazy object, such as Flask's
 ``request``, Django's ``settings`` or a lazily imported module. Use these functions on any object that the user has not
 passed to us, such as the globals of a module.
+
+The `lazy import` of Python 3.15 is the exception. After ``lazy from kids import kid``, the module's dict has a
+placeholder until the code uses the name, so `Registry.of` would miss that child, and its parent would wait for ever.
+The keyword must change nothing that we find. So read a module's dict only through `read_global`, which imports.
 """
 
 from __future__ import annotations
 
 import gc
-from types import GetSetDescriptorType, MemberDescriptorType, MethodType
-from typing import Any, Final, TypeGuard, TypeVar
+import re
+import sys
+import types
+from importlib import import_module
+from inspect import getattr_static
+from types import GetSetDescriptorType, MemberDescriptorType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any, Final, TypeGuard, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 T = TypeVar("T")
 
 WRAPPERS_MAX: Final = 16
 """How many proxies may be stacked around one object."""
+
+_LAZY_IMPORT: Final[type | None] = getattr(types, "LazyImportType", None)
+HAS_LAZY_IMPORTS: Final = _LAZY_IMPORT is not None
+
+
+def read_global(
+    names: Mapping[str, Any], name: str, default: Any = None, *, raises: bool = False
+) -> Any:
+    """Return one of a module's globals, and import it if it is lazy, as its first use would.
+
+    An import that fails counts as a missing name, since it may be of an optional library. With ``raises``, its error
+    is raised instead.
+    """
+    value = names.get(name, default)
+    try:
+        if type(value) is _LAZY_IMPORT:
+            value = value.resolve()
+            if type(names) is dict:
+                names[name] = value
+        elif name not in names and is_imported_lazily(
+            submodule := f"{names.get('__name__')}.{name}"
+        ):
+            # After `lazy import shop.models`, the package `shop` lacks even a placeholder.
+            value = import_module(submodule)
+    except Exception:  # The imported module may raise anything.
+        if raises:
+            raise
+        return default
+    return value
+
+
+def read_globals(names: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of a module's globals, to search for objects and classes. See `read_global`.
+
+    It lacks the lazy imports that fail, and those such as ``lazy import pandas``, which can only give a module.
+    """
+    found = dict(names)
+    for name in [name for name, value in found.items() if type(value) is _LAZY_IMPORT]:
+        is_module = re.fullmatch(r"<lazy_import '\w+'>", repr(placeholder := found[name]))
+        if not is_module:
+            found[name] = read_global(names, name, placeholder)
+        if found[name] is placeholder:
+            del found[name]
+    return found
+
+
+def read_member(holder: object, name: str, *, raises: bool = False) -> Any:
+    """Return an attribute as it is stored in an object or its class, or None. For a module, see `read_global`."""
+    if issubclass(type(holder), ModuleType):
+        return read_global(stored_attribute(holder, "__dict__") or {}, name, raises=raises)
+    return getattr_static(holder, name, None)
+
+
+def is_imported_lazily(module: str) -> bool:
+    """Return whether a `lazy import` has named a module, which may not be loaded yet."""
+    return module in getattr(sys, "lazy_modules", ())
 
 
 def is_proxy(value: object) -> bool:

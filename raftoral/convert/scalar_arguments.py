@@ -25,6 +25,7 @@ from typing import (
 from raftoral.convert.annotations import enclosing_classes, signature_of
 from raftoral.convert.classes import cached_by_callable
 from raftoral.convert.wrappers import gets_its_arguments
+from raftoral.introspection import read_global
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -122,11 +123,17 @@ def _written_parts(node: ast.AST, scope: Mapping[str, Any]) -> Sequence[Any]:
         case ast.Constant(value):
             return [value]
         case ast.Name(name):
-            return [scope.get(name, next((one for one in _SCALARS if one.__name__ == name), Any))]
+            return [
+                read_global(
+                    scope, name, next((one for one in _SCALARS if one.__name__ == name), Any)
+                )
+            ]
         case ast.Attribute(ast.Name("decimal"), "Decimal"):
             return [Decimal]
-        case ast.Attribute(ast.Name(module), name) if type(scope.get(module)) is ModuleType:
-            return [vars(scope[module]).get(name, Any)]
+        case ast.Attribute(ast.Name(module), name) if (
+            type(holder := read_global(scope, module)) is ModuleType
+        ):
+            return [read_global(vars(holder), name, Any)]
         case ast.BinOp(left, ast.BitOr(), right):
             return [left, right]
         case ast.Subscript(ast.Name(form) | ast.Attribute(_, form), inner):

@@ -19,6 +19,7 @@ from raftoral.convert.names import (
     enum_labels,
     members_of,
 )
+from raftoral.introspection import read_globals
 from raftoral.registry.definition import Reach, python_definition
 from raftoral.registry.field_marks import walk_types
 from raftoral.registry.names import Names, pack_enums
@@ -115,7 +116,7 @@ def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
             yield WORKFLOW + workflow.name, kind
         # A step's function may also be unregistered, in the workflow's module.
         namespace = getattr(inspect.unwrap(workflow.function), "__globals__", {})
-        for each in [*namespace.values()]:
+        for each in read_globals(namespace).values():
             if issubclass(type(each), Activity):
                 steps.append((each.name, each.function))
             elif type(each) is types.FunctionType and each.__globals__ is namespace:

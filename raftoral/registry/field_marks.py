@@ -15,6 +15,7 @@ from raftoral.convert.field_marks import REMOVED_FIELDS, STORED_NAMES, has_marks
 from raftoral.convert.hints import underlying_type
 from raftoral.convert.layouts import is_root, layout_of
 from raftoral.errors import UsageError
+from raftoral.introspection import read_globals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, MutableMapping
@@ -39,7 +40,9 @@ def check_marks(function: Callable[..., Any], seen: dict[int, object]) -> set[st
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
     if namespace and id(namespace) not in seen:
         visited[id(namespace)] = namespace
-        pending += (each for each in [*namespace.values()] if _inherits(each, *_OF_RECORDS))
+        pending += (
+            each for each in read_globals(namespace).values() if _inherits(each, *_OF_RECORDS)
+        )
     kinds = walk_types(pending, ChainMap(visited, seen))
     marks = {_describe_marks(kind) for kind in kinds if has_marks(kind)}
     seen |= visited

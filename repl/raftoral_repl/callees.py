@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import inspect
 import textwrap
-from contextlib import suppress
 from functools import partial, reduce
 from pathlib import Path
 from types import FunctionType
 from typing import Any, cast
 
-from raftoral.introspection import is_instance, proxied, stored_attribute
+from raftoral.introspection import is_instance, proxied, read_global, read_member, stored_attribute
 from raftoral.lang.graph.python import Function
 from raftoral.replay.effects import Activity, Workflow
 from raftoral.replay.errors.frames import is_installed_with, is_library
@@ -47,8 +46,7 @@ def step_name(caller: Any, name: str) -> str:
 def _look_up(caller: Any, name: str) -> Any:
     first, *attributes = name.split(".")
     if first not in caller.__code__.co_varnames:
-        with suppress(KeyError, AttributeError):
-            return reduce(inspect.getattr_static, attributes, caller.__globals__[first])
+        return reduce(read_member, attributes, read_global(caller.__globals__, first))
     return None
 
 

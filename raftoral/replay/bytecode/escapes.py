@@ -11,11 +11,11 @@ import dis
 import gc
 import sys
 from functools import lru_cache
-from inspect import getattr_static, isroutine, unwrap
+from inspect import isroutine, unwrap
 from types import FunctionType, GeneratorType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.introspection import stored_attribute
+from raftoral.introspection import read_global, read_member, stored_attribute
 from raftoral.replay.bytecode.cleanup import Handlers
 from raftoral.replay.effects import ContinueAsNew, Saga, scope
 
@@ -81,9 +81,9 @@ def _may_restart(used: Collection[str], frame: FrameType) -> bool:
     variables = [*frame.f_locals.values()]
     todo, seen = [(used, frame.f_globals, variables)], set[FunctionType]()
     for names, namespace, known in todo:  # The list grows during iteration.
-        values = [*known, *map(namespace.get, names)]
+        values = [*known, *(read_global(namespace, name) for name in names)]
         holders = [each for each in (*variables, *values) if each is not None]
-        values += [getattr_static(each, name, None) for each in holders for name in names]
+        values += [read_member(each, name) for each in holders for name in names]
         if "ContinueAsNew" in names or any(each is ContinueAsNew for each in values):
             return True
         for value in values:
@@ -153,7 +153,9 @@ class _Routes(Handlers):
             argument = instruction.argval
             match instruction.opname:
                 case "LOAD_GLOBAL":
-                    stack.append(frame.f_globals.get(argument, frame.f_builtins.get(argument)))
+                    stack.append(
+                        read_global(frame.f_globals, argument, frame.f_builtins.get(argument))
+                    )
                 case opname if opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
                     stack += [self._constant(name, frame) for name in _variables(instruction)]
                 case "LOAD_ATTR":

@@ -8,6 +8,8 @@ from functools import lru_cache
 from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from raftoral.introspection import read_global
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -39,12 +41,12 @@ def _references(function: FunctionType) -> Iterator[Any]:
     for is_global, name, attributes in _loads(code):
         value = None
         if is_global:
-            value = function.__globals__.get(name)
+            value = read_global(function.__globals__, name)
         elif function.__closure__:
             with suppress(ValueError):  # The cell is empty.
                 value = function.__closure__[code.co_freevars.index(name)].cell_contents
         for attribute in attributes:
-            value = vars(value).get(attribute) if type(value) is ModuleType else None
+            value = read_global(vars(value), attribute) if type(value) is ModuleType else None
         yield value
 
 
