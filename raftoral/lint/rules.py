@@ -114,7 +114,8 @@ _FORBIDDEN: Final[dict[str, Rule]] = {
     "time.sleep": PAUSE,
     "asyncio.sleep": PAUSE,
     **dict.fromkeys(("random", "secrets", "os.urandom", "os.getrandom"), RANDOMNESS),
-    **dict.fromkeys(("uuid.uuid1", "uuid.uuid4", "uuid.uuid7", "uuid.uuid6", "uuid.getnode"), UUID),
+    **dict.fromkeys(("statistics.kde_random", "statistics.NormalDist.samples"), RANDOMNESS),
+    "uuid": UUID,
     **dict.fromkeys(
         (
             *("os", "io", "pathlib", "shutil", "tempfile", "glob", "fileinput", "mmap", "fcntl"),
@@ -160,7 +161,11 @@ _ALLOWED: Final = frozenset(
         *("decimal", "difflib", "enum", "fractions", "functools", "graphlib", "hashlib", "heapq"),
         *("hmac", "html", "ipaddress", "itertools", "json", "keyword", "math", "numbers"),
         *("operator", "pprint", "re", "reprlib", "statistics", "string", "struct", "textwrap"),
-        *("types", "typing", "unicodedata", "urllib.parse", "uuid", "zlib", "__future__"),
+        *("types", "typing", "unicodedata", "urllib.parse", "zlib", "__future__"),
+        # New versions of Python add random functions to `uuid`, so its pure names are listed.
+        *("uuid.UUID", "uuid.SafeUUID", "uuid.uuid3", "uuid.uuid5", "uuid.NIL", "uuid.MAX"),
+        *("uuid.NAMESPACE_DNS", "uuid.NAMESPACE_OID", "uuid.NAMESPACE_URL", "uuid.NAMESPACE_X500"),
+        *("uuid.RESERVED_FUTURE", "uuid.RESERVED_MICROSOFT", "uuid.RESERVED_NCS", "uuid.RFC_4122"),
         # Pure paths are just strings, and exceptions from activities can be caught by class.
         *("pathlib.PurePath", "pathlib.PurePosixPath", "pathlib.PureWindowsPath"),
         *("os.PathLike", "os.fspath", "os.sep", "os.path.basename", "os.path.dirname"),
@@ -228,6 +233,8 @@ def rule_of(dotted: str) -> Rule | None:
 
     The longest matching prefix of the name decides.
     """
+    if dotted == "uuid":
+        return None  # A constant such as `uuid.UUID("...")` names the module too.
     name = dotted
     while name:
         if name in _ALLOWED:
