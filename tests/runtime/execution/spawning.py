@@ -7,8 +7,10 @@ import signal
 import subprocess
 import threading
 import time
+from functools import partial
 from pathlib import Path
 
+from raftoral.errors import UsageError
 from raftoral.replay.activity.context import current
 from raftoral.replay.activity.streams import emit
 
@@ -146,6 +148,19 @@ def emit_from_forks():
     """Emit more than the connection buffers, from three forks at once."""
     with multiprocessing.get_context("fork").Pool(3) as pool:
         pool.map(_emit_large_items, "abc")
+
+
+def errors_in_default_pool():
+    """Return what a process that was not forked is told when it emits, and when it asks for the attempt."""
+    with multiprocessing.Pool(1) as pool:
+        return pool.map(_error_of, [partial(emit, 1), current])
+
+
+def _error_of(call):
+    try:
+        call()
+    except UsageError as error:
+        return str(error)
 
 
 def print_pid(fails):

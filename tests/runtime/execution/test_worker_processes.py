@@ -326,6 +326,19 @@ def test_forks_emit_at_the_same_time():
 
 
 @pytest.mark.long
+def test_a_pool_that_does_not_fork_is_told_how_to():
+    """Python's default method gives its processes no attempt."""
+
+    async def main():
+        async with pool() as attempts:
+            outcome = await Call(attempts, spawning.errors_in_default_pool).outcome
+            assert outcome.ok, outcome.value
+            assert repr(outcome.value).count('get_context("fork")') == 2
+
+    asyncio.run(main())
+
+
+@pytest.mark.long
 def test_a_worker_survives_sigint_but_its_programs_do_not():
     """A recorder is usually ended that way."""
 
