@@ -73,6 +73,8 @@ def init(
     values = {
         "package": _package_name(name),
         "requirement": json.dumps(requirement or FROM_INDEX, ensure_ascii=False),
+        # The storage engine depends on it, and a developer must be able to open production's data.
+        "python_version": f"{sys.version_info.major}.{sys.version_info.minor}",
         "wheel": VENDORED_WHEEL,
         "install": commands[-1],
     }
