@@ -14,6 +14,12 @@ jobs:
         with:
           fetch-depth: 0 # The tests of upgrades run earlier releases.
           persist-credentials: false
+      - uses: actions/setup-python@v6 # For `make test-newest-python`.
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: .ci/run
   source:
     runs-on: ubuntu-latest
@@ -88,6 +94,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: make playground docs FOR_INDEX=1
       - uses: actions/upload-pages-artifact@v4
         with:

@@ -16,6 +16,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # The tests of upgrades run earlier releases.
+      - uses: actions/setup-python@v6 # For `make test-newest-python`.
+        with:
+          python-version: "3.15"
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
@@ -42,12 +45,3 @@ jobs:
         with:
           name: chaos
           path: chaos.tar.gz
-  newest-python:
-    runs-on: ubuntu-latest
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v6
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.15"
-      - run: make test
