@@ -14,7 +14,6 @@ from raftoral import (
     current_attempt,
     durable,
 )
-from raftoral.errors import UsageError
 from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.attempt_outcomes import step_outcomes
 from raftoral.replay.history import decode
@@ -232,6 +231,19 @@ def test_without_its_database_a_step_ends_and_is_barred_later(open_bank):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("committed", [False, True])
+def test_a_step_that_was_failed_during_an_outage_can_be_retried(open_bank, committed):
+    """Its table says whether the verdict was right, so the debit is booked once."""
+    with open_bank("sqlite", poolclass=sa.NullPool) as (bank, node):
+        with unreachable(bank, after_commit=committed):
+            started = node.start(plain, 1)
+            give_up(node, started.id)
+        node.retry(started.id)
+        assert node.wait(started.id).status == "completed"
+        assert bank.finish() == [-30]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["failed", "terminated", "encrypted"])
 def test_a_bar_that_has_to_wait_outlives_its_process(request, tmp_path, monkeypatch, end):
     """The run has ended, so the next process finds the step by its record."""
@@ -255,12 +267,7 @@ def test_a_bar_that_has_to_wait_outlives_its_process(request, tmp_path, monkeypa
     with BlockingNode(bank.registry, **options) as node:
         until(lambda: len(removed) == 1 + (end == "terminated"))
         assert bank.bars() == ["debit"] * len(removed)
-        if end == "terminated":
-            node.retry(started.id)
-        else:  # The history still has the step in doubt.
-            with pytest.raises(UsageError, match=r"`debit` may have had an effect.*retry_failed"):
-                node.retry(started.id)
-            node.start(plain, 1, id=started.id, policy="retry_failed")
+        node.retry(started.id)
         assert node.wait(started.id).status == "completed"
     assert bank.finish() == [-30]
 

@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.machines import keyspace
 from raftoral.machines.records import held_steps
 from raftoral.machines.retry.steps import path_of
-from raftoral.replay.history import ActivityEnded, AttemptOutcome, AttemptState, Remembered
+from raftoral.replay.attempt_outcomes import is_in_doubt
+from raftoral.replay.history import (
+    ActivityEnded,
+    AttemptOutcome,
+    AttemptState,
+    Remembered,
+    StepResolved,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -59,6 +66,21 @@ def find(reader: Reader, run: Run, events: Sequence[Event]) -> Verdicts:
     last_at = {path_of(each): at for at, each in enumerate(events)}
     given = {path for path, length in lengths.items() if last_at.get(path, 0) < length}
     return Verdicts(given - with_parts, listed - with_parts)
+
+
+def unconfirmed(events: Sequence[Event]) -> set[str]:
+    """Return the steps that an operator has failed, and that have ended in doubt all the same.
+
+    Only a transactional step does, if its table does not respond. Its next attempt has the same key, and reads that.
+    """
+    verdicts = {each.path: each.verdict for each in events if isinstance(each, StepResolved)}
+    return {
+        each.path
+        for each in events
+        if isinstance(each, ActivityEnded)
+        and verdicts.get(each.path) == "fail"
+        and is_in_doubt(each)
+    }
 
 
 def without_doubt(events: Sequence[Event], steps: Collection[str]) -> Sequence[Event]:
