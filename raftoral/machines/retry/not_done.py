@@ -12,8 +12,10 @@ from raftoral.machines import keyspace
 from raftoral.machines.records import held_steps
 from raftoral.machines.retry.steps import path_of
 from raftoral.replay.attempt_outcomes import is_in_doubt
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.history import (
     ActivityEnded,
+    AttemptFailed,
     AttemptOutcome,
     AttemptState,
     Remembered,
@@ -23,6 +25,7 @@ from raftoral.replay.history import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from raftoral.ids import Millis
     from raftoral.kv import Reader
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.runs import Run
@@ -96,14 +99,39 @@ def without_doubt(events: Sequence[Event], steps: Collection[str]) -> Sequence[E
 
 
 def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
-    """Return the cut without the attempts of the ``steps`` that it leaves open, which would be in doubt again."""
+    """Return the cut without the attempts of the ``steps`` that it leaves open, which would be in doubt again.
+
+    A saga's own step keeps them, since the run has gone on beside its hold. It gets its verdict from `for_sagas`.
+    """
     if not steps:
         return cut
     ended = {path_of(events[at]) for at in cut.kept if isinstance(events[at], ActivityEnded)}
-    restarted = {*steps} - ended
+    restarted = {path for path in steps if not path.startswith(UNDO)} - ended
     kept = [
         at
         for at in cut.kept
         if not (isinstance(events[at], AttemptState) and path_of(events[at]) in restarted)
     ]
     return cut._replace(kept=kept)
+
+
+def for_sagas(kept: Sequence[Event], steps: Collection[str], now: Millis) -> list[StepResolved]:
+    """Return the verdicts to append to a retry's history, for the ``steps`` of sagas that it leaves held.
+
+    A compensation is attempted again. If the saga was asking for a step's outcome, there is nothing to compensate.
+    """
+    last = {path_of(each): each for each in kept}
+    reason = "an operator has stated that it was not done"
+    return [
+        StepResolved(
+            path,
+            "fail" if path.endswith(OUTCOME) else "again",
+            None,
+            now,
+            False,
+            "raftoral",
+            reason,
+        )
+        for path in sorted(steps)
+        if path.startswith(UNDO) and isinstance(hold := last.get(path), AttemptFailed) and hold.held
+    ]

@@ -1,11 +1,14 @@
 """The verdict *done* on a compensation that has failed: an operator has undone the step in the other system.
 
 Like the verdict of `raftoral.machines.retry.not_done`, it is stored beside the history.
+
+The same verdict on any other step of a terminated run means that only if its saga was open, which a replay shows. If no
+node could replay the run then, the verdict is stored as *unchecked*, and the retry or the fork makes that replay.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral.kv import Reader
+    from raftoral.machines.commands import ResolveStep
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.held_steps import Hold
     from raftoral.machines.records.runs import Run
@@ -26,12 +30,22 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 
-def record(context: CommandContext, run: Run, hold: Hold, *, in_saga: bool) -> None:
-    """Store the verdict, if it is about a current step that its saga was to undo."""
+_UNCHECKED: Final = b"?"
+
+
+def record(context: CommandContext, run: Run, hold: Hold, command: ResolveStep) -> None:
+    """Store the verdict, if it is about a current step that its saga was to undo, or may have been."""
     if hold.keys != run.key_generation or not context.supports("failed_compensations"):
         return
-    if in_saga or hold.path.startswith(UNDO) or _was_being_checked(context.txn, run, hold.path):
-        context.txn.put(keyspace.undone_by_hand_key(run.id, hold.path.removeprefix(UNDO)), b"")
+    key = keyspace.undone_by_hand_key(run.id, hold.path.removeprefix(UNDO))
+    if (
+        command.in_saga
+        or hold.path.startswith(UNDO)
+        or _was_being_checked(context.txn, run, hold.path)
+    ):
+        context.txn.put(key, b"")
+    elif command.is_unchecked:
+        context.txn.put(key, _UNCHECKED)
 
 
 def _was_being_checked(reader: Reader, run: Run, path: str) -> bool:
@@ -42,8 +56,17 @@ def _was_being_checked(reader: Reader, run: Run, path: str) -> bool:
 
 def steps(reader: Reader, run_id: RunId) -> list[str]:
     """Return the paths of the steps that were undone by hand."""
+    return _paths(reader, run_id, b"")
+
+
+def unchecked(reader: Reader, run_id: RunId) -> list[str]:
+    """Return the paths of the steps that were undone by hand if their saga was open."""
+    return _paths(reader, run_id, _UNCHECKED)
+
+
+def _paths(reader: Reader, run_id: RunId, mark: bytes) -> list[str]:
     prefix = keyspace.undone_by_hand_key(run_id, "")
-    return [key[len(prefix) :].decode() for key, _ in reader.scan(prefix)]
+    return [key[len(prefix) :].decode() for key, value in reader.scan(prefix) if value == mark]
 
 
 def explain_retry(run_id: str, by_hand: Sequence[str], events: Sequence[Event], cut: Cut) -> str:

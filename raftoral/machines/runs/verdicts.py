@@ -87,7 +87,7 @@ def _close(
     if command.verdict == "fail":
         not_done.record(context, run, hold)
     else:
-        undone_by_hand.record(context, run, hold, in_saga=command.in_saga)
+        undone_by_hand.record(context, run, hold, command)
     closed = held_steps.remove(context.txn, run, hold)
     runs.put(context.txn, closed, run)
     context.events.append(Parked(closed))  # Its owner needs the new record.
