@@ -48,6 +48,15 @@ def play(function, attempts=3):
     return world.result()
 
 
+def play_after_verdict(function):
+    """Like `play`, for a step that is held once, and then resolved with ``again``."""
+    world = world_of(function)
+    world.run()
+    world.resolve("run", "work", "again")
+    world.run()
+    return world.result()
+
+
 def output_of(agent, attempts=3, **options):
     """Return the output of an agent that runs as a step."""
 

@@ -37,7 +37,7 @@ from pydantic_ai.models.fallback import FallbackModel
 from raftoral import UsageError, current_attempt, remember
 from raftoral.agents import Durable
 from raftoral.values.limits import LARGE_BYTES_MAX
-from tests.agents.playing import Scripted, fail_first, is_first, play, world_of
+from tests.agents.playing import Scripted, fail_first, is_first, play, play_after_verdict, world_of
 
 
 @dataclass(kw_only=True)
@@ -129,12 +129,10 @@ def test_a_change_of_the_request_repeats_no_tool(shop, what):
 
 @pytest.mark.long
 def test_a_new_name_starts_the_turn_again(shop):
-    """That is the way to accept the repetition."""
+    """With a verdict, that is the way to accept the repetition."""
     model = Scripted(["refund"], "done")
-    assert (
-        play(twice(shop.agent(model), shop.agent(model, name="desk-2", instructions="New.")))
-        == "done"
-    )
+    renamed = shop.agent(model, name="desk-2", instructions="New.")
+    assert play_after_verdict(twice(shop.agent(model), renamed)) == "done"
     assert len({*shop.keys}) == 2
 
 

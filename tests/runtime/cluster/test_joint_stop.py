@@ -3,6 +3,7 @@
 # ruff: noqa: D103
 
 import asyncio
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -139,6 +140,30 @@ async def test_an_attempt_that_a_stop_cuts_off_is_held(tmp_path, how):
         assert (hold.in_doubt, calls) == (True, ["charge"])
         await site.client.resolve("r", "s", "again")
         assert (await result_of(site), len(calls)) == (SECRET, 2)
+
+
+@pytest.mark.parametrize("on_worker", [False, True])
+@in_virtual_time
+async def test_a_result_counts_if_the_attempt_has_finished_despite_the_stop(tmp_path, on_worker):
+    calls = []
+
+    @activity("charge")
+    async def charge() -> str:
+        calls.append("charge")
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(5)
+        return SECRET
+
+    code = app() if on_worker else app(charge)
+    async with cluster(tmp_path, 1, lambda *_: code, stop_grace=SHORT) as site:
+        worker = await site.worker(charge) if on_worker else None
+        await start_charge(site, calls)
+        if worker:
+            await worker.stop(1)
+        else:
+            await stop(site, 0)
+            await start(site, [0], code)
+        assert (await result_of(site), calls) == (SECRET, ["charge"])
 
 
 @pytest.mark.parametrize("stops", ["worker", "owner"])
