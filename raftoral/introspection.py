@@ -28,7 +28,7 @@ T = TypeVar("T")
 WRAPPERS_MAX: Final = 16
 """How many proxies may be stacked around one object."""
 
-_LAZY_IMPORT: Final[type | None] = getattr(types, "LazyImportType", None)
+_LAZY_IMPORT: Final[Any] = getattr(types, "LazyImportType", None)
 HAS_LAZY_IMPORTS: Final = _LAZY_IMPORT is not None
 
 
@@ -40,7 +40,7 @@ def read_global(
     An import that fails counts as a missing name, since it may be of an optional library. With ``raises``, its error
     is raised instead.
     """
-    value = names.get(name, default)
+    value: Any = names.get(name, default)
     try:
         if type(value) is _LAZY_IMPORT:
             value = value.resolve()
