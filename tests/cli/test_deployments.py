@@ -206,10 +206,12 @@ def test_all_nodes_of_an_example_have_the_same_settings_but_their_address(exampl
 
 
 def test_the_example_has_the_dockerfile_of_a_new_project(tmp_path):
-    """Only the application differs."""
+    """Only the application differs, and perhaps the version of Python."""
     assert main(["init", str(tmp_path / "shop")]) == 0
     shared = (tmp_path / "shop/Dockerfile").read_text().partition("shop.app:registry")[0]
     shared = shared.replace(" /src/vendor/*.whl", "")
+    ours = (DEPLOY.parent / ".python-version").read_text().strip()
+    shared = re.sub(r"python:[\d.]+", f"python:{ours}", shared)
     assert f"{shared}app.py:registry\n" in (DEPLOY / "Dockerfile").read_text()
 
 

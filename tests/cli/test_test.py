@@ -186,7 +186,7 @@ def test_each_test_is_a_line(folder: Path, capsys: Capture) -> None:
         "  FAILED  five # times\n"
         "          a.rwf:20:3: expect result == 5\n"
         "            left is 4, right is 5\n"
-        "          step through it: raftoral repl .raftoral/failed/five-times-e5586b.rhx --on a.rwf\n"
+        "          step through it: raftoral repl .raftoral/failed/five-times-b9202d.rhx --on a.rwf\n"
         "b.rwf: no tests\n"
     )
     assert shown.err == "2 files: 1 test passed, 1 failed\n"

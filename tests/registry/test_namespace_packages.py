@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftoral import Registry
-from raftoral.lint.check import check_paths, check_workflows
+from raftoral.errors import DefinitionRefused
+from raftoral.lint.check import check_paths
 from raftoral.registry.definition import describe_changes, python_definition
 
 FLOW = """
@@ -68,8 +69,8 @@ def test_a_helper_is_part_of_the_version(load, code):
     assert ".fare`" in describe_changes(deployed, python_definition(load(*code, body="return 5")))
 
 
-def test_what_release_0_5_accepted_still_loads(load):
-    """It did not read the helper."""
-    workflow = load(ALLOWED, body="return time.time()")
-    assert not check_workflows([workflow]).has_errors
-    assert not check_paths([Path(sys.modules["ferry.flows.day"].__file__)]).has_errors
+def test_a_helper_is_linted_although_its_import_is_allowed(load):
+    """It is part of the project."""
+    with pytest.raises(DefinitionRefused, match="RPY10"):
+        load(ALLOWED, body="return time.time()")
+    assert check_paths([Path(sys.modules["ferry.flows.day"].__file__)]).has_errors
