@@ -43,7 +43,7 @@ RELEASED_AT_ONCE: Final = 1_000
 
 READ_BY_KEY_MAX: Final = 64
 
-CANCEL, TERMINATE = "cancel", "terminate"
+CANCEL, CANCEL_IN_SAGA, TERMINATE = "cancel", "cancel in saga", "terminate"
 CLOSED: Final = "its parent ended, or waits for it no longer"
 
 
@@ -53,7 +53,7 @@ class Begin:
 
     ``version`` 0 means the newest. ``input`` is a packed list (positional) or map (by name). A start that is
     rejected permanently is reported to ``parent`` (`children.start_rejected`). ``then`` is what to do once the run is
-    known to have started: nothing, `CANCEL` or `TERMINATE`. ``queue``, ``key``, ``priority`` and ``limits`` are as in
+    known to have started: nothing, or how to close it. ``queue``, ``key``, ``priority`` and ``limits`` are as in
     `history.ChildRequested`, and the other fields as in `StartRun`.
     """
 
@@ -241,8 +241,9 @@ def close(context: CommandContext, number: int, run_id: RunId, policy: str) -> N
 
 
 def _post_close(context: CommandContext, run_id: RunId, policy: str) -> None:
-    kind = commands.Terminate if policy == TERMINATE else commands.Cancel
-    post(context, Say(run_id, kind(run_id, CLOSED).encode()))
+    cancel = commands.Cancel(run_id, CLOSED, in_saga=policy == CANCEL_IN_SAGA)
+    command = commands.Terminate(run_id, CLOSED) if policy == TERMINATE else cancel
+    post(context, Say(run_id, command.encode()))
 
 
 def acknowledge(context: CommandContext, command: commands.MessagesDone) -> list[Any]:
@@ -276,7 +277,10 @@ def _is_requested_again(reader: Reader, parent: bytes, run_id: RunId) -> bool:
     """Return whether a run's parent closed it, was retried, and has requested it again."""
     parent_id, _, path, *_ = unpack_record(parent)
     child = reader.get(keyspace.child_key(parent_id, path))
-    return child is not None and bool(unpack_record(child)[0] == run_id)
+    if child is None:
+        return False
+    child_id, _, _, _, _, *closed = unpack_record(child)
+    return child_id == run_id and not closed
 
 
 def messages(reader: Reader, start: int = 0) -> Iterator[tuple[int, Message]]:

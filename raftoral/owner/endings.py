@@ -45,7 +45,7 @@ def outcome_of_raising(wait: ComputeWait, name: str, classes: Sequence[str]) -> 
     if wait.cancelling and name == "Cancelled":
         if wait.outcome is AttemptOutcome.UNKNOWN:
             return AttemptOutcome.UNKNOWN  # A cancellation says nothing about earlier attempts.
-        if wait.effect.options.undo is not None:
+        if wait.effect.options.undo is not None or wait.in_saga:
             return AttemptOutcome.PARTIAL  # It is never interrupted, so it has stopped by itself.
         return outcome_of_interruption(wait)
     is_task_cancelled = name == "CancelledError" and all(
@@ -84,6 +84,13 @@ def without_marks(failure: Failure) -> tuple[Failure, int, bool, int]:
         is_refused is True,
         delay if isinstance(delay, int) else 0,
     )
+
+
+def without_detail(failure: Failure, key: str) -> Failure:
+    """Return a failure that lacks one detail."""
+    name, message, details, *rest = failure
+    assert isinstance(details, dict)
+    return [name, message, {each: details[each] for each in details if each != key}, *rest]
 
 
 def with_detail(failure: Failure, key: str, value: Value) -> Failure:

@@ -75,6 +75,7 @@ TABLE: Final = {
     Kind.TARGET_VERSION: Rule((Handling.PARK_CACHED,), ends_with_epoch=True),
     Kind.INTERRUPTED_STEP: Rule((Handling.PARK_STEP,), is_secret=True),
     Kind.RESTORED_STEP: Rule((Handling.PARK_STEP,)),
+    Kind.RESTORED_REPEAT: Rule((Handling.PARK_STEP,)),
     Kind.MISSING_ACTIVITY: Rule((Handling.HAND_OVER_IDLE,)),
     Kind.MISSING_COMPENSATION: Rule((Handling.HAND_OVER_IDLE,)),
 }

@@ -36,6 +36,7 @@ from raftoral.replay.waits import (
     TokenWait,
     UpdateWait,
     ValueWait,
+    VerdictWait,
     WorkWait,
     timer_due,
 )
@@ -240,7 +241,7 @@ def _outcome_of(core: OwnerState, reader: Reader, wait: Wait) -> Outcome | None:
             applies = outcome.kind == outcomes.VALUE
         case SignalWait() | UpdateWait() if outcome.kind == outcomes.MESSAGE:
             applies = mailboxes.arrival(reader, core.run.id, wait) is not None
-        case UpdateWait():
+        case UpdateWait() | VerdictWait():
             applies = False
         case TimerWait() | SignalWait():
             applies = outcome.kind == outcomes.TIMER and _is_same_timer(core, reader, wait, outcome)

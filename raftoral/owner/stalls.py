@@ -24,6 +24,7 @@ from raftoral.replay.waits import (
     TokenWait,
     UpdateWait,
     ValueWait,
+    VerdictWait,
 )
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
         case AskWait():
             ask = asks.find(reader, run_id, wait.path)
             return wait.is_sent if ask is None else bool(ask.value)
-        case ChildWait():
+        case ChildWait() | VerdictWait():
             return False
         case _:
             assert_never(wait)

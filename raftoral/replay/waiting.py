@@ -66,6 +66,8 @@ def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
             return Awaited(path, kind, name, line)
         case w.ChildWait():
             return Awaited(path, "call", wait.effect.name, line)
+        case w.VerdictWait():
+            return Awaited(path, "verdict", f"on {wait.step}", line)
         case w.ValueWait():
             return Awaited(path, w.value_kind(wait.effect), last_key(path), line)
         case _:

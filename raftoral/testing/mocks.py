@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import UsageError
 from raftoral.owner.decisions import timeout_failure
+from raftoral.replay.doubt import Halt
 from raftoral.replay.effects import Span, as_span, invocation_of
 from raftoral.runtime.execution.activities import django_support
 from raftoral.values import millis_of
@@ -156,6 +157,13 @@ def _with_duration(takes: Takes) -> Callable[..., Any]:
 
     # The annotations of a mock decide whether it gets plain data.
     return wraps(takes.result)(call) if inspect.isroutine(takes.result) else call
+
+
+def is_interrupted(how: Halt, function: Callable[..., Any] | None, is_process: bool) -> bool:
+    """Return whether a cancellation ends a simulated attempt of an activity. On a node, a thread would go on."""
+    if how is Halt.INTERRUPT and function is not None and not is_process:
+        return inspect.iscoroutinefunction(inspect.unwrap(function))
+    return how is not Halt.LET_END
 
 
 def attempt_timeouts(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tuple[int, Failure]]:

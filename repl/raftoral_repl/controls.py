@@ -83,7 +83,7 @@ class Controls:
                 self._held.discard(event.path)
             case h.ChildRequested(detached=False):
                 self.awaited_until[event.path] = NEVER
-            case h.ChildEnded() | h.ChildAbandoned():
+            case h.ChildEnded() | h.ChildAbandoned(awaited=False):
                 self.awaited_until[event.path] = time
             case _:
                 pass

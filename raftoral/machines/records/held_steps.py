@@ -3,7 +3,7 @@
 A record is written when a step is held. A verdict or the step's end removes it. If the step ends in doubt, as by a
 cancellation, the record is kept as *ended*, also beyond the end of its run or generation. It is not *listed* while
 the step's saga keeps trying to find out the outcome. A compensation that has failed gets an ended record too, since
-the workflow may have caught that failure.
+the workflow may have caught that failure. So does a step that has kept a cancelled saga from compensating.
 
 Each function that writes returns the run with its `Run.first_hold`, for the caller to store.
 """
@@ -155,16 +155,23 @@ def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded) -> Run:
     return run
 
 
-def add_failed_compensation(
-    txn: Transaction, run: Run, path: str, activity: str, error: str, now: int
+def add_ended(
+    txn: Transaction,
+    run: Run,
+    path: str,
+    activity: str,
+    error: str,
+    now: int,
+    *,
+    in_doubt: bool = False,
 ) -> Run:
-    """Record that a step's work was not undone, unless the compensation has a record already."""
+    """Record work that may have been done, or that was not undone, unless its step has a record already."""
     if find(txn, run, path) is None:
         since = max(now, _last_resolved(txn, run) + 1)
         _put(
             txn,
             run,
-            Hold(path, run.key_generation, activity, error, since, False, False, has_ended=True),
+            Hold(path, run.key_generation, activity, error, since, in_doubt, False, has_ended=True),
         )
     return summarized(txn, run)
 

@@ -29,6 +29,7 @@ class Kind(StrEnum):
     UNREAD_OUTBOX = auto()
     RESTORED = auto()
     RESTORED_STEP = auto()
+    RESTORED_REPEAT = auto()
     RESTORED_TIMER = auto()
     RESTORED_SIGNAL = auto()
     CLOSED = auto()
@@ -49,7 +50,9 @@ class Kind(StrEnum):
 HARMFUL_TO_REPLAY: Final = frozenset({Kind.SLOW_CODE, Kind.CRASHING_CODE})
 AWAITING_RESUME: Final = frozenset({Kind.RESTORED_TIMER, Kind.RESTORED_SIGNAL, Kind.CLOSED})
 """The run is parked only before a timer, a signal or a step, and is otherwise healthy."""
-AFTER_RESTORE: Final = AWAITING_RESUME | {Kind.RESTORED, Kind.RESTORED_STEP}
+BEFORE_RESTORED_STEP: Final = frozenset({Kind.RESTORED_STEP, Kind.RESTORED_REPEAT})
+"""The lost cluster may have done the step: one that is ``at_most_once``, or one that only is not idempotent."""
+AFTER_RESTORE: Final = AWAITING_RESUME | BEFORE_RESTORED_STEP | {Kind.RESTORED}
 
 UNREAD_OUTBOX: Final = "a timer is due, but an outbox is not being delivered: "
 _RESTORED: Final = "the cluster was restored, and "

@@ -35,8 +35,8 @@ def stop_of(events: Sequence[h.Event], options: Options, *, is_overdue: bool = F
 
 def closed_children(events: Sequence[h.Event], stop: int) -> list[h.ChildRequested]:
     """Return the children that were cancelled or terminated by their policy, from position ``stop`` on."""
-    ended = {each.path for each in events[:stop] if isinstance(each, h.ChildAbandoned)}
-    ended |= {each.path for each in events if isinstance(each, h.ChildEnded)}
+    ended = {each.path for each in events[:stop] if h.closes_step(each)}
+    ended |= {each.path for each in events if isinstance(each, h.ChildEnded) and not each.stopped}
     return [
         each
         for each in events

@@ -181,6 +181,7 @@ class _Recorder:
         if isinstance(event, ChildEnded):
             return (
                 self._cut.dropped[0] < self._cut.origin
+                and not event.stopped
                 and self._is_own(event.path)
                 and self._stays(event)
             )
@@ -203,7 +204,7 @@ class _Recorder:
                     self._record_timer(event.path, at)
                 case CallbackEnded():
                     self._record_callback(event.path, at)
-                case ChildEnded() | ChildAbandoned():
+                case ChildEnded(stopped=False) | ChildAbandoned():
                     self._record_child(event, at)
                 case _ if at not in self._ordinary:
                     pass

@@ -18,6 +18,7 @@ from raftoral.replay.history import (
     BranchesOpened,
     BranchProgress,
     ChildAbandoned,
+    ChildEnded,
     ChildRequested,
     StepEnd,
 )
@@ -44,6 +45,8 @@ def is_cancellation(event: Event) -> bool:
     """Return whether an event ends a step because its branch was cancelled."""
     if isinstance(event, AskEnded):
         return event.is_stopped
+    if isinstance(event, ChildEnded):
+        return event.stopped
     return isinstance(event, ChildAbandoned | AskDetached) or (
         isinstance(event, ActivityEnded) and failure_name(event) == "Cancelled"
     )

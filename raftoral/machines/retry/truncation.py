@@ -24,8 +24,8 @@ from raftoral.replay.history import (
     AttemptState,
     CallbackOpened,
     CancelRequested,
+    ChildAbandoned,
     ChildRequested,
-    ExternalClosed,
     ExternalOpened,
     ExternalResult,
     ForwardProgress,
@@ -37,6 +37,7 @@ from raftoral.replay.history import (
     TimerCleared,
     TimerStarted,
     capacity_of,
+    closes_step,
     has_all_bytes,
 )
 from raftoral.replay.rules import rules_of
@@ -108,7 +109,7 @@ def open_steps(events: Iterable[Event]) -> dict[str, ExternalOpened]:
         if isinstance(event, ExternalOpened):
             if not (isinstance(event, ChildRequested) and event.detached):
                 waiting[event.path] = event
-        elif isinstance(event, ExternalClosed):
+        elif closes_step(event):
             waiting.pop(event.path, None)
     return waiting
 
@@ -307,9 +308,14 @@ def cut_at_position(events: Sequence[Event], position: int, repeated: set[str]) 
         and not isinstance(event, Remembered)  # `reuse.store_parts` stores those that are needed.
     ]
     waiting = open_steps(events[at] for at in kept).keys() - repeated
+    cancelled: set[str] = set()
     for at, event in enumerate(events[position:end], position):
-        if isinstance(event, ExternalResult) and event.path in waiting:
-            kept.append(at)
+        if isinstance(event, ChildAbandoned) and event.awaited:
+            cancelled.add(event.path)
+        elif isinstance(event, ExternalResult) and event.path in waiting:
+            # That is the result of a cancellation which the retry withdraws.
+            is_withdrawn = event.path in cancelled and steps.is_cancellation(event)
+            kept += [] if is_withdrawn else [at]
     return Cut(kept, sorted({*range(position, end)} - {*kept}), undone)
 
 

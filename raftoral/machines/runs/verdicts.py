@@ -15,7 +15,8 @@ from raftoral.machines.retry import not_done, undone_by_hand
 from raftoral.machines.runs import held_runs, lifecycle, restored_runs
 from raftoral.machines.runs.appends import append_arrival, capacity_for_parts
 from raftoral.replay import history
-from raftoral.replay.effects.sagas import OUTCOME
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.keys import VERDICT
 
 if TYPE_CHECKING:
     from raftoral.machines.base import Result
@@ -84,10 +85,19 @@ def _close(
             f"step `{hold.name(run)}` of run {run.id} has ended, and cannot be attempted again. Check the other "
             "system, and close the entry with `--result null` if the work was done, or else with `--fail`"
         )
-    if command.verdict == "fail":
-        not_done.record(context, run, hold)
-    else:
+    if command.verdict != "fail":
         undone_by_hand.record(context, run, hold, in_saga=command.in_saga)
+    elif hold.in_doubt or hold.path.startswith(UNDO):  # Any other step has its result.
+        not_done.record(context, run, hold)
+    is_current = run.live and hold.in_doubt and hold.keys == run.key_generation
+    if is_current and runs.rules_of(context.txn, run).keeps_doubt:
+        # A fallback or a compensation may wait for this verdict.
+        run, at = held_runs.lift(context, run), context.time_of(run)
+        event = history.StepResolved(
+            hold.path + VERDICT, command.verdict, None, at, True, command.by, command.reason
+        )
+        append_arrival(context, run, held_steps.remove(context.txn, run, hold), event)
+        return ok_result("closed")
     closed = held_steps.remove(context.txn, run, hold)
     runs.put(context.txn, closed, run)
     context.events.append(Parked(closed))  # Its owner needs the new record.

@@ -63,6 +63,7 @@ from raftoral.replay.waits import (
     TokenWait,
     UpdateWait,
     ValueWait,
+    VerdictWait,
     Wait,
     WorkWait,
 )
@@ -401,7 +402,7 @@ def _step_of_wait(wait: Wait) -> Step | None:
             return Step(kind, path, None, f"{kind} {path}")
         case TokenWait(path):
             return Step("callback", path, None, f"callback {path}")
-        case CallbackWait() | ChildWait():
+        case CallbackWait() | ChildWait() | VerdictWait():
             return None  # Its step was added when it was opened or requested.
 
 

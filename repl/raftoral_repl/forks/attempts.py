@@ -12,7 +12,7 @@ from raftoral.ids import Millis
 from raftoral.owner.decisions import STOPPED, Begin, Later, Settle, Stop, attempt_event, decide
 from raftoral.replay.errors.failures import as_error, attempt_failure
 from raftoral.replay.history import DUE_MAX
-from raftoral.testing.mocks import Takes, attempt_timeouts
+from raftoral.testing.mocks import Takes, attempt_timeouts, is_interrupted
 
 if TYPE_CHECKING:
     from raftoral.errors import WorkflowFailed
@@ -56,13 +56,14 @@ def decide_in_flight(
 
     It can time out only if ``started`` is given. In a paused run, nothing interrupts it before its deadline.
     """
+    call = wait.effect.call
     is_overdue = wait.due is not None and wait.due <= state.now()
     decision = Later(wait.due) if is_paused and not is_overdue else decide(wait, state)
-    if decision == Stop(cut=True):
+    if isinstance(decision, Stop) and is_interrupted(decision.how, call.function, call.process):
         return Settle(attempt_event(wait, as_error(STOPPED), state))
     if not isinstance(decision, Later | Stop):
         return decision
-    due = getattr(decision, "at", None)
+    due = decision.at if isinstance(decision, Later) else decision.until
     if started is None or (limit := time_limit(wait, started)) is None:
         return Begin(due)
     if state.now() >= limit[0]:

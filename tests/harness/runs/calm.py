@@ -82,8 +82,9 @@ async def _help(player, view, tried):
 async def _resolve(player, view):
     """Resolve the held steps that no deadline ends. Two of three verdicts ask for another attempt."""
     limited = {each.path for each in view.standing if each.due}
+    awaited = {each.name for each in view.standing if each.kind == "verdict"}
     for hold in view.holds:
-        if not (hold.ended or hold.path in limited):
+        if hold.path in awaited or not (hold.ended or hold.path in limited):
             action = {
                 "again": len(player.record.accepted(view.id, "resolve") + player.story["runs"]) % 3,
                 "signed": True,

@@ -1,10 +1,11 @@
-"""Writes bars for the open transactional steps of terminated runs; see `raftoral.replay.transactional`.
+"""Deals with the steps that were open when their run was terminated: lists them as in doubt, or bars them.
 
-A transactional step has one row in the application's database. A *bar* is a row that records the step's failure, so
+`raftoral.machines.runs.unrecorded_doubts` says why they are listed. A transactional step has one row in the
+application's database instead (`raftoral.replay.transactional`). A *bar* is a row that records the step's failure, so
 that no late attempt can commit.
 
-Every member writes them, since the owner may be frozen. Only a replay shows those steps, so a member that has no
-current one replays the run in a job. A process without transactional functions replays nothing.
+Every member does both, since the owner may be frozen. Only a replay shows those steps, so a member that has no
+current one replays the run in a job.
 
 The run may be retried, replaced or deleted while its job waits. So the job copies what it reads, within a budget.
 """
@@ -18,11 +19,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftoral.errors import CorruptionError, ResultExpired, StorageFailed, UnknownDefinition
+from raftoral.errors import (
+    CorruptionError,
+    ResultExpired,
+    StorageFailed,
+    Unavailable,
+    UnknownDefinition,
+)
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import keyspace
 from raftoral.machines.records import park_kinds, runs
 from raftoral.machines.retry import reuse
+from raftoral.owner import terminations
 from raftoral.owner.core import RunOwner
 from raftoral.replay import transactional
 from raftoral.replay.history import extend_chain
@@ -34,7 +42,9 @@ from raftoral.system.loggers import OwnLogger
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from raftoral.errors import RaftoralError
     from raftoral.ids import NodeId, RunId
+    from raftoral.machines.base import Result
     from raftoral.machines.records.runs import Run
     from raftoral.owner.protocol import OwnerEnvironment
     from raftoral.registry.definition import Definition
@@ -50,6 +60,8 @@ TERMINATION: Final = "termination"
 
 DELAYS_S: Final = tuple(0.01 * 2**number for number in range(12))
 """The delays between checks for a run's definition and its decrypted history."""
+
+RESUBMIT_S: Final = 1.0
 
 COPIED_BYTES_MAX: Final = 16 * 2**20
 """The budget of one group for the copies of waiting jobs. The last copy may exceed it."""
@@ -71,7 +83,7 @@ class _Job:
 
 
 class Terminations:
-    """Finds the steps to bar in one group."""
+    """Finds the open steps of terminated runs in one group."""
 
     def __init__(
         self, node: NodeId, port: Port, fences: Fences, guard: Guard, env: OwnerEnvironment
@@ -88,9 +100,11 @@ class Terminations:
         self._jobs: dict[RunId, list[_Job]] = {}
         self._copied_bytes = 0
 
-    def bar(self, run: Run, cached: CachedRun | None, before: Run | None) -> None:
-        """Bar the steps of a run that has just been terminated. ``before`` is its record until then."""
-        if not (transactional.DECLARED or self._fences.attempts.offers.has_transactional):
+    def on_terminated(self, run: Run, cached: CachedRun | None, before: Run | None) -> None:
+        """List and bar the steps of a run that has just been terminated. ``before`` is its record until then."""
+        may_bar = transactional.DECLARED or self._fences.attempts.offers.has_transactional
+        only_waited = run.unstarted or run.unadmitted or (before is not None and before.idle_until)
+        if not may_bar and (only_waited or not self._port.supports("doubts")):
             return
         if cached is not None and (replay := cached.core.replay) is not None:
             is_current = not (replay.unfed or (cached.vault and cached.vault.backlog))
@@ -99,6 +113,7 @@ class Terminations:
             ]
             self._fences.on_terminated(cached, run, waits, replay.started, self._port.reader)
             if is_current:
+                self._list(run, replay, waits)
                 return
         if before and park_kinds.of_fault(before) in park_kinds.HARMFUL_TO_REPLAY:
             return  # Its owner has no attempts, and its code would harm this node too.
@@ -113,6 +128,23 @@ class Terminations:
             job.code = self._port.definition(run)
         if self._copied_bytes < COPIED_BYTES_MAX:
             self._copy(job)
+
+    def _list(self, run: Run, replay: Replay, waits: Sequence[Wait]) -> None:
+        command = terminations.report(
+            run, replay, waits, self._env.is_limited, self._fences.applies
+        )
+        if command is not None and self._port.supports("doubts"):
+            self._submit(command.encode())
+
+    def _submit(self, command: bytes) -> None:
+        """Propose a command until the group has applied it."""
+
+        def on_result(result: Result | RaftoralError) -> None:
+            if isinstance(result, Unavailable) and not self._fences.is_closed:
+                asyncio.get_running_loop().call_later(RESUBMIT_S, self._submit, command)
+
+        if not self._fences.is_closed:
+            self._port.submit(command, on_result)
 
     def on_deleted(self, run_id: RunId, events: Sequence[bytes]) -> None:
         """Give a deleted history to the job that lacks it, as after a termination in the same batch of entries."""
@@ -151,12 +183,12 @@ class Terminations:
             job = queue.popleft()
             run = job.run
             try:
-                await self._replay_and_bar(job)
+                await self._replay(job)
             except StorageFailed, CorruptionError:
                 raise
             except Exception as error:  # Its message may quote the run's values.
                 log.warning(
-                    "run %s was terminated, and this node may not have barred all its transactional steps: "
+                    "run %s was terminated, and this node may not have listed or barred all its open steps: "
                     "its replay ended with %s",
                     run.id,
                     type(error).__name__,
@@ -168,7 +200,7 @@ class Terminations:
             await asyncio.sleep(0)
         del self._queues[version]
 
-    async def _replay_and_bar(self, job: _Job) -> None:
+    async def _replay(self, job: _Job) -> None:
         self._copy(job)
         run = job.run
         if not job.events:
@@ -189,6 +221,7 @@ class Terminations:
             if not self._fences.is_closed:
                 dropped = self._port.reader if job.dropped is None else job.dropped
                 self._fences.on_terminated(cached, run, waits, replay.started, dropped)
+                self._list(run, replay, waits)
 
     async def _plain_events(self, job: _Job, cached: CachedRun) -> Sequence[bytes]:
         """Give a run its definition and vault, and return its events before the termination."""

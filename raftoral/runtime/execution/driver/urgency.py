@@ -19,6 +19,7 @@ from raftoral.replay.waits import (
     TokenWait,
     UpdateWait,
     ValueWait,
+    VerdictWait,
     due_after,
     timer_due,
 )
@@ -61,7 +62,7 @@ def _due_of(wait: Wait, now: Millis) -> Millis | None:
             return now if wait.effect.beat else _after(wait.effect.within, now)
         case CallbackWait():
             return now if wait.beat else wait.due  # The replay lacks the last heartbeat.
-        case UpdateWait() | ValueWait() | ChildWait() | AskWait():
+        case UpdateWait() | ValueWait() | ChildWait() | AskWait() | VerdictWait():
             return None
         case _:
             assert_never(wait)

@@ -191,7 +191,7 @@ def _holders(view, views, history):
     children = {each.path: views.get(each.id) for each in history.of(h.ChildRequested)}
     holders = set()
     for wait in view.standing if view.status == "running" else ():
-        if wait.held and not wait.due:
+        if wait.kind == "verdict" or (wait.held and not wait.due):
             holders.add(view.id)
         elif wait.kind == "call" and (child := children[wait.path]) and child.held:
             holders.add(child.held)

@@ -1,0 +1,95 @@
+"""Lists the steps in doubt that only a replay shows, and carries a termination over to the run's retry.
+
+`terminate` ends a run while it charges a card. That attempt has left no event, so the group does not know of it, and
+a retry would charge again. So each member that can replay the run reports such steps (`note`), and the group lists
+them once. The retry does not depend on that report, which may be late or lost: its owner finds the same steps from
+the stored `Termination`, and holds them. The rule is in `raftoral.replay.doubt`.
+
+An owner reports in the same way a doubt that a branch waits for, if it is not listed yet, as that of a child.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.machines import keyspace
+from raftoral.machines.base import ok_result
+from raftoral.machines.events import Parked
+from raftoral.machines.records import held_steps, runs
+from raftoral.replay import history
+from raftoral.replay.doubt import Termination
+from raftoral.replay.keys import VERDICT
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.base import Result
+    from raftoral.machines.commands import NoteDoubts
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+    from raftoral.machines.retry.truncation import Cut
+
+_TERMINATION: Final = b"I"
+_IS_NOTED: Final = b"J"
+
+
+def note(context: CommandContext, command: NoteDoubts) -> Result:
+    """List steps as ended in doubt, unless an operator may have closed their entries since the report was made."""
+    txn = context.txn
+    before = runs.find(txn, command.run_id)
+    if before is None or before.generation != command.generation:
+        return ok_result("dropped")
+    if before.live:
+        later = map(history.decode, runs.history(txn, before.id, command.length))
+        resolved = {each.path for each in later if isinstance(each, history.StepResolved)}
+    elif before.length == command.length and txn.get(_key(before, _IS_NOTED)) is None:
+        txn.put(_key(before, _IS_NOTED), b"")
+        resolved = set()
+    else:
+        return ok_result("dropped")
+    run, error = before, "Cancelled" if before.live else "Terminated"
+    for path, activity in zip(command.paths, command.activities, strict=False):
+        if path + VERDICT not in resolved:
+            run = held_steps.add_ended(txn, run, path, activity, error, context.now, in_doubt=True)
+    runs.put(txn, run, before)
+    context.events.append(Parked(run))  # Its owner needs the new record.
+    return ok_result("noted")
+
+
+def for_retry(
+    reader: Reader,
+    run: Run,
+    events: Sequence[history.Event],
+    ended_at: int,
+    cut: Cut,
+    not_done: Collection[str],
+) -> Termination | None:
+    """Return what the retry of an ended run must know about its termination; None if that has cut nothing off."""
+    if not could_attempt(run):
+        return termination(reader, run)  # It may not have reached those steps since its last retry.
+    dropped = map(events.__getitem__, cut.dropped)
+    ended = {each.path for each in dropped if isinstance(each, history.ActivityEnded)}
+    return Termination(ended_at, len(cut.kept), sorted({*ended, *not_done}))
+
+
+def could_attempt(run: Run) -> bool:
+    """Return whether a run was terminated at a time when it could have an attempt in flight."""
+    has_waited = run.unadmitted or run.starts_at
+    return run.status == runs.TERMINATED and bool(run.owner) and not has_waited
+
+
+def store(txn: Transaction, run: Run, end: Termination) -> None:
+    """Store the result of `for_retry` in the generation that the retry has started."""
+    txn.put(_key(run, _TERMINATION), pack_record([*end]))
+
+
+def termination(reader: Reader, run: Run) -> Termination | None:
+    """Return the termination after which a run was last retried, if any."""
+    data = reader.get(_key(run, _TERMINATION))
+    return None if data is None else Termination(*unpack_record(data))
+
+
+def _key(run: Run, section: bytes) -> bytes:
+    return keyspace.run_prefix(run.id) + section

@@ -1,0 +1,47 @@
+"""Reports the steps that a termination may have cut off; see `raftoral.machines.runs.unrecorded_doubts`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.machines.commands import NoteDoubts
+from raftoral.machines.runs import unrecorded_doubts
+from raftoral.replay import doubt
+from raftoral.replay.effects.sagas import OUTCOME
+from raftoral.replay.history import AttemptOutcome
+from raftoral.replay.waits import ComputeWait
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.interpreter import Replay
+    from raftoral.replay.waits import Wait
+
+
+def report(
+    run: Run,
+    replay: Replay,
+    waits: Iterable[Wait],
+    is_queued: Callable[[ComputeWait], bool],
+    is_transactional: Callable[[ComputeWait], bool],
+) -> NoteDoubts | None:
+    """Return the command that lists the ``waits`` of a terminated run that are in doubt; None if none is."""
+    end = doubt.Termination(run.ended_at, run.length, [])
+
+    def is_in_doubt(wait: ComputeWait) -> bool:
+        # A held step has its entry, and so has one whose outcome a saga is finding out. A transaction has its table.
+        if wait.is_held or wait.path.endswith(OUTCOME) or is_transactional(wait):
+            return False
+        if wait.effect.options.best_effort or replay.is_withheld(wait):
+            return False
+        return wait.outcome is AttemptOutcome.UNKNOWN or (
+            unrecorded_doubts.could_attempt(run)
+            and doubt.is_cut_off(wait, end, replay.pauses, is_queued=is_queued(wait))
+        )
+
+    steps = [each for each in waits if isinstance(each, ComputeWait) and is_in_doubt(each)]
+    if not steps:
+        return None
+    activities = [str.__str__(each.effect.call.activity) for each in steps]
+    return NoteDoubts(run.id, run.generation, run.length, [each.path for each in steps], activities)

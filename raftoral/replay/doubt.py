@@ -1,0 +1,159 @@
+"""The law of doubt: what may happen while nobody knows whether an attempt has done its work.
+
+An order's saga has charged a card, and calls ``ship``. The customer cancels while the carrier takes 12 s to respond.
+If the step simply ended, the saga would refund the charge, and the goods would be free. If an operator terminated
+the run instead and then retried it, they would be shipped twice.
+
+So an attempt that may have worked stays on record until a result, a declared error or a verdict shows its outcome.
+Meanwhile nothing happens that is right only if it had not worked:
+
+- No repeat that its author has not allowed (`may_repeat`). The one exception is a crash, which repeats the attempt
+  under its idempotency key: otherwise each failover would need an operator.
+- No compensation of its saga. A cancellation lets the attempt end (`halt`), and holds the step if its outcome
+  stays unknown (`stays_held`).
+- No fallback. Where there is nothing to undo, the step ends in doubt, and clean-up and the run's end go on. But the
+  branch's next work waits for a verdict (`relies_on`).
+
+A ``best_effort`` step is exempt, since its author has said that its work may be repeated or lost.
+
+These functions are pure, so nodes, the test world and the debugger agree. Other modules only carry them out:
+
+- `raftoral.replay.scheduler` notes what is at stake when it cancels a step or a child, and makes a fallback wait.
+- `raftoral.owner.decisions` stops or holds the step, and `raftoral.owner.holds` judges it again after a release.
+- `raftoral.owner.core` parks a restored run before a step that the lost cluster may have done.
+- `raftoral.machines.runs.unrecorded_doubts` lists the steps that a termination has cut off.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.replay.effects import Ask, CallWorkflow, Compute, ContinueAsNew, Group, StartWorkflow
+from raftoral.replay.effects.repetition import Repetition
+from raftoral.replay.effects.sagas import Compensate
+from raftoral.replay.errors.failures import HAS_READ_KEY, MISSING_REPETITION, UNPROBED
+from raftoral.replay.history import AttemptOutcome
+from raftoral.replay.stored_failures import failure_details
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from raftoral.replay.effects.sagas import Undo
+    from raftoral.replay.history import Failure
+    from raftoral.replay.waits import ComputeWait
+
+
+# ------------------------------------------------------------------ repeating
+def may_repeat(wait: ComputeWait, declared: Repetition, *, is_transactional: bool) -> bool:
+    """Return whether a step's author allows another attempt after one that may have worked."""
+    options = wait.effect.options
+    if options.best_effort and not options.once:
+        return True
+    is_idempotent = declared is Repetition.ALWAYS and not options.once
+    return (is_idempotent or is_transactional) and not lacked_key(wait.failure)
+
+
+def lacked_key(failure: Failure | None) -> bool:
+    """Return whether a held attempt was neither declared idempotent nor has read its key.
+
+    A release that declares that activity idempotent has probably just begun to send the key, which the service has
+    then never seen. An attempt that was only refused is not meant: it has no such mark.
+    """
+    details = failure_details(failure) if failure else {}
+    # Release 2.0 recorded only which declaration was missing.
+    return not details.get(HAS_READ_KEY, details.get(MISSING_REPETITION) != Repetition.ALWAYS)
+
+
+# ------------------------------------------------------------------ cancelling
+class Halt(IntEnum):
+    """How a cancellation treats a running attempt. In each case the activity can see it."""
+
+    LET_END = 0
+    INTERRUPT = 1
+    """A task is cancelled, and a process is killed. A thread cannot be stopped, so the step waits for it."""
+    ABANDON = 2
+    """The same, but a thread that keeps running is left behind."""
+
+
+def is_final_work(wait: ComputeWait) -> bool:
+    """Return whether a step's work can neither be undone nor be lost."""
+    options = wait.effect.options
+    return options.undo is None and not options.best_effort
+
+
+def has_work_to_undo(saga: Undo | None) -> bool:
+    """Return whether a cancellation inside this saga would lead to a compensation."""
+    if saga is not None and saga.outermost.open_steps:
+        return True
+    while saga is not None and not saga.entries:
+        saga = saga.outer
+    return saga is not None
+
+
+def halt(wait: ComputeWait, *, is_transactional: bool) -> Halt:
+    """Return how to stop the running attempt of a cancelled step."""
+    options = wait.effect.options
+    if wait.in_saga or options.undo is not None or wait.effect.call.uninterruptible:
+        return Halt.LET_END
+    # The probe that follows keeps a transaction from committing.
+    return Halt.ABANDON if options.best_effort or is_transactional else Halt.INTERRUPT
+
+
+def stays_held(wait: ComputeWait, *, is_transactional: bool = False) -> bool:
+    """Return whether a cancelled step waits for a verdict, instead of ending in doubt."""
+    if not (wait.is_held and wait.outcome is AttemptOutcome.UNKNOWN):
+        return False
+    # Its table knows the outcome, so only a database that does not respond needs a person.
+    can_find_out = is_transactional and UNPROBED not in failure_details(wait.failure)
+    return wait.is_rival or (wait.in_saga and not can_find_out)
+
+
+# ------------------------------------------------------------------ falling back
+class Doubt(NamedTuple):
+    """A step that has ended with an unknown outcome. ``name`` is its activity, or the run id of its child."""
+
+    path: str
+    name: str
+    has_compensation: bool = False
+
+
+_WORK: Final = (Compute, CallWorkflow, StartWorkflow, Ask, Group, ContinueAsNew)
+
+
+def relies_on(effect: object, doubts: Iterable[Doubt], *, is_cleanup: bool) -> Doubt | None:
+    """Return the first of a branch's doubts that must end before it takes this effect, if any."""
+    if isinstance(effect, Compensate):
+        # A step with a compensation is undone too if it has worked, so the others may go ahead.
+        return next((each for each in doubts if not each.has_compensation), None)
+    return next(iter(doubts), None) if isinstance(effect, _WORK) and not is_cleanup else None
+
+
+# ------------------------------------------------------------------ terminating
+class Termination(NamedTuple):
+    """The end of a run by `terminate`: ``at`` that time, after ``length`` events. No attempt cut off the ``spared``."""
+
+    at: int
+    length: int
+    spared: list[str]
+
+
+def is_cut_off(
+    wait: ComputeWait, end: Termination, pauses: Sequence[int], *, is_queued: bool
+) -> bool:
+    """Return whether an attempt of an open step may have been running when its run was terminated.
+
+    A plain attempt leaves no event before its end, so this rules out only what the history disproves. ``pauses`` has
+    the positions at which the run was paused and resumed, alternating.
+    """
+    if wait.is_held or wait.since >= end.length or wait.path in end.spared:
+        return False
+    if (wait.not_before or 0) > end.at or (wait.verdict and wait.verdict.verdict != "again"):
+        return False
+    if wait.effect.options.once:
+        return wait.claimed_attempt == wait.attempt and (wait.claimed_at or 0) < end.length
+    if is_queued:
+        return wait.claimed_at is not None and wait.claimed_at < end.length
+    earlier = [each for each in pauses if each < end.length]
+    is_paused_throughout = len(earlier) % 2 == 1 and earlier[-1] <= wait.since
+    return not is_paused_throughout
