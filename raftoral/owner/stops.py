@@ -14,8 +14,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import WorkflowFailed
+from raftoral.replay import doubt
 from raftoral.replay.activity.context import LAST_HEARTBEAT
-from raftoral.replay.effects.repetition import Repetition
 from raftoral.replay.history import AttemptClaimed, encode
 from raftoral.replay.recorded_calls import key_record
 
@@ -29,9 +29,9 @@ NODE_STOPPED: Final = "its node was stopped"
 
 def is_held_if_cut_off(wait: ComputeWait, state: RunState) -> bool:
     """Return whether a stop must not let a step be repeated. An ``at_most_once`` step has its own claim."""
-    options = wait.effect.options
-    is_safe = state.repetition(wait) is Repetition.ALWAYS or state.is_transactional(wait)
-    return not (is_safe or options.best_effort or options.once)
+    declared, is_transactional = state.repetition(wait), state.is_transactional(wait)
+    is_safe = doubt.may_repeat(wait, declared, is_transactional=is_transactional)
+    return not (is_safe or wait.effect.options.once)
 
 
 def claim(wait: ComputeWait, *, is_editable: bool) -> bytes:

@@ -20,6 +20,7 @@ These functions are pure, so nodes, the test world and the debugger agree. Other
 
 - `raftoral.replay.scheduler` notes what is at stake when it cancels a step or a child, and makes a fallback wait.
 - `raftoral.owner.decisions` stops or holds the step, and `raftoral.owner.holds` judges it again after a release.
+- `raftoral.owner.stops` holds a step that a graceful stop has cut off.
 - `raftoral.owner.core` parks a restored run before a step that the lost cluster may have done.
 - `raftoral.machines.runs.unrecorded_doubts` lists the steps that a termination has cut off.
 """

@@ -142,6 +142,21 @@ async def test_an_attempt_that_a_stop_cuts_off_is_held(tmp_path, how):
         assert (await result_of(site), len(calls)) == (SECRET, 2)
 
 
+@in_virtual_time
+async def test_a_declaration_in_the_next_release_comes_too_late_for_the_attempt(tmp_path):
+    """The service has never seen the key on which it relies."""
+    calls = []
+    async with cluster(tmp_path, 1, lambda *_: app(charging(calls))) as site:
+        await start_charge(site, calls)
+        stopping = asyncio.create_task(site.engines[0].wind_down())
+        await asyncio.sleep(1)
+        await site.stop(0)
+        await stopping
+        await start(site, [0], app(charging(calls, idempotent=True)))
+        await asyncio.sleep(10)
+        assert ((await site.held("r"))[0], calls) == ("Interrupted", ["charge"])
+
+
 @pytest.mark.parametrize("on_worker", [False, True])
 @in_virtual_time
 async def test_a_result_counts_if_the_attempt_has_finished_despite_the_stop(tmp_path, on_worker):
