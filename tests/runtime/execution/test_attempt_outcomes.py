@@ -119,7 +119,7 @@ def application(stage, script, undone):
 def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expected):
     """It is the same in a task and in a thread, and a cancelled saga compensates what is done.
 
-    For an unknown outcome it waits for a verdict, unless the end of a node has cut the last attempt off.
+    For an unknown outcome it waits for a verdict, unless a crash has cut the last attempt off.
     """
     stage, undone, asked, seen = VirtualStage(), [], [], {}
     registry = application(stage, script.split(), undone)
@@ -160,7 +160,7 @@ def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expecte
 
     assert stage.run(story()) == []
     assert seen == dict(zip(ids, 2 * expected.split(), strict=True))
-    is_cut_off = actions.startswith("pause")
+    is_cut_off = actions.startswith("pause crash")
     in_doubt = [each for each in ids if each.endswith("saga") and seen[each] == "unknown"]
     assert asked == ([] if is_cut_off else in_doubt)
 

@@ -38,7 +38,7 @@ async def lookup() -> str:
     await asyncio.to_thread(until_exit)
     return await asyncio.to_thread(str, sys.argv[1])
 
-@activity("pooled")
+@activity("pooled", idempotent=True)
 def pooled() -> str:
     print("pooled", flush=True)
     until_exit()
@@ -48,7 +48,7 @@ def pooled() -> str:
     except RuntimeError as error:
         raise OSError("wrapped by a library") from error
 
-@activity("endless")
+@activity("endless", idempotent=True)
 def endless() -> str:
     began.release()
     time.sleep(3600 if FIRST else 0)

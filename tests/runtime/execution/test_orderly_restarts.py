@@ -99,5 +99,5 @@ def test_a_crash_proves_nothing():
 
 def test_a_stop_with_too_many_interruptions_records_none(monkeypatch):
     """All of the group's runs then count as interrupted."""
-    monkeypatch.setattr(owners, "INTERRUPTED_MAX", 0)
+    monkeypatch.setattr(owners, "INTERRUPTED_MAX", -1)
     assert sorted(restarted("both")["both"]) == ["lost", "refused"]

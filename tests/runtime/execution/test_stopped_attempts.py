@@ -210,6 +210,12 @@ def test_show_says_what_a_step_waits_for():
     assert whereabouts(taken) == "waiting for an activity process on gpu-1"
 
 
+def assert_held_as_interrupted(made, run_id):
+    """Assert that a stop has cut the run's only attempt off, which is not safe to repeat."""
+    _, claim, hold = events(made, run_id)
+    assert (claim.by_stop, hold.error[0], bool(hold.held)) == (True, "Interrupted", True)
+
+
 @pytest.mark.long
 def test_a_worker_that_gets_sigterm_with_its_node_fails_no_attempt(tmp_path, monkeypatch):
     """It may die before the node starts to stop."""
@@ -228,10 +234,7 @@ def test_a_worker_that_gets_sigterm_with_its_node_fails_no_attempt(tmp_path, mon
             if taker := taker_of(member.attempts):
                 await taker.drain(StopWait(60))
             await until_async(member.executor.is_free)
-            assert [type(each).__name__ for each in events(made, "0")] == [
-                "RunStarted",
-                "AttemptClaimed",
-            ]
+            assert_held_as_interrupted(made, "0")
 
     on_real_loop(story)
 
@@ -422,9 +425,6 @@ def test_a_program_that_gets_sigterm_with_its_node_fails_no_attempt(monkeypatch,
             if taker := taker_of(member.attempts):
                 await taker.drain(StopWait(60))
             await until_async(member.executor.is_free)
-            assert [type(each).__name__ for each in events(made, "r")] == [
-                "RunStarted",
-                "AttemptClaimed",
-            ]
+            assert_held_as_interrupted(made, "r")
 
     on_real_loop(story)
