@@ -453,7 +453,7 @@ def test_a_node_that_waits_for_an_activity_stops_at_once_if_it_is_told_again(
     async def story() -> None:
         begun = asyncio.Event()
 
-        @activity("endless")
+        @activity("endless", idempotent=True)
         async def endless() -> None:
             begun.set()
             await asyncio.Event().wait()

@@ -207,6 +207,7 @@ def test_a_repeated_fork_joins_even_if_its_source_has_compensated_since(nodes):
     until(lambda: nodes[0].show(id).events >= 3)
     nodes[0].terminate(id)
     nodes[0].fork(id, 3, new_id="early")
+    nodes[0].terminate("early")  # Otherwise it keeps the saga.
     nodes[0].retry(id)
     nodes[0].signal(id, "go")
     nodes[0].wait(id, 30)
