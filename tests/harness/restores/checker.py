@@ -171,13 +171,15 @@ async def _follow_guide(story, site, copy):
         await site.start()
     await site.settle()
     await site.resume_all()
+    await site.check_shipments()
 
 
 async def _attend(site):
-    """Resume the runs that have only now come to an overdue date."""
+    """Continue the runs that have only now come to an overdue date, or to their shipment."""
     await site.settle()
     if any(run.park_code == "restored_timer" for run in await site.node.list(status="parked")):
         await site.resume_all()
+    await site.check_shipments()
 
 
 async def _play_to_end(story, site):

@@ -17,6 +17,7 @@ class Outcome(NamedTuple):
     paid: dict
     books: list
     rows: list
+    shipped: list
 
     def of(self, order):
         """Return the status, the result, the payments and the bookings of an order, with those of its children."""
@@ -31,13 +32,16 @@ async def observe(site):
     rows = site.query(
         "select id, run_id, name, state, error, created_at from raftoral_outbox order by id"
     )
-    return Outcome(site.clock.origin, await site.runs(), dict(site.paid), books, rows)
+    return Outcome(
+        site.clock.origin, await site.runs(), dict(site.paid), books, rows, [*site.shipped]
+    )
 
 
 def check(story, lost, restarted, restored):
     """Compare a restored site with a restarted one, and return how many runs ended in each way."""
     stages = Counter(entry.rpartition(" ")[0] for entry in restored.books)
     assert max(stages.values(), default=1) == 1, f"SQL committed twice: {stages.most_common(1)}"
+    assert len(restored.shipped) == len({*restored.shipped}), f"shipped twice: {restored.shipped}"
     for before, after in zip(lost.rows, restored.rows, strict=False):
         is_refused = (before.state, after.state) == ("delivered", "refused")
         assert not is_refused, f"an accepted row is refused: {after}"

@@ -55,6 +55,7 @@ class Site:
     def __init__(self, folder, clock, groups, paid=(), missing_rows="ignore"):
         self.folder, self.data, self.clock = folder, folder / "data", clock
         self.paid, self.node, self._groups = dict(paid), None, groups
+        self.shipped = []
         folder.mkdir(exist_ok=True)
         self.engine = sa.create_engine(f"sqlite:///{folder}/app.db", connect_args={"timeout": 60})
         sa.event.listen(self.engine, "connect", lambda db, _: db.execute("pragma synchronous=0"))
@@ -106,7 +107,11 @@ class Site:
         def book(connection, entry):
             connection.execute(sa.text("insert into books values (:entry)"), {"entry": entry})
 
-        registry = Registry(workflows=[play], activities=[pay, book])
+        @activity("ship")
+        async def ship(order):
+            self.shipped.append(order)
+
+        registry = Registry(workflows=[play], activities=[pay, book, ship])
         settings |= {"data": self.data, "listen": "127.0.0.1:0", "groups": self._groups}
         self.node = await Node(registry, **settings).start()
         await self.settle()
@@ -143,6 +148,15 @@ class Site:
             )
         rows = self.query(pending)
         return rows and any(["/" not in id or id in await self.runs() for (id,) in rows])
+
+    async def check_shipments(self):
+        """Ask the carrier about each run that is parked before its shipment, and continue it."""
+        for run in await self.node.list(status="parked"):
+            if run.park_code == "restored_repeat" and run.id in self.shipped:
+                await self.node.resolve(run.id, "ship", "done")
+            elif run.park_code == "restored_repeat":
+                await self.node.resume(run.id)
+        await self.settle()
 
     async def resume_all(self):
         """Repeat `bulk resume` until it finds no run. Its pauses last until the node is at rest."""

@@ -130,7 +130,7 @@ def as_input(stages):
 
 @durable("order")
 def play(id: str, origin: datetime, stages: list) -> Flow[list[str]]:
-    """Pass the stages, and return their outcomes."""
+    """Pass the stages, and return their outcomes. Some orders end with a step that is not idempotent."""
     outcomes = []
     for number, (kind, hours, is_booked, child) in enumerate(stages):
         name, span = f"stage{number}", timedelta(hours=hours)
@@ -144,6 +144,8 @@ def play(id: str, origin: datetime, stages: list) -> Flow[list[str]]:
         if is_booked:
             yield from Compute(f"book{number}", "book", key)
         outcomes.append(str(outcome))
+    if "." not in id and not is_booked:
+        yield from Compute("ship", "ship", id)
     return outcomes
 
 

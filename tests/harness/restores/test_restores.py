@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftoral.machines.cluster import reopening
+from raftoral.owner.advancing import Advancing
 from raftoral.runtime import handlers
 from raftoral.runtime.control.starts import Starts
 from raftoral.runtime.transactions.lost_rows import Restores
@@ -39,7 +40,11 @@ OLDER.orders = [
     Order(f"o{hour}", hour, [Stage("work"), Stage("signal")], signals=[2]) for hour in (0, 1)
 ]
 
+SHIPPED = Story(1, "restore", True, 0, 1, 1, 2, restarts=False, restores=1)
+SHIPPED.orders = [Order("o", 0, [Stage("signal", is_booked=False)], signals=[1])]
+
 FAULTS = {
+    "shipped twice": (SHIPPED, Advancing, "_is_unrepeatable", lambda *_: False),
     "a run has built on a lost commit": (
         OLDER,
         RowGuard,

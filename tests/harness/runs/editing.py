@@ -97,5 +97,13 @@ class EditingPlayer(Player):
         return bool(reasons) and all(is_hidden or "would fail at once" in each for each in reasons)
 
 
+class DeclaringPlayer(Player):
+    """Restarts on a release whose bare activities have begun to send their keys, and are declared idempotent."""
+
+    async def _start_node(self):
+        self.services.bare_release = "keyless" if self.node is None else "idempotent"
+        await super()._start_node()
+
+
 class EditingClusterPlayer(EditingPlayer, ClusterPlayer):
     """Only the nodes that restart get the other release."""

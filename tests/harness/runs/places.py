@@ -12,8 +12,14 @@ from tests.harness.pauses import random_pauses
 from tests.harness.runs import world_stage
 from tests.harness.runs.cluster_stage import ClusterPlayer, ClusterStage
 from tests.harness.runs.comparison import DIFFER, Comparison
-from tests.harness.runs.editing import EditingClusterPlayer, EditingPlayer, with_releases
+from tests.harness.runs.editing import (
+    DeclaringPlayer,
+    EditingClusterPlayer,
+    EditingPlayer,
+    with_releases,
+)
 from tests.harness.runs.growing import GrowingClusterPlayer, play_growing
+from tests.harness.runs.holds import LATE_REFUSALS
 from tests.harness.runs.player import play
 from tests.harness.runs.real_stage import RealPlayer, RealStage
 from tests.harness.runs.record import Violation
@@ -77,6 +83,17 @@ def with_rolling_edits(story):
     """Like `with_edits`, on three simulated nodes that crash, and so run different code."""
     stage = ClusterStage(crc32(dumps(story).encode()))
     return play(with_releases(_without_bugs(story)), stage, EditingClusterPlayer)
+
+
+def with_declarations(story):
+    """Play a story on one node that restarts on a release that makes its undeclared activities idempotent."""
+    story = with_releases(_without_bugs(story))
+    for _, _, options, *_ in trees(story):
+        if "script" in options and not {"plain", "idempotent"} & {*options}:
+            options["bare"] = True
+        if options.get("bare") and "script" in options:
+            options["script"] = [LATE_REFUSALS.get(each, each) for each in options["script"]]
+    return play(story, player_class=DeclaringPlayer)
 
 
 def on_growing_cluster(story):
@@ -145,6 +162,7 @@ PLACES = {
     "marks": with_marks,
     "edits": with_edits,
     "rolling": with_rolling_edits,
+    "declared": with_declarations,
     "grown": play_growing,
     "growing": on_growing_cluster,
     "world": in_world,

@@ -7,10 +7,10 @@ The options of a step say how its service behaves:
     both without doing the work. ``lost`` does it and loses the response, ``hang`` responds very late, and ``big``
     returns more than can be stored. ``limited`` refuses and states a retry delay.
     Of the HTTP statuses, only ``500`` follows the work. With ``late_429`` and ``late_busy``, a second request is
-    refused after the work, and with ``late_401`` it is denied. The activity raises an error that it does not declare before the work (``bug``), or has a
-    ``late_bug`` after it.
+    refused after the work, and with ``late_401`` it is denied. The activity raises an error that it does not
+    declare before the work (``bug``), or has a ``late_bug`` after it.
 ``bare``
-    The activity declares nothing. All others have ``retry=True``.
+    The activity declares nothing; see also `Services.bare_release`. All others have ``retry=True``.
 ``takes``, ``beats``
     The duration in seconds, and whether the activity sends a heartbeat first.
 ``plain``, ``firm``
@@ -30,10 +30,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from raftoral import WorkflowFailed, activity, current_attempt, emit, remember
+from raftoral.replay.activity.context import Pulse
 from raftoral.values.limits import LARGE_BYTES_MAX
 from tests.harness.runs.flows import cargo
 from tests.harness.runs.reading import booking_key
@@ -179,6 +180,8 @@ class Services:
         """Whether the lease of a run and path is open."""
         self.unreachable = False
         """Set while a crashed node is being stopped, so that it starts nothing after its crash."""
+        self.bare_release = ""
+        """With ``keyless``, a bare activity does not read its key. With ``idempotent``, it is declared to be that."""
 
     def activities(self):
         """Return an async, a plain and a bare activity for each service, and the one that publishes tokens."""
@@ -221,13 +224,19 @@ class Services:
 
         yield activity(f"service.{service}", retry=True)(awaited)
         yield activity(f"service.{service}_plain", retry=True)(plain)
-        yield activity(f"service.{service}_bare")(awaited)
+        is_declared = self.bare_release == "idempotent"
+        yield activity(f"service.{service}_bare", idempotent=is_declared)(awaited)
 
     @contextmanager
     def calling(self, service, options):
         """Record the current attempt as a call of a service, and choose its behavior."""
         attempt = current_attempt()
-        run, path, key = attempt.run_id, attempt.path, attempt.idempotency_key
+        run, path = attempt.run_id, attempt.path
+        release = self.bare_release if options.get("bare") else ""
+        # The laws need the key even of an activity that does not read it.
+        key = (replace(attempt, pulse=Pulse()) if release == "keyless" else attempt).idempotency_key
+        if release == "idempotent":
+            options = {**options, "idempotent": True}
         number = self._counts[run, path]
         self._counts[run, path] += 1
         behavior = [*options.get("script", [])[number:], "ok"][0]

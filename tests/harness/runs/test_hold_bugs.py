@@ -27,6 +27,18 @@ def queued(limits, *parts):
     return {"run_queue": limits, "runs": runs, "actions": [{"do": "look", "gap": 8}]}
 
 
+def cancelled(*parts):
+    """Return a story of one saga that is cancelled after a second."""
+    runs = [{"generations": [["generation", "g", {}, *parts]]}]
+    return {"runs": runs, "actions": [{"do": "cancel", "gap": 1}]}
+
+
+LOST_STEP = ["work", "work2", {"script": ["lost"], "takes": 2}]
+FAILING_SIBLING = [
+    *("try", "try3", {}),
+    ["parallel", "parallel4", {}, LOST_STEP, ["work", "work5", {"script": ["no"], "takes": 1}]],
+    ["work", "work6", {}],
+]
 HELD_STEP = ["work", "work1", {"script": ["bug"], "takes": 2}]
 SLOW_STEPS = [["work", f"work{n}", {"takes": 2}] for n in (1, 2, 3)]
 STORIES = {
@@ -59,6 +71,16 @@ STORIES = {
         "lost limited", {"do": "cancel"}, idempotent=True
     ),
     "raise at a deadline in doubt": story("hang", deadline=2),
+    "compensate whatever a cancelled step has done": cancelled(
+        ["book", "book1", {}], ["call", "call3", {}, LOST_STEP]
+    ),
+    "fall back whatever a cancelled step has done": {
+        "runs": [{"generations": [["generation", "g", {}, FAILING_SIBLING]]}],
+        "actions": [],
+    },
+    "forget what a termination has cut off": story(
+        "ok", {"do": "terminate"}, {"do": "retry"}, takes=3
+    ),
     "apply a verdict to a later hold": story(
         "bug bug", {"do": "resolve", "again": True, "late": True, "who": 1}
     ),

@@ -14,6 +14,7 @@ from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.parse import parse
 from raftoral.lang.source import Source
 from raftoral.owner.idleness import WATCHED_KEYS
+from raftoral.replay import doubt
 from raftoral.replay.waits import AskWait, SignalWait, UpdateWait
 from raftoral.testing import world
 from tests.harness import skipped_replays
@@ -105,6 +106,16 @@ def test_a_digest_that_omits_the_keys_of_a_wait_is_found(wait, seed, monkeypatch
     """The replay of the skipped run has work."""
     monkeypatch.setitem(WATCHED_KEYS, wait, b"")
     assert skipped_replays.LAW in PLACES["marks"](generate(ONLY_HOLDS + seed)).laws
+
+
+@pytest.mark.long
+def test_a_release_that_begins_to_send_a_key_repeats_no_attempt(monkeypatch):
+    """The step was held before the release, and its service has never seen the key."""
+    story = story_of(["work", "work1", {"script": ["lost"], "takes": 0.01}])
+    story["actions"] = [{"do": "look", "gap": 1}]
+    check(PLACES["declared"](story))
+    monkeypatch.setattr(doubt, "lacked_key", lambda _: False)
+    assert PLACES["declared"](story).laws == ["accounting/work is repeated without a verdict"]
 
 
 @pytest.mark.release

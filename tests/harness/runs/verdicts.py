@@ -39,7 +39,8 @@ async def resolve(player, action, view, hold):
         options = {"verdict": "again"}
     else:
         action = action | {"bulk": False}
-    options |= {"by": "ann", "held_since": hold.since} if "signed" in action else {}
+    if "signed" in action:
+        options |= {"by": "ann", "held_since": None if hold.ended else hold.since}
     name = f"verdict{len(player.record.requests)}"
 
     async def send(do, request, delay=0, **more):

@@ -9,6 +9,7 @@ from raftoral import ResultExpired, UnknownRun
 from raftoral.replay import history as h
 from tests.harness.runs.checks.steps import is_cancellation, steps_of
 from tests.harness.runs.reading import open_holds, subject_of
+from tests.harness.runs.record import NEVER
 
 LISTED_MAX = 20
 
@@ -117,11 +118,18 @@ def _may_be_repeated(options):
     return ("idempotent" in options or is_best_effort) and "once" not in options
 
 
+def _held_at(step, call):
+    """Return when a call's own failure was recorded as a hold. No later crash excuses its repetition."""
+    failures = ((at, e) for at, e in step.events if isinstance(e, h.AttemptFailed) and e.held)
+    times = (at for at, e in failures if e.attempt == call.attempt and at >= call.started)
+    return min(times, default=NEVER)
+
+
 def only_repeatable_work_is_repeated(record):
-    """By the services' own ledger, no other step works twice, unless its node is lost or a verdict says so."""
+    """By the services' own ledger, no other attempt is repeated, unless a verdict says so or its node is lost."""
     for step in steps_of(record):
         first = step.calls[0]
-        if first.service == "close" or _may_be_repeated(first.options):
+        if first.service == "close":
             continue
         verdicts = [
             each
@@ -130,8 +138,9 @@ def only_repeatable_work_is_repeated(record):
             and (not each.action.get("bulk") or record.services.is_hidden(first.key))
         ]
         for one, other in pairwise([*step.calls, None]):
-            if not one.has_worked:
+            if not one.has_worked or _may_be_repeated(one.options):
                 continue
+            held_at = _held_at(step, one)
             if other is None or any(
                 one.index < e.calls_before <= other.index and e.action["verdict"] == "again"
                 for e in verdicts
@@ -140,7 +149,8 @@ def only_repeatable_work_is_repeated(record):
             elif record.tally.judges(
                 node_lost="once" not in first.options
                 and any(
-                    start <= other.started and one.started <= end + record.slack_ms
+                    start <= min(other.started, held_at + record.slack_ms)
+                    and one.started <= end + record.slack_ms
                     for start, end in record.outages
                 ),
                 declared_error_after_work=len(step.histories) > 1

@@ -39,6 +39,17 @@ def _is_cleanup(record, call):
     return call.service in CLEANUP
 
 
+def _is_asked_for(record, call):
+    """Return whether a call is the one attempt that a verdict has asked for."""
+    earlier = [e for e in record.services.calls[: call.index] if e.key == call.key]
+    return any(
+        each.action["verdict"] == "again"
+        and each.name == call.path
+        and (earlier[-1].index if earlier else -1) < each.calls_before <= call.index
+        for each in record.accepted(call.run, "resolve")
+    )
+
+
 def _restarts_after(record, request):
     """Return the times of the restarts that lift a request. One that the run's own end causes keeps a pause."""
     slack, run = record.slack_ms, request.run
@@ -69,7 +80,7 @@ def _revivals_after(record, request):
 
 
 def stopped_runs_start_nothing(record):
-    """No step starts after `pause` or `terminate`, and only cleanup after `cancel`."""
+    """No step starts after `pause` or `terminate`, and after `cancel` only cleanup and what a verdict asks for."""
     for n, request in enumerate(record.requests):
         do, run = request.do, request.run
         if request.outcome != "ok" or do not in ("pause", "cancel", "terminate") or request.repeat:
@@ -88,7 +99,9 @@ def stopped_runs_start_nothing(record):
         since, until = request.ended + record.slack_ms, min(lifted, default=NEVER)
         for call in record.services.calls:
             forbidden = call.run == run and since < call.started < until
-            if forbidden and not (may_clean and _is_cleanup(record, call)):
+            if forbidden and not (
+                may_clean and (_is_cleanup(record, call) or _is_asked_for(record, call))
+            ):
                 detail = f"{call.key}, {call.started - request.ended} ms later"
                 yield f"accounting/{call.service} starts after {do}", detail
 
