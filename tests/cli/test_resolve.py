@@ -86,6 +86,15 @@ def test_bulk_leaves_out_what_it_could_do_twice(node, verdict, left, capsys):
     assert ("add --in-doubt" in capsys.readouterr().out) == (verdict == "--again")
 
 
+def test_bulk_closes_the_entries_of_steps_that_have_ended_in_doubt(node):
+    """One with ``at_most_once`` needs its own verdict."""
+    for run in ("lost", "once"):
+        node.cancel(run)
+        assert node.wait(run, 60).holds[0].ended
+    assert main(["bulk", "resolve", "--fail", "--in-doubt", "--yes"]) == 0
+    assert [len(node.show(run).holds) for run in ("lost", "once")] == [0, 1]
+
+
 def test_bulk_resolves_all_steps_of_a_run(node):
     """It has more of them than a list shows."""
     FAULTS.update({f"item{n}": "bug" for n in range(30)})
