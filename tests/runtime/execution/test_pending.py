@@ -129,7 +129,7 @@ def paying():
     """Return a workflow of one slow step, and the numbers of the started attempts."""
     begun: list[int] = []
 
-    @activity("charge")
+    @activity("charge", idempotent=True)
     async def charge() -> None:
         begun.append(current().attempt)
         await asyncio.sleep(1)

@@ -69,7 +69,7 @@ def reading(kind, calls):
         await asyncio.sleep(0 if is_later else 100)
         return found
 
-    return activity("work")(work)
+    return activity("work", idempotent=True)(work)
 
 
 @pytest.mark.parametrize("has_reader", [True, False])
