@@ -6,7 +6,7 @@ from threading import Thread
 
 import pytest
 
-from raftoral import Registry, WorkflowFailed
+from raftoral import Registry, RunHeld, WorkflowFailed
 from raftoral.registry.apps import load_app
 from raftoral.testing import run, rwf
 from tests.docs.check import ROOT, blocks_of
@@ -55,6 +55,8 @@ def test_a_byte_order_mark_is_ignored(tmp_path):
 
 
 def test_a_redirect_is_an_error(tmp_path):
-    """The request is not repeated as a GET, which would do no work."""
-    with pytest.raises(WorkflowFailed, match="Moved Permanently"):
+    """The request is not repeated as a GET. After a 301, the service may have done the work."""
+    with pytest.raises(RunHeld, match="Moved Permanently"):
         quote(tmp_path, 301)
+    with pytest.raises(WorkflowFailed, match="Permanent Redirect"):
+        quote(tmp_path, 308)

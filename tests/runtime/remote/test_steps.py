@@ -269,7 +269,7 @@ async def test_a_run_that_a_worker_has_refused_resumes_with_the_next_worker(tmp_
             await asyncio.sleep(100 * (current_attempt().attempt == 1))
             return found
 
-        return activity("work")(work)
+        return activity("work", idempotent=True)(work)
 
     async with cluster(tmp_path) as site:
         worker = await site.worker(with_part(str))
