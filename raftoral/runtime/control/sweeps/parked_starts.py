@@ -49,7 +49,7 @@ class ParkedStarts:
         self._calls = calls
         self._noted: set[bytes] = set()
         """The `Run.parent` of the parked starts whose parents have been told."""
-        self._has_news = False
+        self._has_news = self._has_parked = False
         self._routing = routing
         self._starts = starts
         self._led: set[GroupId] = set()
@@ -62,13 +62,13 @@ class ParkedStarts:
         """Start or stop trying a group's starts when its leadership changes."""
         if is_leader:
             self._led.add(group)
-            self._due_at = 0.0
+            self._due_at, self._has_parked = 0.0, True
         else:
             self._led.discard(group)
 
     def on_parked(self) -> None:
         """Make a pass soon, since a start has been parked, or a run has lost its owner."""
-        self._has_news = True
+        self._has_news = self._has_parked = True
 
     def tick(self) -> None:
         """Start a pass if one is due, or if the catalog may have changed since the last one."""
@@ -83,13 +83,13 @@ class ParkedStarts:
             return
         if index != self._checked_index:
             self._calls.futile.clear()
+            self._has_parked = True
             self._resends_due = (
                 2  # A run may park just after the first pass, for a refusal from before the deploy.
             )
         self._due_at, self._checked_index = loop.time() + CHECK_EVERY_S, index
-        if self._resends_due or any(
-            self._waiting(each) or self._parked(each) for each in self._led
-        ):
+        self._has_parked = self._has_parked and any(map(self._parked, self._led))
+        if self._resends_due or self._has_parked or any(map(self._waiting, self._led)):
             self._task = loop.create_task(self._try_all(resends=self._resends_due > 0))
             self._resends_due = max(0, self._resends_due - 1)
 
