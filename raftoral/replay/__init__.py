@@ -14,6 +14,7 @@ Code yields *effects*, a history holds *events*, and a replay matches the two. A
   that await a response.
 - `asks`, `child_ids`, `topic_ids`, `transactional`: steps on other runs; the ids of children, and of topics; steps that
   commit in a database.
+- `doubt`: what may happen while nobody knows whether an attempt has done its work.
 - `errors/`, `stored_failures`, `attempt_outcomes`: classifying and storing errors; whether an attempt did its work.
 - `bugs`, `origins`: bugs in workflow code; which step caused a run's failure.
 - `checking/`: whether a history fits other code, and where it diverges.

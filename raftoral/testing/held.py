@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.owner.hold_causes import hold_cause
-from raftoral.replay.errors.failures import as_error
+from raftoral.replay.errors.failures import DOUBT_OF_BUG, as_error
 from raftoral.replay.history import AttemptOutcome
 from raftoral.replay.waits import is_compensation
 
@@ -29,12 +29,14 @@ def explain_hold_in(world: World, run_id: str, wait: ComputeWait) -> str:
 def explain_hold(wait: ComputeWait, held_at: int) -> str:
     """Say why a step was held at that time, and which declaration would let the code continue."""
     error, attempts = as_error(wait.failure), wait.attempt - 1
-    if wait.outcome is AttemptOutcome.UNKNOWN:
+    alternative = ", or make the step `best_effort`"
+    if wait.outcome is not AttemptOutcome.UNKNOWN:
+        advice = f"For the workflow to see the error, declare {error.name} in `raises`"
+    elif DOUBT_OF_BUG in error.details:
+        advice = f"If {error.name} means that no work was done, declare it in `raises` for the workflow to see it"
+    else:
         advice = "Its work may be done, so `raises` does not apply"
         alternative = "; only a `best_effort` step raises such an error"
-    else:
-        advice = f"For the workflow to see the error, declare {error.name} in `raises`"
-        alternative = ", or make the step `best_effort`"
     if wait.effect.options.undo is None and not is_compensation(wait):
         advice += alternative
     noun = "attempt" if attempts == 1 else "attempts"

@@ -43,6 +43,7 @@ PARKS = [
     ("lost_field", 1, "its next generation would lose the stored field `a`"),
     ("target_version", 1, "the target of a message is on a version that refuses it: `add`"),
     ("restored_step", 1, ONCE),
+    ("restored_repeat", 1, restored_runs.park_reason("pay", "a", restored_runs.UNDECLARED_REASON)),
     ("restored_timer", 1, TIMER),
     ("restored_signal", 1, restored_runs.signal_reason(1)),
     ("closed", 1, restored_runs.CLOSED_REASON),

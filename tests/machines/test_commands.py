@@ -28,6 +28,7 @@ EVERY: list[Command] = [
     commands.ResolveStep(
         RunId("r-1"), "pay", "done", 5, b"d", "ann", "paid", "q-1", [1, 0, 3], b"1"
     ),
+    commands.NoteDoubts(RunId("r-1"), 0, 3, ["pay"], ["charge"]),
     commands.MarkRun(RunId("r-1"), 0, 1, "must_continue", True),
     commands.MarkHeld(RunId("r-1"), 1, 3, ["r-1"]),
     commands.ChildHeld(RunId("r-1"), "child", 7, 1, "r-1/0/child"),

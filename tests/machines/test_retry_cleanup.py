@@ -71,6 +71,13 @@ class Service:
         self.world.propose(commands.RetryRun(RUN, generation, new_keys, thorough=True))
         return self
 
+    def repeat_held(self):
+        """Allow another attempt of the one step that is then held."""
+        assert self.ends() == "running"
+        [hold] = self.world.holds()
+        self.world.resolve(RUN, hold.path, "again")
+        return self
+
 
 def call(name):
     """Return a step that calls the service."""
@@ -181,7 +188,7 @@ def test_a_loser_that_was_in_flight_at_terminate_is_compensated(new_keys, was_pa
         service.retry()
     service.world.signal(RUN, "go")
     service.stop(commands.Terminate)
-    assert service.retry(new_keys=new_keys).ends() == "completed"
+    assert service.retry(new_keys=new_keys).repeat_held().ends() == "completed"
     assert service.names() == ["slow", "slow", "free"]
     assert len({*service.keys("slow")}) == 1
 
@@ -209,5 +216,5 @@ def test_new_keys_spare_only_the_step_that_may_have_been_in_flight():
 
     service = Service(body)
     service.stop(commands.Terminate)
-    assert service.retry(new_keys=True).ends() == "completed"
+    assert service.retry(new_keys=True).repeat_held().ends() == "completed"
     assert [len({*service.keys(name)}) for name in ("slow", "bad")] == [1, 2]

@@ -34,10 +34,14 @@ def one(kind: str):
             ExceptionGroup("", [Declined()]),
             "`raises` does not list ExceptionGroup, and ignores",
         ),
-        ("plain", RESET, "its activity is not `idempotent`"),
-        ("twice", RESET, "its activity is not `idempotent`"),
+        ("plain", RESET, "its activity was not `idempotent`"),
+        ("twice", RESET, "is not known to have used its idempotency key"),
         ("bare", REFUSED, "its activity declares nothing.* adds `retry=True`"),
-        ("plain", lambda _: {}["id"], "KeyError is unexpected"),
+        (
+            "plain",
+            lambda _: {}["id"],
+            "does not list KeyError, so it may have followed the work.* declare it",
+        ),
         ("plain", Declined, ""),
         (
             "keyed",

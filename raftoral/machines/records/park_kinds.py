@@ -59,6 +59,7 @@ _RESTORED: Final = "the cluster was restored, and "
 _BY_PREFIX: Final = {
     NOBODY_YET: Kind.UNASSIGNED,
     f"{_RESTORED}this at_most_once step may have been done already: ": Kind.RESTORED_STEP,
+    f"{_RESTORED}this step is not idempotent, and may have been done already: ": Kind.RESTORED_REPEAT,
     f"{_RESTORED}a timer is due that a lost message or change of version": Kind.RESTORED_TIMER,
     f"{_RESTORED}an outbox has delivered a signal again that was sent at ": Kind.RESTORED_SIGNAL,
     f"{_RESTORED}it is still closed, ": Kind.CLOSED,

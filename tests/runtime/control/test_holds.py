@@ -9,7 +9,9 @@ from raftoral.cli.deploy.canary import _row
 from raftoral.interface.explanations import resolve_commands
 from raftoral.owner import holds
 from raftoral.replay.history import StepResolved, decode
+from raftoral.replay.rules import RELEASE_2_0
 from raftoral.runtime.control.retry import retry_versions
+from raftoral.runtime.control.starts import Starts
 from raftoral.runtime.visibility.lookup import Lookup
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.harness.runs.player import _key_ring
@@ -205,8 +207,9 @@ async def test_a_stopped_step_in_doubt_stays_listed(how, fault, stop, is_listed)
 
 
 @virtual
-async def test_doubt_outlasts_its_generation_and_goes_with_its_run():
-    """The next generation's step of the same name does not close the entry."""
+async def test_doubt_outlasts_its_generation_and_goes_with_its_run(monkeypatch):
+    """A run of 2.0 continues as new without a verdict. Its next step of the same name does not close the entry."""
+    monkeypatch.setattr(Starts, "rules", lambda _: RELEASE_2_0)
     async with serving(card="lost", check="declined") as node:
         for run in "rs":
             await node.start(loop, True, id=run)

@@ -22,11 +22,12 @@ CASES = pytest.mark.parametrize(
 )
 
 
-def flaky(error, **declared):
+def flaky(error, *, reads_key=True, **declared):
     """Return an activity whose first three attempts fail."""
 
     @activity("work", **declared)
     async def work() -> str:
+        assert not reads_key or current_attempt().idempotency_key
         if current_attempt().attempt <= 3:
             raise error
         return "paid"
@@ -68,6 +69,17 @@ async def test_so_does_one_of_all_workers(tmp_path, error, declared, lacks, afte
         assert await state(site.client, after=120) == "in doubt"
         await old.stop()
         assert await state(site.client, after=10) == after
+
+
+@in_virtual_time
+async def test_a_release_that_begins_to_read_the_key_leaves_the_step_held(tmp_path):
+    """The service has never seen that key, so it would do the work again."""
+    keyless = app(flaky(TimeoutError, reads_key=False))
+    async with cluster(tmp_path, registry=lambda *_: keyless) as site:
+        assert "helps only later steps" in await hold_cause(site)
+        await site.stop(0)
+        await site.add(0, registry=app(flaky(TimeoutError, idempotent=True)))
+        assert await state(site.client, after=10) == "in doubt"
 
 
 @durable

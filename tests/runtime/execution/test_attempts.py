@@ -17,6 +17,7 @@ from raftoral.ids import Epoch, RunId
 from raftoral.registry.app import Registry
 from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.activity.remembered import Memory
+from raftoral.replay.doubt import Halt
 from raftoral.replay.effects import Activity, Compute, activity
 from raftoral.runtime.execution.activities.attempt import Outcome
 from raftoral.runtime.execution.activities.attempts import Attempts
@@ -326,7 +327,7 @@ def test_an_attempt_that_is_too_late_is_logged_too(caplog: Any) -> None:
         attempts = Attempts(Registry(), asyncio.get_running_loop(), 1)
         ended = Ended()
         attempts.start(Compute("x", wait).timeout("10ms"), context(1), ended.told, 1)
-        attempts.start(Compute("x", wait), context(2), ended.told, 2).stop(cut=True)
+        attempts.start(Compute("x", wait), context(2), ended.told, 2).stop(Halt.ABANDON)
         await ended.count(2)
         attempts.close()
 

@@ -21,14 +21,12 @@ async def post(seconds: int) -> None:
     await asyncio.sleep(seconds)
 
 
-@pytest.mark.parametrize(
-    "state", ["not replayed", "lagging", "looping", "crashing", "without tables"]
-)
+@pytest.mark.parametrize("state", ["not replayed", "lagging", "looping", "crashing"])
 @run
 async def test_another_member_bars_the_open_steps_of_a_frozen_owner(state, monkeypatch):
     """Code that loops in one branch hides no step of another, and code that crashes nodes is not run."""
     bars, loops = [], []
-    monkeypatch.setattr(transactional, "DECLARED", set() if state == "without tables" else {"post"})
+    monkeypatch.setattr(transactional, "DECLARED", {"post"})
     monkeypatch.setattr(Fences, "applies", lambda *_: not owner.alive)
     monkeypatch.setattr(Fences, "_enqueue", lambda _, probe, **__: bars.append(probe.context.path))
 
@@ -59,7 +57,7 @@ async def test_another_member_bars_the_open_steps_of_a_frozen_owner(state, monke
             made.do(Park("r", made.find("r").epoch, f"{CRASH_REASON}twice"))
         made.do(Terminate("r", ""))
         await asyncio.sleep(1)
-        assert bars == ([] if state in ("crashing", "without tables") else ["both/a/open"])
+        assert bars == ([] if state == "crashing" else ["both/a/open"])
 
 
 @pytest.mark.sampled

@@ -16,6 +16,7 @@ from raftoral.codec import unpack
 from raftoral.errors import UsageError
 from raftoral.registry.app import Registry
 from raftoral.replay.activity.context import ActivityContext, Pulse
+from raftoral.replay.doubt import Halt
 from raftoral.replay.effects import Activity, Compute
 from raftoral.runtime.execution.activities import processes, runners
 from raftoral.runtime.execution.activities.attempt import CANCELLED
@@ -183,12 +184,12 @@ def test_imports_count_towards_no_limit_and_survive_a_cancellation(tmp_path, gat
             await asyncio.sleep(0.01)  # Ten times the limit.
             assert not stopped.outcome.done()
             assert not stopped.started.done()
-            stopped.attempt.stop(cut=True)
+            stopped.attempt.stop(Halt.ABANDON)
             assert await stopped.outcome == CANCELLED
             await stopped.exited
 
             waiting = Call(attempts, gated)
-            waiting.attempt.stop(cut=True)
+            waiting.attempt.stop(Halt.ABANDON)
             assert await waiting.outcome == CANCELLED
             assert not (tmp_path / "called").exists()
 
@@ -277,7 +278,7 @@ def test_programs_end_with_a_call_that_fails_or_heeds_its_cancellation(tmp_path,
             await until_async(file.exists)
             assert noted(file)[0] == worker.value
             if then == "return":
-                call.attempt.stop(cut=False)
+                call.attempt.stop(Halt.LET_END)
             assert (await call.outcome).ok == (then == "return")
             assert await call.exited == []
 

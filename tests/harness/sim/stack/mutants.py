@@ -10,6 +10,7 @@ from raftoral.machines.cluster import management
 from raftoral.machines.runs import owners
 from raftoral.owner import decisions, holds
 from raftoral.owner.core import RunOwner
+from raftoral.replay.doubt import Halt
 from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.cluster.members import Members
@@ -35,7 +36,7 @@ def _take_at_once(right: Callable[[RunOwner, Replay, Any], None]) -> object:
 def _cut_off_always(right: Callable[..., decisions.Decision]) -> object:
     def decide(wait: Any, *facts: Any) -> decisions.Decision:  # passed on
         decision = right(wait, *facts)
-        return decisions.Stop(cut=True) if isinstance(decision, decisions.Stop) else decision
+        return decisions.Stop(Halt.ABANDON) if isinstance(decision, decisions.Stop) else decision
 
     return decide
 
