@@ -29,10 +29,11 @@ KEPT: Final = 256
 
 def of_run(reader: Reader, run: Run) -> dict[Millis, bool]:
     """Return the losses that concern a run, in its time, each with whether its code was edited."""
+    code = f"{run.name}/{run.version}"
     return {
-        Millis(at - run.clock_offset): run.name in edited
+        Millis(at - run.clock_offset): code in edited
         for at, is_unwitnessed, edited in _read(reader, keyspace.UNSAFE_LOSSES)
-        if is_unwitnessed or run.name in edited
+        if is_unwitnessed or code in edited
     }
 
 
@@ -55,7 +56,7 @@ def note_takeover(
 
 
 def _edited(old: list[str], new: list[str]) -> list[str]:
-    """Return the workflows that both have, with different digests."""
+    """Return the versions that both have, with different digests."""
     names = {entry.rpartition(" ")[0] for entry in old}
     return sorted(names.intersection(entry.rpartition(" ")[0] for entry in {*new} - {*old}))
 

@@ -68,7 +68,7 @@ class Service(StackCluster):
     def registry(self) -> Registry:
         """Return the application of each node."""
 
-        @activity("take")
+        @activity("take", idempotent=True)
         async def take(seconds: int) -> None:
             context, begun, cancelled = current(), self.events.now, True
             try:
