@@ -158,7 +158,7 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
             for part, data in reuse.parts_of(state, run, path).items()
         }
         assert [astuple(each) for _, each in children.open_children(state, run_id)] == [
-            astuple(child) for _, child in sorted(theirs.children.items())
+            (*astuple(child), "") for _, child in sorted(theirs.children.items())
         ]
         for path, record in theirs.callbacks.items():
             found = callbacks.find(state, run_id, path)

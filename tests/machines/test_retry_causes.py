@@ -252,7 +252,11 @@ def test_a_stopped_run_gets_new_time_limits(body, how, takes):
     """Also if it was terminated in its first attempt, of which the history knows nothing."""
     outage = Outage(body, takes=takes)
     outage.stop(how)
-    assert outage.retry().ends() == "completed"
+    world = outage.retry().world
+    if takes == "20m":
+        world.run(until=world.holds)
+        world.resolve(RUN, world.holds()[0].path, "again")
+    assert outage.ends() == "completed"
 
 
 def by_signal():

@@ -20,7 +20,7 @@ def test_each_retry_doubles_a_full_history(monkeypatch, items, retries):
     done = Counter()
 
     @activity("work")
-    def work(item: int, step: str) -> None:
+    async def work(item: int, step: str) -> None:
         done[item, step] += 1
 
     def both(item):
