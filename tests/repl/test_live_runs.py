@@ -296,7 +296,7 @@ def test_the_advice_for_a_compensated_step_omits_best_effort():
         "workflow w version 1 () {\n  saga { compute a.book() compensate a.free() }\n}\n"
     )
     output = typed(opened("w.rwf"), "new w()", "answer fails Broken")
-    assert "declare Broken in `raises`. " in output
+    assert "declare it in `raises` for the workflow to see it. " in output
 
 
 def test_replay_uses_the_application_of_the_project(raftoral):

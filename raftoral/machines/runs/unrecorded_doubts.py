@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 _TERMINATION: Final = b"I"
 _IS_NOTED: Final = b"J"
+_WAS_AT_REST: Final = b"X"
 
 
 def note(context: CommandContext, command: NoteDoubts) -> Result:
@@ -67,11 +68,16 @@ def for_retry(
     not_done: Collection[str],
 ) -> Termination | None:
     """Return what the retry of an ended run must know about its termination; None if that has cut nothing off."""
-    if not could_attempt(run):
+    if not could_attempt(run) or reader.get(_key(run, _WAS_AT_REST)) is not None:
         return termination(reader, run)  # It may not have reached those steps since its last retry.
     dropped = map(events.__getitem__, cut.dropped)
     ended = {each.path for each in dropped if isinstance(each, history.ActivityEnded)}
     return Termination(ended_at, len(cut.kept), sorted({*ended, *not_done}))
+
+
+def mark_at_rest(txn: Transaction, run: Run) -> None:
+    """Record that a termination has cut nothing off, whichever steps the code of a retry has at that point."""
+    txn.put(_key(run, _WAS_AT_REST), b"")
 
 
 def could_attempt(run: Run) -> bool:

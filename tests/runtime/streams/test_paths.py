@@ -212,6 +212,8 @@ def test_a_backup_has_the_stream_and_old_ids_read_from_its_start(tmp_path):
     restore_open(tmp_path / "backup", tmp_path / "new")
     with member(tmp_path / "new") as new:
         new.signal("r", "more", "new")
+        until(lambda: new.show("r").park_code == "restored_repeat")
+        new.resume("r")
         restored = [*new.stream("r", after=lost.id)]
     assert lost.value == "lost"
     assert {item.source: item.value for item in restored} == {"0/say": "kept", "0/more": "new"}
