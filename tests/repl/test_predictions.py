@@ -140,7 +140,7 @@ def test_a_cancellation_after_the_last_step_reaches_the_next_generation(lab):
     """No event follows `ContinuedAsNew`."""
     typed(lab, "new restarting()", "answer result = 1")
     lab.switch(lab.run.root, lab.run.root.trace.event_stops[2] - 1)
-    typed(lab, "cancel", "answer fails Spoiled")
+    typed(lab, "cancel", "answer result = 1")
     assert lab.run.root.has_continued
     assert lab.run.root.newest.trace.events[-1].status == "cancelled"
 

@@ -113,7 +113,8 @@ def test_a_small_screen_shows_a_hold_and_the_help() -> None:
     screen = " ".join(tmux("capture-pane", "-p").split())
     assert "step `label` is held after 1 attempt" in screen
     assert (
-        "On a node it would wait for `raftoral resolve`, because Failed is not temporary" in screen
+        "On a node it would wait for `raftoral resolve`, because `raises` does not list Failed"
+        in screen
     )
     press("F1", until="An empty line repeats the last move.")
     press(until="> help\nload ")

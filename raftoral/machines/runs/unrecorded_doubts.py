@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _TERMINATION: Final = b"I"
 _IS_NOTED: Final = b"J"
-_WAS_AT_REST: Final = b"X"
+_WAS_AT_REST: Final = b"M"
 
 
 def note(context: CommandContext, command: NoteDoubts) -> Result:

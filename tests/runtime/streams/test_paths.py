@@ -26,6 +26,7 @@ from raftoral.cli import main
 from raftoral.runtime.history.rhx import write_rhx
 from tests.restoring import restore_open
 from tests.runtime.streams.talking import Usage, computed, read, speech, values
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
