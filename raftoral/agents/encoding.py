@@ -1,18 +1,25 @@
 """Encodes the application's values as JSON text, from which equal objects of the same classes are restored.
 
-Scalars and lists are stored as JSON, and any other object as ``{"module:class": data}``.
+Scalars and lists are stored as JSON, and any other object as ``{"module:class": data}``. The data is Pydantic's
+JSON if that gives the same object back. It does not for a validator that multiplies, or for the name of a time zone.
+The data is then the stored form in Base64, and the name starts with `_PACKED`.
 """
 
 from __future__ import annotations
 
 import json
 import sys
+from base64 import b64decode, b64encode
+from contextlib import suppress
 from functools import reduce
 from typing import Any, Final
 
 from pydantic import ConfigDict, PydanticUserError, TypeAdapter
 
 from raftoral.caches import by_type
+from raftoral.codec import pack_value, unpack_trusted
+from raftoral.convert import EXACT_VALUES, Unreadable
+from raftoral.errors import InvalidInput
 from raftoral.replay.activity.agent_parts import ToolPart
 from raftoral.replay.activity.context import current
 from raftoral.values.limits import LARGE_BYTES_MAX, VALUE_BYTES_MAX
@@ -20,6 +27,7 @@ from raftoral.values.limits import LARGE_BYTES_MAX, VALUE_BYTES_MAX
 _SPARE_BYTES: Final = 6 * 1024
 """A part also holds usage and notes."""
 _COLLECTIONS: Final = (tuple, set, frozenset)
+_PACKED: Final = "="
 
 
 def encode_output(result: Any) -> ToolPart:
@@ -43,13 +51,31 @@ def _encode(value: Any) -> Any:
         return value
     if kind is list:
         return [*map(_encode, value)]
+    name = f"{kind.__module__}:{kind.__qualname__}"
     if kind is dict:
-        data = [[_encode(key), _encode(each)] for key, each in value.items()]
-    elif kind in _COLLECTIONS:
-        data = [*map(_encode, value)]
-    else:
-        data = json.loads(_adapter(kind).dump_json(value, by_alias=True, round_trip=True))
-    return {f"{kind.__module__}:{kind.__qualname__}": data}
+        return {name: [[_encode(key), _encode(each)] for key, each in value.items()]}
+    if kind in _COLLECTIONS:
+        return {name: [*map(_encode, value)]}
+    if current().rules.keeps_agent_values and (packed := _packed_unless_json_is_exact(value)):
+        return {_PACKED + name: b64encode(packed).decode()}
+    return {name: json.loads(_dump(value))}
+
+
+def _dump(value: Any) -> bytes:
+    return _adapter(type(value)).dump_json(value, by_alias=True, round_trip=True)
+
+
+def _packed_unless_json_is_exact(value: Any) -> bytes | None:
+    """Return the stored form of an object, if it has one, and Pydantic's JSON would give another back."""
+    kind = type(value)
+    try:
+        packed = pack_value(EXACT_VALUES.encode_as(value, kind))
+    except InvalidInput:
+        return None
+    with suppress(Exception):  # The serializers and validators are the application's.
+        if pack_value(EXACT_VALUES.encode(_adapter(kind).validate_json(_dump(value)))) == packed:
+            return None
+    return packed
 
 
 def decode_output(stored: Any) -> Any:
@@ -59,10 +85,15 @@ def decode_output(stored: Any) -> Any:
     if not isinstance(stored, dict):
         return stored
     ((name, data),) = stored.items()
-    module, _, path = name.partition(":")
+    module, _, path = name.removeprefix(_PACKED).partition(":")
     kind: Any = reduce(getattr, path.split("."), sys.modules[module])
     if not isinstance(kind, type):
         raise TypeError(f"{name} is not a class")
+    if name.startswith(_PACKED):
+        try:
+            return EXACT_VALUES.read(unpack_trusted(b64decode(data)), kind)
+        except Unreadable as error:
+            raise ValueError(str(error)) from None
     if kind is dict or kind in _COLLECTIONS:
         return kind(decode_output(data))
     return _adapter(kind).validate_json(json.dumps(data))

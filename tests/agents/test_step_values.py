@@ -1,0 +1,219 @@
+"""The step of a tool gets the values that the tool got, and the model reads any result of that step."""
+
+import json
+from collections import deque
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Annotated, Any
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import attrs
+import msgspec
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, SecretStr, field_serializer, field_validator
+from pydantic_ai import CallDeferred, Tool
+from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
+
+from raftoral import Sleep, UsageError
+from raftoral.agents import RunAgent
+from raftoral.agents.encoding import decode_output, encode_output
+from raftoral.agents.step_values import result_text
+from raftoral.agents.turn import entered
+from raftoral.replay.activity.context import current
+from raftoral.replay.activity.questions import is_wait, questions_of
+from raftoral.replay.rules import RELEASE_2_0
+from raftoral.testing import world as world_module
+from tests.agents.test_run_agent import Desk
+
+pytestmark = pytest.mark.long
+
+PARIS = ZoneInfo("Europe/Paris")
+
+
+class Order(BaseModel):
+    """JSON changes each of its fields."""
+
+    cents: int
+    iban: str = "DE89370400440532013000"
+    route: str = Field("slow", exclude=True)
+
+    @field_validator("cents")
+    @classmethod
+    def from_euros(cls, euros: int) -> int:
+        """Change the value each time."""
+        return euros * 100
+
+    @field_serializer("iban")
+    def masked(self, iban: str) -> str:
+        """Hide most of it."""
+        return f"****{iban[-4:]}"
+
+
+class OrderOfStep(Order):
+    """Another class with the same validator."""
+
+
+@dataclass
+class Payment:
+    """Another class without one."""
+
+    cents: int
+    route: str = "slow"
+
+
+class Colour(Enum):
+    """Its members are no texts."""
+
+    RED = "red"
+
+
+class Login(BaseModel):
+    """It cannot be stored."""
+
+    password: SecretStr
+
+
+GIVEN = {"cents": 5, "route": "fast"}
+
+
+def paying(kind, given, *, step_kind=..., approved=False, has_crashes=False):
+    """Run a tool with a parameter of that type. Return the world, what the tool got, and what its step got."""
+    desk, seen, got = Desk(), [], []
+
+    async def pay(value) -> str:
+        seen.append(value)
+        raise CallDeferred
+
+    def step(value):
+        got.append(value)
+        yield from Sleep("1s")
+
+    def respond(_messages, _info):
+        return ModelResponse([TextPart("ok") if got else ToolCallPart("pay", given, "c")])
+
+    pay.__annotations__ = {"value": kind | None if kind is Order else kind}
+    if step_kind is not None:
+        step.__annotations__ = {"value": kind if step_kind is ... else step_kind}
+    desk.model, desk.tools = FunctionModel(respond), [Tool(pay, requires_approval=approved)]
+    world = desk.start(lambda agent: RunAgent(agent, tools={"pay": step}))
+    if approved:
+        world.settled = lambda _run, _event: has_crashes and world.crash_soon()
+        desk.decide()
+    return world, seen[0], got[-1]
+
+
+@pytest.mark.parametrize("approved", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "given"),
+    [
+        (Order, GIVEN),
+        (dict[str, list[Order]], {"a": [GIVEN]}),
+        (Decimal, "12.10"),
+        (list[Decimal], ["1.10"]),
+        (Annotated[datetime, AfterValidator(lambda at: at.astimezone(PARIS))], "2027-01-02T03:04:05.000006Z"),
+        (timedelta, "PT1.000001S"),
+        (bytes, "abc"),
+        (dict[int, tuple[Colour, float]], {"1": ["red", 2]}),
+    ],
+)  # fmt: skip
+def test_a_step_gets_what_its_tool_got(kind, given, approved):
+    """No validator or serializer runs between them."""
+    world, seen, got = paying(kind, {"value": given}, approved=approved)
+    assert (world.result(), repr(got)) == ("ok", repr(seen))
+
+
+def test_a_generated_default_reaches_the_step_through_crashes():
+    """Each attempt validates the call again."""
+    kind = Annotated[UUID, Field(default_factory=uuid4)]
+    world, seen, got = paying(kind, {}, step_kind=UUID, approved=True, has_crashes=True)
+    assert (world.result(), got) == ("ok", seen)
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "step_kind", "expected"),
+    [
+        (Order, GIVEN, Payment, Payment(500, "fast")),
+        (Order, GIVEN, None, {"cents": 500, "iban": "DE89370400440532013000", "route": "fast"}),
+        (Colour, "red", str, "red"),
+        (Decimal, "1.10", str, "1.10"),
+        (Decimal, "1.10", Any, Decimal("1.10")),
+        (str, "2027-01-02T00:00:00Z", datetime, datetime(2027, 1, 2, tzinfo=UTC)),
+    ],
+)
+def test_a_step_may_declare_another_type_for_the_same_data(kind, given, step_kind, expected):
+    """Also for a field that JSON lacks."""
+    assert paying(kind, {"value": given}, step_kind=step_kind)[2] == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "step_kind", "message"),
+    [
+        (Order, GIVEN, OrderOfStep, "declare the tool's type for `value`"),
+        (int, 500, Annotated[int, Field(le=100)], "100"),
+        (Login | None, {"password": "hunter2"}, ..., "cannot get its arguments: value.password"),
+    ],
+)
+def test_a_step_does_not_start_with_another_value(kind, given, step_kind, message):
+    """The run parks."""
+    with pytest.raises(UsageError, match=message) as refusal:
+        paying(kind, {"value": given}, step_kind=step_kind)
+    assert "hunter2" not in str(refusal.value)
+
+
+def test_a_run_of_2_0_records_and_reads_json(monkeypatch):
+    """A node of that release may take it over, and its past steps have had those values."""
+    monkeypatch.setattr(world_module, "CURRENT", RELEASE_2_0)
+    world, _, got = paying(Order, {"value": GIVEN})
+    assert (got.cents, got.iban, got.route) == (50_000, "****3000", "slow")
+    (wait,) = (each.value for each in world.events() if is_wait(getattr(each, "value", None)))
+    assert {type(part) for each in wait[2]["questions"].values() for part in each} == {str}
+
+
+def test_a_question_is_displayed_as_json():
+    """Without the excluded field."""
+    world, _, _ = paying(Order, {"value": GIVEN})
+    (wait,) = (each.value for each in world.events() if is_wait(getattr(each, "value", None)))
+    assert json.loads(questions_of(wait)[0][3])["value"].keys() == {"cents", "iban"}
+
+
+class Receipt(msgspec.Struct, tag="receipt"):
+    """Pydantic does not know it."""
+
+    amount: Decimal
+    order: Order
+    note: str | msgspec.UnsetType = msgspec.UNSET
+
+
+@attrs.define
+class Batch:
+    """Nor this."""
+
+    receipts: deque[Receipt]
+
+
+def test_the_model_reads_classes_that_pydantic_does_not_know():
+    """A model inside them keeps its serializers."""
+    receipt = {"type": "receipt", "amount": "1.10", "order": {"cents": 500, "iban": "****3000"}}
+    result = Batch(deque([Receipt(Decimal("1.10"), Order(cents=5))]))
+    assert json.loads(result_text(result)) == {"receipts": [receipt]}
+
+
+@pytest.mark.parametrize("value", [datetime(2027, 1, 2, tzinfo=PARIS), Order(**GIVEN)])
+def test_an_output_or_a_stored_dependency_comes_back_exactly(value):
+    """Only runs whose rules allow it store the exact form."""
+    desk, texts = Desk(), []
+
+    async def work():
+        texts.append(encode_output([value]).text)
+        with entered(replace(current(), rules=RELEASE_2_0)):
+            texts.append(encode_output([value]).text)
+        return ""
+
+    desk.work = work
+    desk.start()
+    assert repr(decode_output(json.loads(texts[0]))) == repr([value])
+    assert '"=' not in texts[1]
