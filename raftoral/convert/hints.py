@@ -14,6 +14,8 @@ from typing import Any, Final
 from raftoral.caches import by_callable, by_type
 from raftoral.convert.annotations import Resolved, resolve
 from raftoral.convert.classes import ATOMS, conversion_of
+from raftoral.convert.earlier_generics import map_leaf_types
+from raftoral.convert.generics import without_metadata
 
 
 def type_text(kind: Any) -> str:
@@ -126,11 +128,23 @@ def _all_or_nothing(owner: Any) -> Resolved:
         return Resolved({}, {})
 
 
-PER_ANNOTATION: Final = Hints(resolve)
+def _with_metadata_of_arguments(owner: Any) -> Resolved:
+    """Like `resolve`, but a function's ``Page[PositiveInt]`` keeps the limit, which belongs to a field of `Page`."""
+    hints, missing = resolve(owner)
+    for name, written in {}.items() if isinstance(owner, type) else WITH_METADATA.of(owner).items():
+        if (kind := without_metadata(written)) != map_leaf_types(kind, lambda leaf: leaf):
+            hints[name] = kind
+    return Resolved(hints, missing)
+
+
+PER_ANNOTATION: Final = Hints(_with_metadata_of_arguments)
 """An unresolvable annotation becomes `Any`; the other annotations keep their types."""
 
+WITHOUT_METADATA: Final = Hints(resolve)
+"""Like `PER_ANNOTATION`, but without any metadata. Runs of release 2.0 read it so."""
+
 WITHOUT_CLASS_SCOPES: Final = Hints(functools.partial(resolve, in_classes=False))
-"""Like `PER_ANNOTATION`, but a name from a method's class is unresolvable. Runs up to release 1.2 read it so."""
+"""Like `WITHOUT_METADATA`, but a name from a method's class is unresolvable. Runs up to release 1.2 read it so."""
 
 ALL_OR_NOTHING: Final = Hints(_all_or_nothing)
 """One unresolvable annotation makes them all `Any`. Runs from release 0.3 were recorded this way."""

@@ -16,7 +16,7 @@ from raftoral.convert import PRIMITIVE_TYPES
 from raftoral.machines.records import runs
 from raftoral.replay import history
 from raftoral.replay.effects.tasks import STEP, Task
-from raftoral.replay.rules import CURRENT
+from raftoral.replay.rules import RELEASE_2_0
 from raftoral.replay.waits import ComputeWait
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def with_end(core: RunOwner, settle: Settle, code: object) -> Settle:
     Any other settlement is returned as it is, and so is one whose result a replay would have to convert.
     """
     run, replay = core.run, core.replay
-    if type(code) is not Task or replay is None or replay.rules.number != CURRENT.number:
+    if type(code) is not Task or replay is None or replay.rules.number < RELEASE_2_0.number:
         return settle
     # These runs may do something else with the result, or wait before they end.
     if run.status != runs.RUNNING or run.cancel_asked or run.restored or run.retried:

@@ -26,7 +26,6 @@ from raftoral.machines.runs import owners
 from raftoral.machines.starts import starting
 from raftoral.replay import history
 from raftoral.replay.errors.failures import failure_of
-from raftoral.replay.rules import CURRENT
 from raftoral.replay.stored_failures import failure_message
 
 if TYPE_CHECKING:
@@ -44,7 +43,7 @@ def refusal_of(error: InvalidInput | UnknownDefinition) -> list[str]:
     return [kind.__name__, failure_message(failure_of(error))[:MESSAGE_LENGTH_MAX]]
 
 
-def command_for(begin: Begin, error: RaftoralError) -> commands.StartRun | None:
+def command_for(begin: Begin, error: RaftoralError, rules: int) -> commands.StartRun | None:
     """Return the start that parks the run of ``begin``; None if other code would not help.
 
     It is also None for an error that the parent has declared, and for a schedule whose workflow is gone.
@@ -65,7 +64,7 @@ def command_for(begin: Begin, error: RaftoralError) -> commands.StartRun | None:
         Index(0),
         begin.policy,
         begin.parent,
-        rules=CURRENT.number,
+        rules=rules,
         thorough=begin.policy != commands.JOIN,
         refusal=refusal,
         parameters=begin.parameters,

@@ -612,7 +612,7 @@ class _Lane:
         if version and begin.policy == JOIN:
             # An earlier delivery may have succeeded while another version was the newest.
             return _Finished(number)
-        parked = parked_starts.command_for(begin, error)
+        parked = parked_starts.command_for(begin, error, self._source.starts.rules().number)
         if parked and not version and self._source.routing.supports("parked_starts"):
             return await self._complete_start(number, begin, low, parked, must_exist=must_exist)
         if must_exist and not version:
