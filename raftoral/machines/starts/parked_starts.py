@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
     from raftoral.machines.send_queue import Begin
+    from raftoral.replay.rules import Rules
 
 MESSAGE_LENGTH_MAX: Final = 1_800
 
@@ -43,7 +44,7 @@ def refusal_of(error: InvalidInput | UnknownDefinition) -> list[str]:
     return [kind.__name__, failure_message(failure_of(error))[:MESSAGE_LENGTH_MAX]]
 
 
-def command_for(begin: Begin, error: RaftoralError, rules: int) -> commands.StartRun | None:
+def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.StartRun | None:
     """Return the start that parks the run of ``begin``; None if other code would not help.
 
     It is also None for an error that the parent has declared, and for a schedule whose workflow is gone.
@@ -64,7 +65,7 @@ def command_for(begin: Begin, error: RaftoralError, rules: int) -> commands.Star
         Index(0),
         begin.policy,
         begin.parent,
-        rules=rules,
+        rules=rules.number,
         thorough=begin.policy != commands.JOIN,
         refusal=refusal,
         parameters=begin.parameters,
