@@ -154,8 +154,9 @@ def _initialize(layout: Layout, given: dict[str, Any], arguments: list[Any]) -> 
 def _initialize_attrs(layout: Layout, given: dict[str, Any]) -> Any:
     fields = [each for each in layout.kind.__attrs_attrs__ if each.name in given]
     built = layout.build({}, (), {}, {})
-    initialize = built.__attrs_init__ if "__attrs_init__" in vars(layout.kind) else built.__init__
-    initialize(**{each.alias: given[each.name] for each in fields if each.init})
+    members = next(vars(each) for each in layout.kind.__mro__ if "__attrs_attrs__" in vars(each))
+    initialize = members.get("__attrs_init__") or members["__init__"]
+    initialize(built, **{each.alias: given[each.name] for each in fields if each.init})
     for each in fields:
         if not each.init and not (layout.has_post_init and hasattr(built, each.name)):
             object.__setattr__(built, each.name, given[each.name])

@@ -62,12 +62,10 @@ def _inherits(kind: Any, base: Any, name: str) -> bool:
     """Return whether a class has a field from this base."""
     if not is_typed_dict(kind):
         return _declarer(kind, name) is _declarer(base, name)
-    return name not in _own_keys(kind)
-
-
-def _own_keys(kind: Any) -> set[str]:
-    """Return the keys that a `TypedDict` declares itself. It copies those of its bases, and only a closure knows."""
-    return {*inspect.getclosurevars(kind.__annotate__).nonlocals["own_annotations"]}
+    # A `TypedDict` copies the annotations of its bases. Only this closure still tells which are its own.
+    with suppress(TypeError, KeyError):  # A library may have replaced the annotations.
+        return name not in inspect.getclosurevars(kind.__annotate__).nonlocals["own_annotations"]
+    return bool(raw_annotations(kind)[name] == raw_annotations(base)[name])
 
 
 def _declarer(kind: Any, name: str) -> Any:

@@ -199,7 +199,7 @@ ROWS = [
     (Request[Order], {"body": {"id": 1}}, Envelope[Order](body=Order(1)), {"body": 1}),
     (Request[PositiveInt], {"body": 1}, Envelope[PositiveInt](body=1), {"body": -1}),
     (Partial, {"id": 1}, {"id": 1}, {}),
-    (Tips, {"currency": "EUR", "tip": "2.5"}, {"currency": "EUR", "tip": Decimal("2.5")}, {"currency": "EUR", "tip": []}),
+    (Tips, {"currency": "", "tip": "2.5"}, {"currency": "", "tip": Decimal("2.5")}, {"currency": "", "tip": []}),
     (Prices[PositiveInt], {"currency": "EUR", "a": 1}, {"currency": "EUR", "a": 1}, {"currency": "EUR", "a": -1}),
     (Closed, {"id": 1}, {"id": 1}, {"id": 1, "other": 2}),
     (Defaulted, {"it": {"id": 1}, "next": {"it": {"id": 2}}}, Defaulted(Order(1), Defaulted(Order(2))), {"it": 1}),

@@ -29,16 +29,17 @@ class ByHand:
         data = request if isinstance(request, bytes) else pack_record(request)
         return await self.site.engines[0].remote.work(version, 1, kind, data, 0, caller)
 
-    async def take(self, run_id):
+    async def take(self, run_id, nonce_end=NONCE_END):
         """Start a run, and take its step in the first exchange."""
         await self.send("offer", Announcement([self.offer], [], True))
         self.session = protocol.read(
-            Opened, await self.send("open", Open(run_id + NONCE_END, "w", [self.offer], (1, 1)))
+            Opened, await self.send("open", Open(run_id + nonce_end, "w", [self.offer], (1, 1)))
         ).session
         await self.site.client.start("one", "work", [], id=run_id)
         await asyncio.sleep(0.2)
         (order,) = await self.exchange(1, take=(1, 0))
-        self.job = protocol.decode(protocol.ORDERS, order).job
+        self.order = protocol.decode(protocol.ORDERS, order)
+        self.job = self.order.job
         return self
 
     async def exchange(self, number, *reports, take=(0, 0), **options):

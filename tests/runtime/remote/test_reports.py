@@ -11,6 +11,8 @@ from raftoral.api.connections import ConnectionLimiter
 from raftoral.codec import Sealed, pack
 from raftoral.errors import SessionEnded
 from raftoral.interface.operations.cluster import AddToken
+from raftoral.replay.rules import CURRENT, RELEASE_2_0
+from raftoral.runtime.execution.activities.jobs import JobRequest
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.protocol import (
     NONCE_END,
@@ -34,6 +36,16 @@ from tests.runtime.remote.rig import cluster, in_virtual_time
 def failed(job, *failure):
     """Return the report of a failure."""
     return Done(job, False, pack([*failure], floats=True))
+
+
+@in_virtual_time
+async def test_a_worker_is_told_only_rules_that_it_knows(tmp_path):
+    """An attempt converts its values by them."""
+    async with cluster(tmp_path) as site:
+        earlier = await ByHand(site).take("r")
+        current = await ByHand(site).take("other", protocol.KNOWS_RULES + NONCE_END)
+        told = [JobRequest(*each.order.request).rules for each in (earlier, current)]
+        assert told == [RELEASE_2_0.number, CURRENT.number]
 
 
 @in_virtual_time
