@@ -2,7 +2,7 @@
 # Build it in the root of the repository: docker build -f deploy/Dockerfile -t orders:1 .
 FROM python:3.14-slim AS build
 
-# gcc builds Raftoral's optional C module, and git fetches dependencies that have a git URL. The final image has neither.
+# gcc builds dependencies that have no wheel, and git fetches those that have a git URL. The final image has neither.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc git libc6-dev
 COPY . /src

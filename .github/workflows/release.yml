@@ -41,33 +41,8 @@ jobs:
           path: |
             dist/*.tar.gz
             dist/*-none-any.whl
-  wheels:
-    needs: source
-    strategy:
-      matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.runner }}
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version-file: .python-version
-      - uses: actions/download-artifact@v7
-        with:
-          name: packages-source
-          path: dist
-      - run: pip install --constraint constraints.txt cibuildwheel twine
-      - run: cibuildwheel --output-dir wheelhouse dist/*.tar.gz
-      - run: twine check --strict wheelhouse/*.whl
-      - uses: actions/upload-artifact@v6
-        with:
-          name: packages-${{ matrix.runner }}
-          path: wheelhouse/*.whl
   packages: # Checks the folder that `publish` uploads, also in a manual run.
-    needs: [source, wheels, site]
+    needs: [source, site]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     steps:
@@ -114,7 +89,7 @@ jobs:
       - uses: actions/deploy-pages@v4
   publish:
     if: github.event_name == 'push'
-    needs: [tests, source, wheels, packages, site]
+    needs: [tests, source, packages, site]
     runs-on: ubuntu-latest
     timeout-minutes: 20
     environment: pypi

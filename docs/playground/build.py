@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import os
 import shutil
 import subprocess
 import sys
@@ -47,7 +46,6 @@ def main() -> None:
         shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(HERE, WORK, ignore=shutil.ignore_patterns("node_modules"))
     _run("npm", "ci", "--loglevel=error", "--ignore-scripts", "--no-audit", "--no-fund")
-    os.environ["RAFTORAL_PURE_PYTHON"] = "1"  # A browser cannot load this machine's C module.
     _run(
         sys.executable,
         "-m",

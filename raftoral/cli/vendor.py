@@ -1,9 +1,8 @@
-"""``python -m raftoral.cli.vendor`` puts a pure wheel of this Raftoral into ``vendor/``."""
+"""``python -m raftoral.cli.vendor`` puts a wheel of this Raftoral into ``vendor/``."""
 
 from __future__ import annotations
 
 import argparse
-import os
 import subprocess
 import sys
 from base64 import urlsafe_b64encode
@@ -36,7 +35,7 @@ def write_wheel(wheel: Path) -> None:
     files = {
         str(file): file.read_binary()
         for file in distribution.files
-        if str(file).startswith(_CONTENTS) and file.suffix not in (".pyc", ".so")
+        if str(file).startswith(_CONTENTS) and file.suffix != ".pyc"
     }
     files[f"{_INFO}/WHEEL"] = _WHEEL.encode()
     record = ""
@@ -52,7 +51,7 @@ def _build(folder: Path) -> None:
     # An environment of uv has no pip.
     pip = [sys.executable, "-m"] if find_spec("pip") else ["uvx", "--python", sys.executable]
     command = [*pip, "pip", "wheel", "-q", "--no-deps", "-w", str(folder), str(origin.ROOT)]
-    subprocess.run(command, env=os.environ | {"RAFTORAL_PURE_PYTHON": "1"}, check=True)  # noqa: S603
+    subprocess.run(command, check=True)  # noqa: S603
 
 
 if __name__ == "__main__":

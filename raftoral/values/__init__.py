@@ -78,7 +78,8 @@ def instant_of(millis: int) -> datetime:
 
 def millis_since_epoch(at: datetime) -> int:
     """Convert a timezone-aware datetime to milliseconds since 1970."""
-    return (at - EPOCH) // _MILLISECOND
+    span = at - EPOCH  # Dividing it would take twice as long.
+    return span.days * 86_400_000 + span.seconds * 1000 + span.microseconds // 1000
 
 
 # ------------------------------------------------------------------ durations as strings

@@ -26,7 +26,7 @@ EXPANSIONS = {
     "fork --at VALUE": ["fork RUN --at N"],
 }
 NO_ADVICE = {
-    *("VALUE (Python VALUE, C module VALUE", "VALUE failed", "--node"),  # prose
+    *("VALUE (Python VALUE", "VALUE failed", "--node"),  # prose
     *("VALUE", "repl --script", "__complete"),  # handled before the parser
     "@ VALUE",  # a requirement
     "VALUE VALUE --reason WHY",  # a builder of the console, whose calls are scanned

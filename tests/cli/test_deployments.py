@@ -160,7 +160,6 @@ def test_the_image_has_the_package_of_this_clone_and_the_application(tmp_path: P
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         needed = {"raftoral/_assets/grammar/rwf.tables", "raftoral_repl/app.py"}
         assert needed <= {*wheel.namelist()}
-        assert any(name.endswith(".so") for name in wheel.namelist())
     (home,) = re.findall(r"^WORKDIR /(.*)$", text, re.MULTILINE)
     assert (tmp_path / home / image()[1]["RAFTORAL_APP"].partition(":")[0]).is_file()
 

@@ -2,12 +2,10 @@
 
 import argparse
 import json
-import os
 import re
 import shutil
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -70,10 +68,9 @@ def add_addresses(source, repository):
         file.writelines(f"{name} = {json.dumps(url)}\n" for name, url in urls.items())
 
 
-def run(tool, *arguments, **variables):
-    """Run a tool of this environment. auditwheel looks for patchelf in PATH."""
-    variables["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    subprocess.run([sys.executable, "-m", tool, *arguments], env=os.environ | variables, check=True)
+def run(tool, *arguments):
+    """Run a tool of this environment."""
+    subprocess.run([sys.executable, "-m", tool, *arguments], check=True)
 
 
 def build_sdist(source, repository):
@@ -87,17 +84,6 @@ def build_sdist(source, repository):
     run("build", "--sdist", "--outdir", DIST, source)
 
 
-def build_manylinux(source, folder):
-    """Build the wheel for this Python. auditwheel fails if the C module did not compile."""
-    run("build", "--wheel", "--outdir", folder, source, RAFTORAL_PURE_PYTHON="0")
-    run("auditwheel", "repair", "--strip", "--wheel-dir", DIST, *folder.glob("*.whl"))
-    (wheel,) = DIST.glob("*manylinux*.whl")
-    with zipfile.ZipFile(wheel) as archive:
-        (module,) = [archive.read(name) for name in archive.namelist() if name.endswith(".so")]
-    for path in (sys.base_prefix, source):
-        assert os.fsencode(path) not in module, f"the C module has the path {path}"
-
-
 def check_tag(tag, changelog):
     """Exit unless a tag names this version, and the changelog's first section is that version with a date."""
     if tag != TAG:
@@ -108,7 +94,7 @@ def check_tag(tag, changelog):
 
 
 def main():
-    """Build the wheels from the sdist, which shows that it is complete."""
+    """Build the wheel from the sdist, which shows that it is complete."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repository", help="the URL of the repository on GitHub")
     parser.add_argument("--tag", help="the tag that is being published")
@@ -121,9 +107,7 @@ def main():
         build_sdist(Path(folder, "tracked"), repository)
         subprocess.run(["tar", "-xf", *DIST.glob("*.tar.gz"), "-C", folder], check=True)
         source = Path(folder, f"raftoral-{VERSION}")
-        run("build", "--wheel", "--outdir", DIST, source, RAFTORAL_PURE_PYTHON="1")
-        if sys.platform == "linux":
-            build_manylinux(source, Path(folder, "compiled"))
+        run("build", "--wheel", "--outdir", DIST, source)
     run("twine", "check", "--strict", *sorted(DIST.iterdir()))
     if not repository:
         print("These files have no project URLs, and relative links. REPOSITORY=URL changes that.")

@@ -8,7 +8,6 @@ from fnmatch import fnmatch
 import pytest
 import yaml
 
-from tests.packaging.constraints import PYTHONS
 from tests.packaging.dist import TAG, VERSION, add_addresses, check_tag, with_absolute_links
 from tests.packaging.lowest import PROJECT, ROOT
 
@@ -87,7 +86,6 @@ def test_only_packages_are_published_and_a_manual_run_checks_them():
     uploads = [each["name"] for job in jobs.values() for each in options(job, "/upload-artifact")]
     assert [fnmatch(each, download["pattern"]) for each in (*uploads, "github-pages")] == [
         True,
-        True,
         False,
     ]
     assert {"run": "make playground docs FOR_INDEX=1"} in jobs["site"]["steps"]
@@ -97,9 +95,3 @@ def test_the_classifier_follows_the_readme():
     """A project without a record in production is a beta."""
     is_unproven = "no record in production" in (ROOT / "README.md").read_text()
     assert ("Development Status :: 4 - Beta" in PROJECT["project"]["classifiers"]) == is_unproven
-
-
-def test_each_supported_python_gets_a_wheel():
-    """The classifiers say which those are."""
-    minors = ",".join(each.removeprefix("3.") for each in PYTHONS)
-    assert PROJECT["tool"]["cibuildwheel"]["build"] == f"cp3{{{minors}}}-manylinux_*"

@@ -4,7 +4,6 @@ import os
 import pty
 import shutil
 import subprocess
-import sys
 import sysconfig
 import time
 import venv
@@ -172,14 +171,12 @@ def test_a_new_project_survives_a_lost_disk_with_a_bucket(shell, tmp_path):
 
 
 @pytest.mark.release
-def test_the_vendored_wheel_is_the_installed_one_without_its_c_module(shell, wheel, tmp_path):
+def test_the_vendored_wheel_is_the_installed_one(shell, wheel, tmp_path):
     """Pip accepts it."""
     shell.folder = tmp_path
     shell.run("python -m raftoral.cli.vendor")
     with ZipFile(wheel) as built, ZipFile(tmp_path / VENDORED_WHEEL) as packed:
-        (module,) = {*built.namelist()} ^ {*packed.namelist()}
+        assert {*built.namelist()} == {*packed.namelist()}
         changed = [name for name in packed.namelist() if packed.read(name) != built.read(name)]
-        assert os.fsencode(sys.base_prefix) not in built.read(module)
-    assert module.endswith(".so")
     assert [name.rpartition("/")[2] for name in changed] == ["WHEEL", "RECORD"]
     shell.run(f"{INSTALL} --target site {VENDORED_WHEEL}")

@@ -1,6 +1,5 @@
 """What a user installs is what was built: the wheel carries the grammar, the examples and the REPL."""
 
-import os
 import re
 import subprocess
 import sys
@@ -72,22 +71,10 @@ sys.exit(main())
     )
     assert done.returncode == 0, done.stderr
     assert __version__ in done.stdout
-    assert done.stdout.endswith("C module in use)\n")
 
 
-@pytest.mark.in_ci(1)
-@pytest.mark.parametrize(
-    "variables",
-    [
-        {"CC": "no-such-compiler"},
-        {"CFLAGS": "-nostdinc"},
-        {"CFLAGS": "'unbalanced"},
-        {"RAFTORAL_PURE_PYTHON": "1"},
-    ],
-)
-def test_a_build_that_cannot_compile_gives_the_pure_wheel(variables, tmp_path):
-    """It lacks even the module of an editable install."""
-    command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
-    subprocess.run(command, cwd=Path(__file__).parents[2], env=os.environ | variables, check=True)
-    (built,) = tmp_path.glob("*-py3-none-any.whl")
-    assert not [name for name in zipfile.ZipFile(built).namelist() if name.endswith(".so")]
+def test_the_wheel_is_for_all_platforms(wheel):
+    """It has nothing compiled."""
+    assert wheel.name.endswith("-py3-none-any.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        assert not [name for name in archive.namelist() if name.endswith((".so", ".c"))]

@@ -76,7 +76,7 @@ def test_the_usual_result_takes_the_short_way():
 @given(MAPS, st.randoms(use_true_random=False))
 def test_damaged_results_are_refused_as_before(value, random):
     """A byte is changed, inserted or dropped, many times."""
-    _, packed = packing.stored_result(
+    _, packed, _ = packing.stored_result(
         "a", None, {str(k): v for k, v in value.items() if k != "\ud800"}, CURRENT
     )
     data = history.encode_result("step", b"call", packed, 1)

@@ -13,7 +13,6 @@ import pytest
 
 from raftoral import BlockingNode, Node, UsageError
 from raftoral.cli import main
-from raftoral.convert.fast import native
 from raftoral.errors import StorageFailed
 from raftoral.runtime.environment import open_folder
 from raftoral.storage import conversion
@@ -204,9 +203,6 @@ def test_the_log_status_and_doctor_name_the_engines_of_a_mixed_cluster(tmp_path,
         for command in ("status", "doctor"):
             main([command, "--node", str(tmp_path / "1")])
             assert {"rocksdb", "sqlite"} <= {*capsys.readouterr().out.split()}
-        until(lambda: all(each.c_module for each in node.nodes()))
-        main(["doctor", "--node", str(tmp_path / "1")])
-        assert f"C module: {native.status} (nodes: 2)" in capsys.readouterr().out
 
 
 WITHOUT_ROCKSDICT = """

@@ -7,7 +7,7 @@ from pydantic import BaseModel
 
 from raftoral import codec
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, fast, result_as
-from raftoral.convert.exact import RELEASE_0_4_VALUES
+from raftoral.convert.exact import RELEASE_0_4_VALUES, RELEASE_2_0_VALUES
 from raftoral.errors import UsageError
 from raftoral.replay.calls import packing
 from raftoral.replay.effects import Cell
@@ -41,6 +41,13 @@ def shown(value, seen):
     return type(value), [shown(each, seen) for each in parts]
 
 
+def are_separate(value, copy):
+    """Return whether two values share no mutable part."""
+    shown(value, own := {})
+    shown(copy, copied := {})
+    return own.keys().isdisjoint(copied)
+
+
 def outcome(function, *arguments):
     """Describe what a call returns or raises."""
     try:
@@ -55,6 +62,14 @@ def compare_writers(value, kind):
         assert data == codec.pack_value(EXACT_VALUES.encode_as(value, kind))
         codec.unpack(data, codec.VALUE_DEPTH_MAX)  # No member checks this for a large result.
         yield "typed"
+    for values in (EXACT_VALUES, RELEASE_2_0_VALUES):
+        data, written = fast.pack_result(value, kind, values)
+        assert data is None or data == codec.pack_value(values.encode_result(value, kind))
+        if written:
+            read = values.read(codec.unpack_trusted(data), kind)
+            assert (written.data, shown(written.copy, {})) == (data, shown(read, {}))
+            assert are_separate(value, written.copy)
+            yield "read back"
     if data := fast.pack_untyped(value):
         assert data == codec.pack_value(EXACT_VALUES.encode(value))
         codec.unpack(data, codec.VALUE_DEPTH_MAX)
@@ -65,8 +80,13 @@ def compare_writers(value, kind):
             yield f"plain, floats={floats}"
     if forms := fast.pack_call("a", (1, value), {"k": 2.5}):
         general = EXACT_VALUES.fingerprint([1, value], {"k": 2.5})
-        assert [*forms] == [each and codec.pack(["a", *each], floats=True) for each in general]
+        assert [*forms[:2]] == [each and codec.pack(["a", *each], floats=True) for each in general]
         yield "call"
+        if forms.copy:
+            copy = forms.copy()
+            assert shown(copy, {}) == shown(deepcopy([1, value, {"k": 2.5}]), {})
+            assert are_separate(value, copy)
+            yield "copy of a call"
 
 
 def compare_readers(value, kind):
@@ -77,7 +97,8 @@ def compare_readers(value, kind):
         return
     assert codec._normalize_large(data) == codec._transform(data, normalize)
     ways = [(each, EXACT_VALUES) for each in (kind, Any, list[Open], dict[str, float])]
-    for other, values in (*ways, (kind, RELEASE_0_4_VALUES), (Any, PLAIN_VALUES)):
+    earlier = [(kind, RELEASE_2_0_VALUES), (kind, RELEASE_0_4_VALUES), (Any, PLAIN_VALUES)]
+    for other, values in (*ways, *earlier):
         expected = outcome(values.read, codec.unpack_trusted(data), other)
         assert outcome(fast.read, data, other, values) == expected
     for other in (kind, None, list[Open]):
@@ -107,9 +128,6 @@ def compare(value, kind):
     """Compare all paths, and return the names of the fast ones that were taken."""
     expected = outcome(deepcopy, value)
     assert outcome(fast.deep_copy, value) == expected
-    if type(expected) is not str:
-        shown(value, own := {})
-        shown(fast.deep_copy(value), copied := {})
-        assert own.keys().isdisjoint(copied)
+    assert type(expected) is str or are_separate(value, fast.deep_copy(value))
     checks = compare_writers, compare_readers, compare_checkpoints
     return [name for check in checks for name in check(value, kind)]

@@ -134,6 +134,27 @@ class Order(BaseModel, arbitrary_types_allowed=True):
     earlier: Optional["Order"] = None
 
 
+class Row(BaseModel):
+    """It has no defaults, and a column of each kind."""
+
+    name: str
+    count: int
+    price: float
+    tags: list[str]
+    at: datetime | None
+    rest: Any
+
+
+@dataclass
+class Renamed:
+    """One field is stored under another name."""
+
+    phone: tuple[Row, ...]
+    note: str = ""
+
+    __stored_names__ = {"phone": "fax"}  # noqa: RUF012
+
+
 class RandomValues(Random):
     """Generates values, of whose parts the share ``odd`` is awkward."""
 
@@ -195,3 +216,27 @@ class RandomValues(Random):
             yield {"z": self.data(), "a": self.data()}, self.choice([dict | None, dict[str, Any]])
             order = self.order()
             yield self.choice([(order, Order), ([order, order], list[Order])])
+
+    def row(self):
+        """Return a `Row`. Nothing validates it."""
+        pick = self.pick
+        return Row.model_construct(
+            pick(None, awkward=[{"name"}, {*Row.model_fields, "other"}]),
+            name=pick("a", "é"),
+            count=pick(1, 2**40),
+            price=pick(0.5, 0.1, awkward=[*FLOATS, *AWKWARD]),
+            tags=pick([], [pick("x")], ["x", pick("y")]),
+            at=pick(None, NOW, TIMES[-1], awkward=TIMES),
+            rest=pick(None, self.data(1)),
+        )
+
+    def lists(self, rounds):
+        """Yield long lists and tuples of one class, each with a declared type."""
+        for _ in range(rounds):
+            self.odd, many = self.choice([0, 0, 0.005, 0.03]), range(self.randrange(8, 14))
+            rows = [self.row() for _ in many]
+            yield self.pick(rows, awkward=[[*rows, rows[0]]]), list[Row]
+            yield [Renamed(tuple(self.row() for _ in many), self.pick("", "n"))], list[Renamed]
+            yield [self.line() for _ in many], list[Line]
+            yield tuple(self.order(0) for _ in many), tuple[Order, ...]
+            yield [self.pick(*FLOATS[2:]) for _ in many], self.choice([list[float], list[int]])

@@ -23,7 +23,6 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-from raftoral.convert.fast import native
 from tests.harness.bench.processes import free_port
 from tests.harness.bench.ten import PYDANTIC, Program, environment, running
 from tests.harness.bench.ten.load import GC_THRESHOLD, IN_FLIGHT, TEXTS_IN_FLIGHT, WORKERS
@@ -52,10 +51,6 @@ FIGURES = {
     "median_ms": ("ms for a run, one after the other", ".1f"),
 }
 """The title and the number format of each figure."""
-
-PURE = "Pure"
-PURE_SHAPES = ("tiny", "list_json", "list_model")
-"""Raftoral without its C module also takes turns, but only for the steps a second with these shapes."""
 
 PHASES = (
     [f"{figure} {shape}" for figure in reversed(FIGURES) for shape in SHAPES if shape != "text"],
@@ -128,9 +123,8 @@ def started(system: str, nodes: int, python: Path) -> Iterator[Program]:
     """Run the program of a system, and its servers. ``python`` has the rivals' packages."""
     with ExitStack() as stack:
         env = {}
-        if system in ("Raftoral", PURE):
-            env["RAFTORAL_PURE_PYTHON"] = "1" if system == PURE else "0"
-            system, python = "Raftoral", Path(sys.executable)
+        if system == "Raftoral":
+            python = Path(sys.executable)
         elif system == "Restate":
             env["RESTATE_SERVER"] = str(restate_server())
         else:
@@ -170,8 +164,6 @@ def missing_turns(rounds: list[Round], phase: list[str]) -> list[tuple[Round, st
         order = reversed if number % 2 else iter
         for name in phase:
             takers = variants(each["nodes"])
-            if name in (f"steps_per_s {shape}" for shape in PURE_SHAPES):
-                takers.insert(1, PURE)
             if any(name not in each.get(variant, ()) for variant in takers):
                 turns += [(each, name, variant) for variant in order(takers)]
     return turns
@@ -181,7 +173,7 @@ def measure(nodes: int, rounds: list[Round], seconds: float, python: Path) -> It
     """Start the systems of one size, and add the missing figures to the rounds. Yield a line for each."""
     with ExitStack() as stack:
         programs, versions = {}, {}
-        for system in (*SYSTEMS[nodes], PURE):
+        for system in SYSTEMS[nodes]:
             programs[system] = stack.enter_context(started(system, nodes, python))
             versions[system] = programs[system].read()
 
@@ -233,18 +225,6 @@ def table(title: str, rows: list[list[str]], columns: Collection[str] = SHAPES.v
     return "".join(f"| {' | '.join(cells)} |\n" for cells in head + rows)
 
 
-def pure_table(seen: list[Round]) -> str:
-    """Return the table of steps a second without the C module."""
-    rows, names = [], [f"steps_per_s {shape}" for shape in PURE_SHAPES]
-    for nodes in SYSTEMS:
-        rounds = of_size(seen, nodes)
-        rates = ([each[PURE][name] for each in rounds] for name in names)
-        ratios = ([each[PURE][name] / each["Restate"][name] for each in rounds] for name in names)
-        rows.append([f"Raftoral, {size(nodes)}", *(spread(each, ",.0f") for each in rates)])
-        rows.append(["divided by Restate", *(spread(each, ".2f") for each in ratios)])
-    return table("steps a second without the C module", rows, [*map(SHAPES.get, PURE_SHAPES)])
-
-
 def size(nodes: int) -> str:
     """Return a number of nodes in words."""
     return f"{nodes} node{'s' * (nodes > 1)}"
@@ -283,7 +263,7 @@ def tables(seen: list[Round], hardware: str) -> str:
         f"The Python processes of all systems call `gc.set_threshold({GC_THRESHOLD:_})`.\n"
         "Restate runs with 1, 2 and 8 hypercorn workers, and each figure is that of the best median.\n"
     )
-    return "\n".join([*parts, pure_table(seen), method])
+    return "\n".join([*parts, method])
 
 
 def headline(seen: list[Round], hardware: str) -> str:
@@ -298,7 +278,7 @@ def headline(seen: list[Round], hardware: str) -> str:
         rows.append([size(nodes), *cells])
     return (
         f"{table('steps a second, each synced to disk', rows)}\n"
-        f"These are medians for workflows of ten steps, on {hardware}, with the C module.\n"
+        f"These are medians for workflows of ten steps, on {hardware}.\n"
     )
 
 
@@ -318,8 +298,6 @@ def main() -> None:
     args = parser.parse_args()
     if args.rounds < (1 if args.no_write else ROUNDS):
         parser.error(f"--rounds must be at least {ROUNDS}, or 1 with --no-write")
-    if not native.is_on:
-        sys.exit(f"the C module is {native.status}; run `make install` with a C compiler")
     postgres_programs()  # What is missing is reported before anything is measured.
     restate_server()
     python = environment(FOLDER / "venv", *PACKAGES, PYDANTIC)

@@ -23,7 +23,6 @@ def test_ratios_are_taken_within_rounds_and_fit_into_both_pages():
     seen = [
         {"nodes": nodes, "seconds": 2}
         | {each: figures_of(ours if each == "Raftoral" else theirs) for each in systems}
-        | {rivals.PURE: figures_of(ours / 2)}
         for nodes, systems in rivals.SYSTEMS.items()
         for ours, theirs in ((2_000, 1_000), (3_000, 3_000), (4_000, 2_000))
     ]
@@ -34,7 +33,6 @@ def test_ratios_are_taken_within_rounds_and_fit_into_both_pages():
     figures = texts[rivals.PAGE]
     assert "| 10 (10 to 10) | 3,000 (2,000 to 4,000) | 10 (10 to 10) |" in figures
     assert "| 1.00 (1.00 to 1.00) | 2.00 (1.00 to 2.00) | 1.00 (1.00 to 1.00) |" in figures
-    assert "| divided by Restate | 1.00 (1.00 to 1.00) | 1.00 (0.50 to 1.00) |" in figures
     assert "| 1 node | 10 (1.0× Restate) | 3,000 (2.0× Restate) |" in texts[rivals.README]
     for page, figures in texts.items():
         assert "| tiny values | 5 KB of JSON | 5 KB as models | 1 MB of text |" in figures

@@ -1,0 +1,152 @@
+"""Pack, fingerprint and copy JSON data without running Python for each of its items.
+
+Most values are what some API has returned: lists and dicts of texts and numbers. msgspec packs and copies those
+faster than a snapshot is made. But it also takes much that is no JSON, in forms of its own, and it can crash
+while such an object runs Python code. So a `Survey` first proves that there is nothing else, level by level.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections import Counter
+from functools import partial
+from itertools import starmap
+from math import isfinite
+from operator import call, is_not, ne
+from types import NoneType
+from typing import Any, Final
+
+import msgspec
+
+from raftoral.codec import ITEMS_MAX
+from raftoral.convert.fast.forms import DEPTH_MAX
+from raftoral.values import INT_MAX, wire
+
+_LEAVES: Final = frozenset({NoneType, bool, int, float, str})
+_CLASSES: Final = _LEAVES | {list, dict}
+CONTAINERS_MIN: Final = 16
+"""A snapshot stores a value with fewer lists and maps faster."""
+_LAYOUTS_MAX: Final = 48
+"""Each kind of map costs a search of the bytes. With more, a snapshot is faster."""
+_UNPACKABLE: Final = (OverflowError, UnicodeEncodeError)
+"""The errors for huge integers and lone surrogates."""
+_UINT_64: Final = 0xCF
+
+
+class Survey:
+    """All ``containers`` of JSON data, all their ``items``, and the ``floats`` among those."""
+
+    __slots__ = ("containers", "floats", "items")
+
+    def __init__(self) -> None:
+        self.containers: list[Any] = []
+        self.items: list[Any] = []
+        self.floats: list[float] = []
+
+    def take(self, root: list[Any] | dict[str, Any]) -> bool:
+        """Look at a value, and return whether it is JSON data within the limits."""
+        containers = [root]
+        for _ in range(DEPTH_MAX):
+            # A shared part counts each time, so a small object can have very many items.
+            count = sum(map(len, containers))
+            if len(self.items) + count > ITEMS_MAX:
+                return False
+            # The collector also sees the keys of a dict, unless all of them are exactly `str`.
+            level = gc.get_referents(*containers)
+            if len(level) != count or not (kinds := {*map(type, level)}) <= _CLASSES:
+                return False
+            self.containers += containers
+            self.items += level
+            if float in kinds:
+                self.floats += [each for each in level if type(each) is float]
+            if kinds <= _LEAVES:
+                return isfinite(sum(self.floats))
+            containers = [*filter(gc.is_tracked, level)]
+        return False
+
+    def has_huge_integer(self, data: bytes) -> bool:
+        """Return whether the packed data has an integer that msgspec packs, but that is stored as text."""
+        return _UINT_64 in data and any(type(it) is int and it > INT_MAX for it in self.items)
+
+
+def pack_and_copy(value: Any) -> tuple[bytes, Any] | None:
+    """Return the packed stored form of a list or a dict, and a copy. None if a snapshot must do that."""
+    survey = Survey()
+    if not survey.take(value) or len(survey.containers) < CONTAINERS_MIN:
+        return None
+    for buffer in wire.buffers_for(len(survey.containers)):
+        try:
+            found = _pack_unchanged(value, survey, buffer)
+        except BufferError:
+            continue
+        except _UNPACKABLE:
+            return None
+        if found is None or survey.has_huge_integer(data := bytes(buffer)):
+            return None
+        tagged = _with_order_tags(data, Counter(found[0]))
+        return None if tagged is None else (tagged, found[1])
+    return None
+
+
+def _pack_unchanged(value: Any, survey: Survey, buffer: bytearray) -> tuple[list[Any], Any] | None:
+    """Pack a value into a buffer, and return the keys of each of its maps, and a copy.
+
+    Another thread may have changed the value since its survey. The first two steps find that, and end the others.
+    No thread can run between the steps, since none of them runs Python code. So each is a lazy iterator.
+    """
+    containers, items = survey.containers, survey.items
+    maps, layouts, copies = [it for it in containers if type(it) is dict], list[Any](), list[Any]()
+    count_now = map(sum, [map(len, containers)])
+    items_now = starmap(gc.get_referents, [containers])
+    steps: Any = (
+        partial(any, map(ne, count_now, [len(items)])),
+        partial(any, map(any, map(partial(map, is_not, items), items_now))),
+        partial(wire.pack_into, value, buffer),
+        partial(layouts.extend, map(tuple, maps)),
+        partial(copies.extend, map(msgspec.to_builtins, [value])),
+    )
+    with memoryview(buffer):
+        has_changed = any(map(call, steps))
+    return None if has_changed else (layouts, copies[0])
+
+
+def _with_order_tags(data: bytes, layouts: Counter[tuple[str, ...]]) -> bytes | None:
+    """Tag each packed map whose keys are not sorted. ``layouts`` counts the maps with each sequence of keys.
+
+    A map starts with its length and its first key. If those bytes occur as often as such maps, they are nothing else.
+    """
+    counts: dict[bytes, int] = {}
+    for keys, count in layouts.items():
+        if [*keys] != sorted(keys):
+            start = wire.map_head(len(keys)) + wire.pack(keys[0])
+            counts[start] = counts.get(start, 0) + count
+    if len(counts) > _LAYOUTS_MAX:
+        return None
+    for start, count in counts.items():
+        pieces = data.split(start)
+        may_overlap = start[0] in start[1:]
+        if may_overlap or len(pieces) != count + 1:
+            return None
+        data = (wire.ORDER_TAG + start).join(pieces)
+    return data
+
+
+def pack_call(activity: str, values: list[Any]) -> tuple[bytes, bool] | None:
+    """Return the fingerprint of a call, and whether its arguments share a part. None unless they are JSON data.
+
+    ``values`` has the positional arguments, and last a dict of the others.
+    """
+    survey = Survey()
+    # A fingerprint has 3 for 3.0.
+    if not survey.take(values) or any(map(float.is_integer, survey.floats)):
+        return None
+    containers = survey.containers
+    try:
+        data = wire.pack_within(
+            (activity, values[:-1], values[-1]), len(containers), is_sorted=True
+        )
+    except _UNPACKABLE:
+        return None
+    if data is None or survey.has_huge_integer(data):
+        return None
+    return data, len({*map(id, containers)}) < len(containers)

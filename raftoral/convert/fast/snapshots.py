@@ -1,0 +1,528 @@
+"""Take a value apart once, into containers that nothing else refers to.
+
+An activity returns an order of 50 items, and its workflow needs the order's bytes, a check of its type and a copy.
+The general path walks the order for each. Here one walk copies its lists, its dicts and the fields of its objects.
+Where something is not plain data, it puts the *form* that msgspec packs, and notes what belongs there in the copy.
+So the same containers are first packed, and then become the copy.
+
+msgspec can crash the process if a list shrinks while Python code runs inside it, such as a hook or a time zone's
+method. So it gets no hook, and only containers whose items have been checked.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from itertools import chain, repeat
+from math import isfinite
+from operator import itemgetter, setitem
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.caches import is_permanent
+from raftoral.codec import ITEMS_MAX
+from raftoral.convert import sizes
+from raftoral.convert.classes import cached, cached_by_type
+from raftoral.convert.exact import are_plain
+from raftoral.convert.fast import forms
+from raftoral.convert.fast.forms import COMPARED, COPIED, DEPTH_MAX, PLAIN, STORED, Declined
+from raftoral.convert.fast.records import Record, record_of
+from raftoral.convert.fast.shapes import (
+    ANY,
+    SCALARS,
+    UNTYPED,
+    Fields,
+    Shape,
+    enum_members,
+    field_shapes,
+    is_uuid,
+    shape_of,
+    tag_of,
+)
+from raftoral.convert.hints import UNRESOLVED
+from raftoral.convert.layouts import is_default
+from raftoral.values import INT_MAX, INT_MIN, wire
+from raftoral.values.tagged import IMPLIED
+from raftoral.values.wire import MARK
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    type Take = Callable[[Any, Any, Any, Snapshot, int], None]
+    """Takes a value, its container in the snapshot, its key there, the snapshot and the depth. It raises to decline."""
+
+_ONLY_STR: Final = frozenset({str})
+_MANY: Final = 8
+"""From this length on, a list of one class is faster to take by columns."""
+
+
+class Snapshot:
+    """The private form of some values, for one of the purposes in `forms`. Raises if they need the general path."""
+
+    __slots__ = (
+        "_is_measured",
+        "_values",
+        "copies",
+        "has_shared_parts",
+        "is_copyable",
+        "is_read_back",
+        "omissions",
+        "purpose",
+        "root",
+        "seen",
+    )
+
+    def __init__(self, values: Sequence[Any], purpose: int, kind: Any = UNRESOLVED) -> None:
+        """Each value must be of the type ``kind`` as it is. Without one, it is taken by its own classes."""
+        self.purpose, self._values, self._is_measured = purpose, values, False
+        self.has_shared_parts = False
+        """Whether the values refer to something mutable twice. `copy` separates it, as the stored form does."""
+        self.is_copyable = True
+        """Whether `copy` gives what `deepcopy` would, which then runs none of the application's code."""
+        self.is_read_back = True
+        """Whether `copy` gives what a replay reads from the stored form."""
+        self.seen: set[int] = set()
+        self.copies: list[tuple[Any, Any, Any]] = []
+        """A container, a key, and what replaces the form there."""
+        self.omissions: list[Callable[[], None]] = []
+        """Each removes fields that hold their defaults from a form."""
+        self.root = [*values]
+        table = _root_table(kind)
+        for at, each in enumerate(values):
+            if take := table.by_class.get(type(each), table.other):
+                take(each, self.root, at, self, 0)
+
+    def pack(self, form: Any) -> bytes:
+        """Pack a form that consists of the items of ``root``."""
+        is_sorted = self.purpose != STORED
+        if (data := wire.pack_within(form, len(self.seen), is_sorted=is_sorted)) is not None:
+            return data
+        self.measure()  # Its texts may be one huge object.
+        return (wire.pack_sorted if is_sorted else wire.pack)(form)
+
+    def copy(self) -> list[Any]:
+        """Return copies of the values. This gives the containers away, so call it last, and once."""
+        for container, key, copy in self.copies:
+            container[key] = copy
+        return self.root
+
+    def settle(self, container: Any, start: int) -> Any:
+        """Return a container's form, and turn the container into the copy. Its ``copies`` begin at ``start``."""
+        form = container.copy()
+        for own, key, copy in self.copies[start:]:
+            if own is container:
+                container[key] = copy
+        return form
+
+    def meet_again(self) -> None:
+        """Note a shared part. It is taken each time, so that a small object can be a huge value."""
+        self.has_shared_parts = True
+        self.measure()
+
+    def meet_all(self, values: list[Any]) -> bool:
+        """Note some mutable parts, if none of them is shared. Return whether that is so."""
+        addresses = {*map(id, values)}
+        if is_new := len(addresses) == len(values) and self.seen.isdisjoint(addresses):
+            self.seen |= addresses
+        return is_new
+
+    def measure(self) -> None:
+        """Raise if the values are far too large, or contain themselves."""
+        if not self._is_measured:
+            sizes.check_size([*self._values], with_hidden=self.purpose != COMPARED)
+            self._is_measured = True
+
+
+class _Table:
+    """The `Take` for each class at one place of a value; None for a class that needs nothing. Others get ``other``.
+
+    ``of_lists`` is the table of the items of a list at that place.
+    """
+
+    __slots__ = ("by_class", "integer", "number", "of_lists", "other", "shape", "text")
+
+    def __init__(self, shape: Shape) -> None:
+        self.shape = shape
+        self.text, self.integer, self.number = shape.text, shape.integer, shape.number
+        self.by_class: dict[type, Take | None] = {}
+        self.other = _by_own_class(self, shape) if shape.kind is Any else _general(shape)
+        inner = {
+            own: self if member is shape else _table_of(member)
+            for own, member in shape.members.items()
+            if isinstance(member, Shape)
+        }
+        self.of_lists = inner.get(list)
+        for own, member in shape.members.items():
+            self.by_class[own] = _take_member(own, inner.get(own, member), _general(shape))
+
+
+@cached_by_type
+def _root_table(kind: Any) -> _Table:
+    return _table_of(UNTYPED if kind is UNRESOLVED else shape_of(kind))
+
+
+def _table_of(shape: Shape) -> _Table:
+    return _shared_table(shape) if shape.kind is Any else _Table(shape)
+
+
+_shared_table: Final = cached(_Table)
+
+
+def _take_member(own: Any, member: Any, general: Take) -> Take | None:
+    if isinstance(member, Record):
+        return _take_typed_object(member)
+    if isinstance(member, Fields):
+        return _take_typed_dict(member, general)
+    if isinstance(member, _Table):
+        if own is dict:
+            return _take_map(_items_taker(member), general)
+        return _take_list(member) if own is list else _take_tuple(member)
+    if own in SCALARS and member is not None:
+        return _take_choice({it for it in member if own is not int or are_plain([it])}, general)
+    return None if own in SCALARS - {int, float} else _take_atom(own, member, general)
+
+
+def _by_own_class(table: _Table, shape: Shape) -> Take:
+    """Return the `Take` for the classes that a value without a declared type has, beyond those of its shape."""
+    general = _general(shape)
+
+    @cached
+    def choose(own: Any) -> Take:
+        if is_uuid(own) or (shape is UNTYPED and enum_members(own)):
+            return _take_atom(own, enum_members(own) or None, general)
+        if shape is UNTYPED and (record := record_of(own)):
+            return _take_object(record, _items_taker(table), general)
+        return general
+
+    def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
+        chosen = choose(own := type(value))
+        if is_lasting(own):
+            table.by_class[own] = chosen
+        chosen(value, parent, key, snapshot, depth)
+
+    is_lasting = cached(is_permanent)
+    return take
+
+
+# ------------------------------------------------------------------ atoms
+def _general(shape: Shape) -> Take:
+    """Return the `Take` that leaves a part to the general path."""
+
+    def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, _depth: int) -> None:
+        snapshot.measure()
+        snapshot.is_read_back = False
+        snapshot.is_copyable &= type(value) in forms.IMMUTABLE
+        snapshot.copies.append((parent, key, value))
+        if snapshot.purpose == STORED:
+            parent[key] = (
+                forms.stored(value) if shape is UNTYPED else forms.typed(value, shape.kind)
+            )
+        elif snapshot.purpose == COMPARED:
+            parent[key] = forms.compared_twice(value, snapshot.omissions)
+        elif snapshot.purpose >= PLAIN:
+            parent[key] = forms.plain(value)
+        elif not snapshot.is_copyable:
+            raise Declined
+
+    return take
+
+
+def _take_choice(allowed: set[Any], general: Take) -> Take:
+    def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
+        if value not in allowed:
+            general(value, parent, key, snapshot, depth)
+
+    return take
+
+
+def _take_atom(own: Any, members: list[Any] | None, general: Take) -> Take:
+    by_purpose, as_read = forms.of_atoms(own, members), forms.AS_READ.get(own)
+
+    def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
+        if (form := by_purpose[snapshot.purpose](value)) is None:
+            general(value, parent, key, snapshot, depth)
+        elif form is not value:
+            parent[key] = form
+            copy = as_read(value) if as_read and snapshot.purpose == STORED else value
+            snapshot.copies.append((parent, key, copy))
+
+    return take
+
+
+# ------------------------------------------------------------------ containers
+# A container is copied before it is checked, so a thread that changes it cannot make the bytes invalid. The loops
+# test the usual scalars themselves, because a call for each would double their cost. Python compares small
+# integers fastest.
+def _take_list(items: _Table) -> Take:
+    text, integer = items.text, items.integer
+    take_for, other = items.by_class.get, items.other
+
+    def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
+        if (address := id(value)) in snapshot.seen:
+            snapshot.meet_again()
+        snapshot.seen.add(address)
+        parent[key] = copy = [*value]
+        if depth >= DEPTH_MAX or (length := len(copy)) > ITEMS_MAX:
+            raise Declined
+        if length >= _MANY and _take_alike(copy, items, snapshot, depth + 1):
+            return
+        at = -1
+        for each in copy:
+            at += 1
+            kind = type(each)
+            if kind is text or (kind is integer and -1_000_000_000 < each < 1_000_000_000):
+                continue
+            if own := take_for(kind, other):
+                own(each, copy, at, snapshot, depth + 1)
+
+    return take
+
+
+def _take_tuple(items: _Table) -> Take:
+    take_list = _take_list(items)
+
+    def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
+        start = len(snapshot.copies)
+        if id(value) in snapshot.seen:  # Sharing it is harmless, except for its size.
+            snapshot.seen.remove(id(value))
+            if value:
+                snapshot.measure()
+        take_list(value, parent, key, snapshot, depth)
+        copy = parent[key]
+        form = snapshot.settle(copy, start)
+        parent[key] = forms.tagged(tag_of(tuple), form, snapshot.purpose)
+        snapshot.copies.append((parent, key, tuple(copy)))
+
+    return take
+
+
+def _items_taker(items: _Table) -> Callable[[Any, Snapshot, int], None]:
+    """Return a function that takes the items of a dict of the snapshot."""
+    text, integer, number = items.text, items.integer, items.number
+    take_for = items.by_class.get
+
+    def take_items(copy: Any, snapshot: Snapshot, depth: int) -> None:
+        for name, each in copy.items():
+            kind = type(each)
+            if kind is text or (kind is integer and -1_000_000_000 < each < 1_000_000_000):
+                continue
+            if kind is number and 0.0 < each % 1.0 < 1.0 and snapshot.purpose <= PLAIN:
+                continue
+            if own := take_for(kind, items.other):
+                own(each, copy, name, snapshot, depth)
+
+    return take_items
+
+
+def _take_typed_dict(fields: Fields, general: Take) -> Take:
+    tables, others = {key: _table_of(it) for key, it in fields.shapes.items()}, _table_of(ANY)
+
+    def take_items(copy: Any, snapshot: Snapshot, depth: int) -> None:
+        if not copy.keys() >= fields.required:
+            raise Declined
+        for name, each in copy.items():
+            table = tables.get(name, others)
+            if own := table.by_class.get(type(each), table.other):
+                own(each, copy, name, snapshot, depth)
+
+    return _take_map(take_items, general)
+
+
+def _take_map(take_items: Callable[[Any, Snapshot, int], None], general: Take) -> Take:
+    def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
+        copy = value.copy()
+        if not _ONLY_STR.issuperset(map(type, copy)):
+            general(value, parent, key, snapshot, depth)
+            return
+        if (address := id(value)) in snapshot.seen:
+            snapshot.meet_again()
+        snapshot.seen.add(address)
+        if depth >= DEPTH_MAX or len(copy) > ITEMS_MAX:
+            raise Declined
+        take_items(copy, snapshot, depth + 1)
+        if snapshot.purpose != STORED or [*copy] == sorted(copy):
+            parent[key] = copy
+        else:
+            parent[key] = MARK, "", copy
+            snapshot.copies.append((parent, key, copy))
+
+    return take
+
+
+# ------------------------------------------------------------------ objects
+@cached_by_type
+def _take_typed_object(record: Record) -> Take:
+    texts: list[str] = []
+    others: list[tuple[str, Any, Any, Any, Take]] = []
+    tables: dict[str, _Table] = {}
+
+    def prepare() -> None:  # On first use, because a class may contain itself.
+        nonlocal texts, others, tables
+        own = _field_tables(record)
+        texts = [key for key, it in own.items() if it.text]
+        others = [
+            (key, it.integer, it.number, it.by_class.get, it.other)
+            for key, it in own.items()
+            if not it.text
+        ]
+        tables = own
+
+    def take_fields(row: Any, snapshot: Snapshot, depth: int) -> None:
+        if not tables:
+            prepare()
+        for name in texts:
+            if type(each := row[name]) is not str:
+                table = tables[name]
+                if own := table.by_class.get(type(each), table.other):
+                    own(each, row, name, snapshot, depth)
+        for name, integer, number, take_for, other in others:
+            kind = type(each := row[name])
+            if kind is integer and -1_000_000_000 < each < 1_000_000_000:
+                continue
+            if kind is number and -1e308 < each < 1e308:
+                continue
+            if own := take_for(kind, other):
+                own(each, row, name, snapshot, depth)
+
+    return _take_object(record, take_fields, _general(Shape(record.kind, {})))
+
+
+@cached_by_type
+def _field_tables(record: Record) -> dict[str, _Table]:
+    shapes = field_shapes(record).items()
+    return {key: _field_table(shape, record.defaults.get(key, ...)) for key, shape in shapes}
+
+
+def _field_table(shape: Shape, default: Any) -> _Table:
+    """Return the table of a field. No library validates a default, so ``count: int = None`` is common."""
+    if type(default) in shape.members or not forms.is_own_form(default):
+        return _table_of(shape)
+    table = _Table(shape)
+
+    def take_default(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
+        snapshot.is_read_back = False  # A replay converts the 0 of `price: float = 0`.
+        if not is_default(value, default):
+            table.other(value, parent, key, snapshot, depth)
+
+    table.by_class[type(default)] = take_default
+    return table
+
+
+def _take_object(
+    record: Record, take_fields: Callable[[Any, Snapshot, int], None], general: Take
+) -> Take:
+    tag, keys, all_keys, is_model = record.tag, record.keys, record.key_set, record.is_model
+    build, has_dict = record.build, record.has_dict
+    is_bare = record.is_simple and not record.defaults
+
+    def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
+        row = value.__dict__.copy() if has_dict else record.slots_of(value)
+        given = value.__pydantic_fields_set__ if is_model else all_keys
+        is_whole = given == all_keys
+        is_unusual = is_model and (value.__pydantic_extra__ or not (is_whole or given < all_keys))
+        if is_unusual or [*row] != keys:
+            general(value, parent, key, snapshot, depth)
+            return
+        if (address := id(value)) in snapshot.seen:
+            snapshot.meet_again()
+        snapshot.seen.add(address)
+        if depth >= DEPTH_MAX:
+            raise Declined
+        if is_whole and is_bare and snapshot.purpose < PLAIN:
+            take_fields(row, snapshot, depth + 1)
+            parent[key] = (MARK, tag, row) if snapshot.purpose == STORED else row
+        else:
+            given, start = {*given}, len(snapshot.copies)
+            marks = record.marks(row, given) if snapshot.purpose != COPIED else b""
+            take_fields(row, snapshot, depth + 1)
+            parent[key] = _form_of_row(record, snapshot, row, marks, start)
+        snapshot.copies.append((parent, key, build(row, all_keys if is_whole else given)))
+
+    return take
+
+
+def _form_of_row(record: Record, snapshot: Snapshot, row: Any, marks: bytes, start: int) -> Any:
+    """Return the form of an object that has marks, slots, stored names, or hooks for its copy."""
+    snapshot.is_copyable &= record.has_default_copy
+    if snapshot.purpose == STORED and record.is_simple:
+        return (MARK, record.tag, row, marks) if marks else (MARK, record.tag, row)
+    form = row.copy() if record.has_dict else snapshot.settle(row, start)
+    names = record.layout.stored_keys
+    if record.is_renamed:
+        form = dict(zip(names, form.values(), strict=True))
+    if snapshot.purpose == STORED and marks:
+        return MARK, record.tag, form, marks
+    if implied := [name for name, mark in zip(names, marks, strict=False) if mark & IMPLIED]:
+        snapshot.omissions.append(lambda: forms.remove(form, implied))
+    return forms.tagged(record.tag, form, snapshot.purpose)
+
+
+# ------------------------------------------------------------------ many values of one class
+# A *column* has one field of all objects of a list. The loops over it run in C.
+def _take_alike(items: list[Any], table: _Table, snapshot: Snapshot, depth: int) -> bool:
+    """Take the items of a list at once, if they are scalars, or objects of one class. Return whether they were."""
+    kinds = {*map(type, items)}
+    if _are_final(items, kinds, table.shape, snapshot.purpose):
+        return True
+    if len(kinds) > 1 or snapshot.purpose >= PLAIN or depth >= DEPTH_MAX - 2:
+        return False
+    kind = kinds.pop()
+    record = record_of(kind) if table.shape is UNTYPED else table.shape.members.get(kind)
+    if not (isinstance(record, Record) and record.is_simple):
+        return False
+    if (taken := record.rows_of(items)) is None or not snapshot.meet_all(items):
+        return False
+    rows, fields_sets = taken
+    has_marks = record.defaults or sum(map(len, fields_sets)) < len(rows) * len(record.keys)
+    marks = [*map(record.marks, rows, fields_sets)] if has_marks else []
+    tables = dict.fromkeys(record.keys, table) if table.shape is UNTYPED else _field_tables(record)
+    for name, own in tables.items():
+        _take_column(rows, name, own, snapshot, depth + 1)
+    if marks:
+        items[:] = map(partial(_form_of_row, record, snapshot), rows, marks, repeat(0))
+    elif snapshot.purpose == STORED:
+        items[:] = zip(repeat(MARK), repeat(record.tag), rows)
+    else:
+        items[:] = rows
+    snapshot.copies.append((items, slice(None), record.build_all(rows, fields_sets)))
+    return True
+
+
+def _take_column(rows: list[Any], name: str, table: _Table, snapshot: Snapshot, depth: int) -> None:
+    column = [*map(itemgetter(name), rows)]
+    kinds = {*map(type, column)}
+    if _are_final(column, kinds, table.shape, snapshot.purpose):
+        return
+    if kinds == {list} and table.of_lists is not None and snapshot.meet_all(column):
+        lists = [*map(list.copy, column)]
+        deque(map(setitem, rows, repeat(name), lists), 0)
+        _take_lists(lists, table.of_lists, snapshot, depth + 1)
+        return
+    take_for, other = table.by_class.get, table.other
+    for row, each in zip(rows, column, strict=True):
+        if take := take_for(type(each), other):
+            take(each, row, name, snapshot, depth)
+
+
+def _take_lists(lists: list[list[Any]], table: _Table, snapshot: Snapshot, depth: int) -> None:
+    """Take the items of some lists of the snapshot."""
+    if max(map(len, lists)) > ITEMS_MAX:
+        raise Declined
+    if table.shape.plain.issuperset(map(type, chain.from_iterable(lists))):
+        return
+    take_for, other = table.by_class.get, table.other
+    for items in lists:
+        if len(items) < _MANY or not _take_alike(items, table, snapshot, depth):
+            for at, each in enumerate(items):
+                if take := take_for(type(each), other):
+                    take(each, items, at, snapshot, depth)
+
+
+def _are_final(values: list[Any], kinds: set[type], shape: Shape, purpose: int) -> bool:
+    """Return whether values, which have the classes ``kinds``, are their own forms and their own copies."""
+    if kinds <= shape.plain:
+        return True
+    if kinds == {shape.integer}:
+        return bool(min(values) >= INT_MIN and max(values) <= INT_MAX)
+    if kinds != {shape.number} or purpose == forms.WITHOUT_FLOATS or not isfinite(sum(values)):
+        return False
+    return purpose != COMPARED or not any(map(float.is_integer, values))
