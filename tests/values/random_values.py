@@ -143,6 +143,8 @@ class Row(BaseModel):
     tags: list[str]
     at: datetime | None
     rest: Any
+    kind: Literal["a", "b"]
+    parts: list[Said | Called | int]
 
 
 @dataclass
@@ -228,6 +230,8 @@ class RandomValues(Random):
             tags=pick([], [pick("x")], ["x", pick("y")]),
             at=pick(None, NOW, TIMES[-1], awkward=TIMES),
             rest=pick(None, self.data(1)),
+            kind=pick("a", "b"),
+            parts=[pick(Said(at=NOW), Called(kind="called", arguments={}), 1) for _ in range(3)],
         )
 
     def lists(self, rounds):

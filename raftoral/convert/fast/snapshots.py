@@ -11,7 +11,7 @@ method. So it gets no hook, and only containers whose items have been checked.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from functools import partial
 from itertools import chain, repeat
 from math import isfinite
@@ -509,18 +509,35 @@ def _take_lists(lists: list[list[Any]], table: _Table, snapshot: Snapshot, depth
         raise Declined
     if table.shape.plain.issuperset(map(type, chain.from_iterable(lists))):
         return
-    take_for, other = table.by_class.get, table.other
+    places: dict[type, list[tuple[list[Any], int, Any]]] = defaultdict(list)
     for items in lists:
         if len(items) < _MANY or not _take_alike(items, table, snapshot, depth):
             for at, each in enumerate(items):
-                if take := take_for(type(each), other):
-                    take(each, items, at, snapshot, depth)
+                places[type(each)].append((items, at, each))
+    for kind, own in places.items():
+        take = table.by_class.get(kind, table.other)
+        if take and (len(own) < _MANY or not _take_scattered(own, table, snapshot, depth)):
+            for items, at, each in own:
+                take(each, items, at, snapshot, depth)
+
+
+def _take_scattered(places: list[Any], table: _Table, snapshot: Snapshot, depth: int) -> bool:
+    """Like `_take_alike`, for values of one class from several lists, each after its list and its index there."""
+    lists, indexes, values = zip(*places, strict=True)
+    if not _take_alike(items := [*values], table, snapshot, depth):
+        return False
+    if snapshot.copies and snapshot.copies[-1][0] is items:
+        deque(map(setitem, lists, indexes, items), 0)
+        snapshot.copies += zip(lists, indexes, snapshot.copies.pop()[2], strict=True)
+    return True
 
 
 def _are_final(values: list[Any], kinds: set[type], shape: Shape, purpose: int) -> bool:
     """Return whether values, which have the classes ``kinds``, are their own forms and their own copies."""
     if kinds <= shape.plain:
         return True
+    if kinds == {str}:
+        return {*values}.issubset(shape.members.get(str) or ())  # The constants of a `Literal`.
     if kinds == {shape.integer}:
         return bool(min(values) >= INT_MIN and max(values) <= INT_MAX)
     if kinds != {shape.number} or purpose == forms.WITHOUT_FLOATS or not isfinite(sum(values)):
