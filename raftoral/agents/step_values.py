@@ -7,10 +7,10 @@ arguments travel in their stored form, from which objects are rebuilt without th
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
-import msgspec
 import pydantic_core
 
 from raftoral.codec import pack_value, unpack_trusted
@@ -98,6 +98,5 @@ def _known_to_pydantic(value: Any) -> Any:
     """Return data for a value of a class that Pydantic does not know. Models in it keep their serializers."""
     layout = layout_of(type(value))
     if layout is None:
-        return msgspec.json.decode(to_json(EXACT_VALUES.encode(value)))
-    fields = {each.key: getattr(value, each.attribute, msgspec.UNSET) for each in layout.fields}
-    return layout.constants | {key: it for key, it in fields.items() if it is not msgspec.UNSET}
+        return json.loads(to_json(EXACT_VALUES.encode(value)))
+    return layout.constants | layout.values_of(value)
