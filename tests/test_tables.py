@@ -14,7 +14,8 @@ _DOTTED = re.compile(r"`(?:raftoral\.)?([a-z_]+(?:\.[A-Za-z_]+)+)`")
 _INTERNALS = re.compile(
     r"^\s*(import|from) (dis|opcode)\b|\.(co_code|co_exceptiontable|f_lasti|__basicsize__)\b"
     r"|\bgc\.get_refer|\bsys\.getrefcount|\bpythonapi\b|\bimportlib\._|\batexit\._|\bthreading(\.|, \")_"
-    r"|\bgc\.callbacks|\basyncio\._set|\bsys\.monitoring|\bstream\._file\b|getattr\(origin, \"_[a-z]",
+    r"|\bgc\.callbacks|\basyncio\._set|\bsys\.monitoring|\bstream\._file\b|getattr\(origin, \"_[a-z]"
+    r"|\bgetclosurevars\(kind",
     re.MULTILINE,
 )
 
