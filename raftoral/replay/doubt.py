@@ -122,12 +122,12 @@ class Doubt(NamedTuple):
 _WORK: Final = (Compute, CallWorkflow, StartWorkflow, Ask, Group, ContinueAsNew)
 
 
-def relies_on(effect: object, doubts: Iterable[Doubt], *, is_cleanup: bool) -> Doubt | None:
-    """Return the first of a branch's doubts that must end before it takes this effect, if any."""
+def relies_on(effect: object, doubts: Iterable[Doubt], *, is_cleanup: bool) -> list[Doubt]:
+    """Return those of a branch's doubts that must end before it takes this effect."""
     if isinstance(effect, Compensate):
         # A step with a compensation is undone too if it has worked, so the others may go ahead.
-        return next((each for each in doubts if not each.has_compensation), None)
-    return next(iter(doubts), None) if isinstance(effect, _WORK) and not is_cleanup else None
+        return [each for each in doubts if not each.has_compensation]
+    return [*doubts] if isinstance(effect, _WORK) and not is_cleanup else []
 
 
 # ------------------------------------------------------------------ terminating

@@ -19,6 +19,18 @@ def lacks_mock(wait: ComputeWait) -> bool:
     return as_error(wait.failure).name == "UnknownActivity"
 
 
+def explain_first_hold(world: World) -> str:
+    """Say which run waits for a verdict, and why; empty if none does."""
+    if held := world.held_step():
+        return f"in run {held[0]}, {explain_hold_in(world, *held)}"
+    if awaited := world.awaited_verdict():
+        return (
+            f"in run {awaited[0]}, step `{awaited[1]}` may have done its work although it was cancelled, so what "
+            "follows waits for a verdict. If that work may be lost, make the step `best_effort`"
+        )
+    return ""
+
+
 def explain_hold_in(world: World, run_id: str, wait: ComputeWait) -> str:
     """Return `explain_hold` of a step in a world."""
     if lacks_mock(wait):

@@ -9,7 +9,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import UsageError
-from raftoral.replay.history import AttemptFailed, ChildRequested
+from raftoral.replay.history import (
+    ActivityEnded,
+    AttemptFailed,
+    BranchesClosed,
+    ChildRequested,
+    RunEnded,
+)
 
 if TYPE_CHECKING:
     from raftoral.replay.effects import Span
@@ -49,16 +55,17 @@ class Operator:
         """Note a child, or schedule the verdicts that have waited for a hold."""
         if isinstance(event, ChildRequested):
             self._prefixes[event.id] = f"{self._prefixes.get(run_id, '')}{event.path}/"
-        elif isinstance(event, AttemptFailed) and event.held and self._waiting:
+        elif self._waiting and _may_start_a_wait(event):
             self._world.at("0s", self._give_waiting)
 
     def held(self) -> dict[str, tuple[str, str]]:
         """Return the run id and the path of each open step that is held, by its name in the test, sorted."""
+        awaited = self._world.awaited_verdict()
         steps = {
             prefix + hold.path: (run_id, hold.path)
             for run_id, prefix in self._prefixes.items()
             for hold in self._world.holds(run_id)
-            if not hold.ended
+            if not hold.ended or (run_id, hold.path) == awaited
         }
         return dict(sorted(steps.items()))
 
@@ -80,3 +87,9 @@ class Operator:
             f"the held steps are: {', '.join(self.held()) or 'none'}"
             for each in self._waiting
         ]
+
+
+def _may_start_a_wait(event: Event) -> bool:
+    """Return whether a run may now need a verdict: on a held step, or on one in doubt before a fallback."""
+    is_held = isinstance(event, AttemptFailed) and bool(event.held)
+    return is_held or isinstance(event, ActivityEnded | BranchesClosed | RunEnded)

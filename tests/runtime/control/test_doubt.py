@@ -8,8 +8,10 @@ import pytest
 from raftoral import (
     CallWorkflow,
     Compute,
+    ForEach,
     Parallel,
     Registry,
+    RunHeld,
     Saga,
     Sleep,
     WorkflowFailed,
@@ -18,8 +20,18 @@ from raftoral import (
 )
 from raftoral.replay.history import ActivityEnded
 from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
-from raftoral.testing import InTurn, Takes, World
-from tests.runtime.control.hold_flows import CALLS, DONE, Receipt, keyed, reset, revert, step, work
+from raftoral.testing import InTurn, Resolve, Takes, World, run
+from tests.runtime.control.hold_flows import (
+    CALLS,
+    DONE,
+    Declined,
+    Receipt,
+    keyed,
+    reset,
+    revert,
+    step,
+    work,
+)
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import in_virtual_time
 
@@ -41,7 +53,8 @@ def shipment(how: str):
 
 def _ship(how):
     if "child" not in how:
-        return step(f"{how} best" if "ship" in OPTIONAL else how, "ship")
+        is_optional = "ship" in OPTIONAL  # raftoral: allow RPY16 because it stands for a release
+        return step(f"{how} best" if is_optional else how, "ship")
     call = CallWorkflow("ship", shipment, how.replace("best", ""))
     return call.best_effort() if "best" in how else call
 
@@ -74,6 +87,41 @@ def billing(how: str):
         yield from step("", "close")
 
 
+def _locked_order():
+    yield from step("undo", "pay")
+    try:
+        yield from _ship("")
+    finally:
+        yield from step("", "unlock")
+
+
+def _mailed_order():
+    yield from _order("")
+    yield from step("best", "mail")
+
+
+@durable
+def shaped(shape: str):
+    """Pay and ship, followed by clean-up or by a mail, or beside a check."""
+    if shape != "beside":
+        yield from Saga(_locked_order() if shape == "locked" else _mailed_order())
+        return
+    try:
+        yield from Parallel("both", a=Saga(_order("")), b=_check())
+    except WorkflowFailed:
+        yield from step("", "invoice")
+
+
+@durable
+def batch():
+    """Ship in three children, and send an invoice if the check beside them fails."""
+    children = ForEach("each", range(3), lambda _: _ship("child"))
+    try:
+        yield from Parallel("both", a=children, b=_check())
+    except WorkflowFailed:
+        yield from step("", "invoice")
+
+
 @durable
 def undeclared():
     """Charge."""
@@ -81,7 +129,7 @@ def undeclared():
 
 
 REGISTRY = Registry(
-    workflows=[order, shipment, billing, undeclared],
+    workflows=[order, shipment, billing, shaped, batch, undeclared],
     activities=[work, keyed, revert, charge],
     lint=False,
 )
@@ -208,6 +256,62 @@ async def test_a_saga_that_could_not_be_undone_is_listed():
     assert [(each.path, each.in_doubt) for each in view.holds] == [("ship", False)]
 
 
+@pytest.mark.parametrize(
+    ("shape", "status", "calls", "listed"),
+    [
+        ("locked", "completed", ["pay", "ship", "unlock"], []),
+        ("mailed", "cancelled", ["pay", "ship", "revert pay"], ["ship"]),
+    ],
+)
+@in_virtual_time
+async def test_only_clean_up_may_follow_the_last_step(shape, status, calls, listed):
+    """Any other effect takes the cancellation, and the shipment is then listed."""
+    async with started(shaped, shape, ship="slow") as node:
+        await node.cancel("r")
+        view = await node.reaches("r", status, 40)
+    assert (CALLS, [each.path for each in view.holds]) == (calls, listed)
+
+
+@in_virtual_time
+async def test_a_release_may_add_best_effort_to_a_step_that_has_completed_a_saga():
+    """The history still replays, and the invoice no longer matters to the saga."""
+    disk = MemoryDisk()
+    faults = {"ship": "slow", "check": "declined"}
+    async with started(shaped, "beside", store=MemoryNodeStore(disk), **faults) as node:
+        assert await after(node, 60) == ("running", ["both/a/ship"])
+    OPTIONAL.add("ship")
+    async with virtual_node(REGISTRY, store=MemoryNodeStore(disk)) as node:
+        assert sorted(CALLS) == ["check", "pay", "ship"]
+        await node.resolve("r", "both/a/ship", "done")
+        assert await after(node, 1) == ("completed", [])
+    assert CALLS[3:] == ["invoice"]
+
+
+@in_virtual_time
+async def test_a_child_in_rwf_is_awaited_too():
+    """Its stored program does not say whether the call was ``best_effort``."""
+    source = """
+        activity work(what: string) -> json timeout 1h
+        workflow parcel version 1 () {
+          compute work("ship")
+        }
+        workflow sale version 1 () {
+          saga {
+            compute work("pay") compensate work("refund")
+            call parcel()
+          }
+        }
+    """
+    reset(ship="slow")
+    async with virtual_node(REGISTRY) as node:
+        await node.deploy(source)
+        await node.start("sale", id="r")
+        await asyncio.sleep(2)
+        await node.cancel("r")
+        await node.reaches("r", "completed", 40)
+    assert CALLS == ["pay", "ship"]
+
+
 def test_the_test_world_agrees():
     """A mock that takes time is not interrupted inside the saga."""
     receipts = InTurn(Receipt("pay"), Takes("12s", Receipt("ship")))
@@ -216,7 +320,8 @@ def test_the_test_world_agrees():
         world.at("2s", lambda: world.cancel("run"))
         world.run()
         ends = [(each.path, each.ok) for each in world.events() if isinstance(each, ActivityEnded)]
-        assert (world.status("run"), ends) == ("cancelled", [("pay", True), ("ship", True)])
+        assert ends == [("pay", True), ("ship", True)]
+        assert [each.path for each in world.holds()] == ["ship"]
 
 
 # ------------------------------------------------------------------ falling back
@@ -232,6 +337,28 @@ async def test_a_fallback_waits_for_the_verdict_on_a_cancelled_sibling(fault):
         await node.resolve("r", "both/a/ship", "fail")
         await node.reaches("r", "completed")
     assert CALLS == ["ship", "check", "invoice", "close"]
+
+
+def test_a_test_fails_at_that_wait_unless_it_gives_the_verdict():
+    """So it does at a held step."""
+    mocks = {
+        work: lambda what: {"ship": TimeoutError(), "check": Declined()}.get(what, Receipt(what))
+    }
+    with pytest.raises(RunHeld, match="`both/a/ship` may have done its work"):
+        run(billing, "beside", mocks=mocks)
+    verdicts = [Resolve("both/a/ship", "fail")]
+    assert run(billing, "beside", mocks=mocks, verdicts=verdicts).status == "completed"
+
+
+@in_virtual_time
+async def test_all_the_children_that_a_fallback_waits_for_are_listed_at_once():
+    """So one bulk verdict frees the run."""
+    async with started(batch, ship="lost", check="declined") as node:
+        _, steps = await after(node, 10)
+        assert len(steps) == 3
+        for each in steps:
+            await node.resolve("r", each, "fail")
+        assert await after(node, 1) == ("completed", [])
 
 
 @in_virtual_time

@@ -163,7 +163,7 @@ def test_a_limit_that_ended_a_polling_loop_starts_again(waits_in):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("how", "last"), [("call", "undone"), ("call", "plain"), ("call", "branch"), ("race", "undone")]
+    ("how", "last"), [("call", "undone"), ("call", "branch"), ("race", "undone")]
 )
 def test_a_child_that_nobody_awaits_compensates_its_last_step(how, last):
     """So the parent cannot be retried."""
@@ -176,7 +176,7 @@ def test_a_child_that_nobody_awaits_compensates_its_last_step(how, last):
             if how == "call":
                 await node.cancel("r")
             await node.reaches(child.id, "cancelled")
-            assert LEDGER[2:] == ["-disk1"] * (last != "plain") + ["-vm1"]
+            assert LEDGER[2:] == ["-disk1", "-vm1"]
             if how == "call":
                 with pytest.raises(UsageError, match="never goes back past work"):
                     await node.retry("r")
@@ -185,13 +185,13 @@ def test_a_child_that_nobody_awaits_compensates_its_last_step(how, last):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("how", "cancelled"), [("call", "r/0/c"), ("start", "r")])
-def test_other_cancelled_children_complete_with_their_last_step(how, cancelled):
+@pytest.mark.parametrize(("how", "cancelled"), [("call", "r"), ("call", "r/0/c"), ("start", "r")])
+def test_a_cancelled_child_completes_with_a_last_step_that_it_cannot_undo(how, cancelled):
     """The parent still receives the result, or has never waited for it."""
 
     async def main():
         async with started() as node:
-            await node.start(owner, how, "undone", id="r")
+            await node.start(owner, how, "plain", id="r")
             await asyncio.sleep(1)
             await node.cancel(cancelled)
             await node.reaches("r/0/c", "completed")

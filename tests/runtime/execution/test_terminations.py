@@ -106,6 +106,6 @@ async def test_a_run_that_changes_before_its_replay_is_barred(change, when, monk
             if each.results.info.terminated
         ]
         assert found == ([] if is_lost else [("open", keys)])
-        assert ("may not have barred" in caplog.text) == is_lost
+        assert ("may not have listed or barred" in caplog.text) == is_lost
         waiting = other.executor._terminations
         assert (waiting._jobs, waiting._copied_bytes) == ({}, 0)
