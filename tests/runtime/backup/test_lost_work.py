@@ -26,7 +26,7 @@ DECLINED = set()
 NOTED = {}
 
 
-@activity("check", raises="Declined")
+@activity("check", raises="Declined", idempotent=True)
 async def check(order: str) -> None:
     """Fail for a declined order."""
     if order in DECLINED:
@@ -50,7 +50,7 @@ def till():
         yield from Compute("pay", pay, order).at_most_once()
 
 
-@activity("note")
+@activity("note", idempotent=True)
 async def note(order: str) -> None:
     """Record an order once for each key."""
     NOTED.setdefault(current_attempt().idempotency_key, order)

@@ -104,6 +104,8 @@ def test_an_overdue_limit_starts_no_fallback(tmp_path, monkeypatch):
         with as_operator(node):
             node.complete_callback(TOKENS[0], "done")
         node.reopen()
+        until(lambda: node.show("plain").park_code == "restored_repeat")
+        node.resume("plain")
         until(lambda: node.show("plain").holds)
         assert [each.in_doubt for each in node.show("plain").holds] == [True]
         until(lambda: all(node.show(run).park_code == "restored_timer" for run in runs[3:5]))

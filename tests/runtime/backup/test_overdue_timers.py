@@ -38,7 +38,7 @@ SECONDS = 3600
 DONE = {}
 
 
-@activity("note")
+@activity("note", idempotent=True)
 def note(run: str, what: str) -> None:
     """Record what a run has done."""
     DONE.setdefault(run, []).append(what)

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.processes
 DONE: list[str] = []
 
 
-@activity("shop.note", queue=Queue("notes", concurrency=9))
+@activity("shop.note", queue=Queue("notes", concurrency=9), idempotent=True)
 async def note(what: str) -> None:
     """Leave a trace."""
     DONE.append(what)
@@ -35,7 +35,7 @@ async def note(what: str) -> None:
 
 @durable
 def payment() -> Flow[None]:
-    """Take an ordinary step, and then one that must not be repeated."""
+    """Take an idempotent step, and then one that must not be repeated."""
     yield from Compute("check", note, "check")
     yield from Compute("pay", note, "pay").at_most_once()
 
@@ -72,7 +72,7 @@ async def parked(node: Node):
 @pytest.mark.long
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_after_a_restore_a_child_parks_before_its_payment(tmp_path, encrypted: bool) -> None:
-    """Ordinary steps are repeated; a pause and its resume confirm nothing; new runs are not marked."""
+    """Idempotent steps are repeated; a pause and its resume confirm nothing; new runs are not marked."""
     DONE.clear()
     create_ring(tmp_path / "keys")
     options = {"encryption": tmp_path / "keys" if encrypted else None}

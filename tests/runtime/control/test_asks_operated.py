@@ -171,7 +171,10 @@ def test_a_wait_continues_after_a_restore_and_a_recovery(tmp_path):
     async def after(folder):
         async with node_in(folder) as node:
             await node.signal("d", "end", folder)
-            assert f"{folder}1" in (await node.wait("r", 30)).result
+            while not (view := await node.wait("r", 0.1)).ended:
+                for each in await node.list(status="parked"):
+                    await node.resume(each.id)
+            assert f"{folder}1" in view.result
 
     (tmp_path / "backup").write_bytes(asyncio.run(before()))
     restore_open(tmp_path / "backup", tmp_path / "new")

@@ -22,6 +22,8 @@ from raftoral import (
 from raftoral.formats import FEATURES, NEWEST
 from raftoral.ids import RunId
 from raftoral.machines import commands
+from raftoral.replay.rules import RELEASE_2_0
+from raftoral.runtime.control.starts import Starts
 from raftoral.testing import World
 from tests.runtime.control.asks import virtual
 from tests.runtime.control.hold_flows import CALLS, DONE, FAULTS, keyed, reset, state, step, work
@@ -208,8 +210,10 @@ async def test_a_verdict_that_cannot_help_is_not_advised(obstacle, monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize("is_late", [False, True])
 @virtual
-async def test_a_verdict_covers_no_later_generation(is_late):
-    """It is given before the run continues as new, or afterwards."""
+async def test_a_verdict_covers_no_later_generation(is_late, monkeypatch):
+    """It is given before the run continues as new, or in a run of 2.0 afterwards."""
+    if is_late:
+        monkeypatch.setattr(Starts, "rules", lambda _: RELEASE_2_0)
     reset(card="lost", check="declined")
     async with virtual_node(REGISTRY, dev=True) as node:
         await node.start(twice, True, id="r")

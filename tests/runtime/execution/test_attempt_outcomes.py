@@ -159,7 +159,11 @@ def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expecte
                 assert undone.count(run_id) == (end.ok or outcome in ("done", "unknown"))
 
     assert stage.run(story()) == []
-    assert seen == dict(zip(ids, 2 * expected.split(), strict=True))
+    # A cancellation interrupts a task, and waits for a thread.
+    in_threads = (
+        "done done done" if (script, limit, actions) == ("hang", "", "cancel") else expected
+    )
+    assert seen == dict(zip(ids, f"{expected} {in_threads}".split(), strict=True))
     is_cut_off = actions.startswith("pause crash")
     in_doubt = [each for each in ids if each.endswith("saga") and seen[each] == "unknown"]
     assert asked == ([] if is_cut_off else in_doubt)

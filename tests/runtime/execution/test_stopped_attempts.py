@@ -124,11 +124,11 @@ def test_a_cancellation_drops_a_step_with_a_compensation_that_has_not_started(tm
 def test_a_cancelled_step_is_unknown_only_if_it_had_its_worker_or_thread(
     tmp_path, monkeypatch, pool
 ):
-    """Neither step has a compensation."""
+    """Both are ``best_effort``, so the cancellation does not wait for the thread."""
     monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 0.05)
 
     async def story():
-        async with waiting_step(tmp_path, pool) as made:
+        async with waiting_step(tmp_path, pool, lambda step: step.best_effort()) as made:
             for run_id, outcome in ("r", "not_started"), ("0", "unknown"):
                 made.do(Cancel(run_id, ""))
                 await made.ended(run_id)

@@ -25,7 +25,7 @@ from raftoral.replay.effects import (
     durable,
 )
 from raftoral.replay.effects.repetition import Repetition
-from raftoral.replay.errors.failures import MISSING_REPETITION
+from raftoral.replay.errors.failures import HAS_READ_KEY, MISSING_REPETITION
 from raftoral.replay.history import ActivityEnded, RunEnded
 from raftoral.runtime.execution.activities.process_main import encode_frame
 from tests.runtime.execution.computing import (
@@ -158,6 +158,7 @@ def test_a_process_that_dies_fails_its_attempt_alone() -> None:
         {
             "last_heartbeat": {"page": 7},
             "outcome": "unknown",
+            HAS_READ_KEY: False,
             MISSING_REPETITION: Repetition.ALWAYS,
         },
     ]
