@@ -58,7 +58,7 @@ def _read(function: Callable[..., Any], stored: Any, name: str) -> Any:
     for form in (data, given):
         with suppress(InvalidInput):
             value = read_argument(function, form, name)
-            if _agree(given, from_json(to_json(_without_classes(EXACT_VALUES.encode(value))))):
+            if agree(given, from_json(to_json(_without_classes(EXACT_VALUES.encode(value))))):
                 return value
     raise InvalidInput(
         f"{refusal}. The function of a step gets what its tool got, so declare the tool's type for `{name}`"
@@ -80,12 +80,12 @@ def _without_classes(stored: Any) -> Any:
     return parts
 
 
-def _agree(given: Any, converted: Any) -> bool:
+def agree(given: Any, converted: Any) -> bool:
     """Return whether two JSON values are equal, apart from the fields that only one of them has."""
     if isinstance(given, dict) and isinstance(converted, dict):
-        return all(_agree(given[key], converted[key]) for key in given.keys() & converted.keys())
+        return all(agree(given[key], converted[key]) for key in given.keys() & converted.keys())
     if isinstance(given, list) and isinstance(converted, list):
-        return len(given) == len(converted) and all(map(_agree, given, converted))
+        return len(given) == len(converted) and all(map(agree, given, converted))
     return bool(given == converted)
 
 

@@ -13,12 +13,21 @@ from zoneinfo import ZoneInfo
 import attrs
 import msgspec
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, SecretStr, field_serializer, field_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    Field,
+    PlainSerializer,
+    PrivateAttr,
+    SecretStr,
+    field_serializer,
+    field_validator,
+)
 from pydantic_ai import CallDeferred, Tool
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
-from raftoral import Sleep, UsageError
+from raftoral import Decision, Sleep, UsageError
 from raftoral.agents import RunAgent
 from raftoral.agents.encoding import decode_output, encode_output
 from raftoral.agents.step_values import result_text
@@ -164,13 +173,174 @@ def test_a_step_does_not_start_with_another_value(kind, given, step_kind, messag
     assert "hunter2" not in str(refusal.value)
 
 
-def test_a_run_of_2_0_records_and_reads_json(monkeypatch):
-    """A node of that release may take it over, and its past steps have had those values."""
+class Euros(BaseModel):
+    """Only its validator changes it."""
+
+    cents: Annotated[int, AfterValidator(lambda euros: euros * 100)]
+
+
+class Reversible(Euros):
+    """Its serializer undoes its validator."""
+
+    @field_serializer("cents")
+    def as_euros(self, cents: int) -> int:
+        """Return what the validator takes."""
+        return cents // 100
+
+
+class Masked(BaseModel):
+    """Only its serializer changes it."""
+
+    iban: Annotated[str, PlainSerializer(lambda iban: iban[-4:])]
+
+
+class Routed(BaseModel):
+    """JSON lacks its field."""
+
+    route: str = Field("slow", exclude=True)
+
+
+class Invoice(BaseModel):
+    """It survives JSON."""
+
+    payee: Annotated[str, AfterValidator(str.upper)] = Field(alias="to")
+    amount: Decimal = Decimal("1.10")
+    due: datetime = datetime(2027, 1, 2, tzinfo=PARIS)
+    colours: frozenset[Colour] = frozenset(Colour)
+    _nonce: UUID = PrivateAttr(default_factory=uuid4)
+
+
+@pytest.fixture
+def rules_of_2_0(monkeypatch):
+    """Start runs as before the upgrade is finished."""
     monkeypatch.setattr(world_module, "CURRENT", RELEASE_2_0)
-    world, _, got = paying(Order, {"value": GIVEN})
-    assert (got.cents, got.iban, got.route) == (50_000, "****3000", "slow")
-    (wait,) = (each.value for each in world.events() if is_wait(getattr(each, "value", None)))
-    assert {type(part) for each in wait[2]["questions"].values() for part in each} == {str}
+
+
+@pytest.mark.usefixtures("rules_of_2_0")
+@pytest.mark.parametrize("approved", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "given"),
+    [
+        (Order, GIVEN),
+        (dict[str, tuple[Euros, ...]], {"a": [GIVEN]}),
+        (list[Masked], [{"iban": "DE893000"}]),
+        (list[Routed], [GIVEN]),
+        (Login | None, {"password": "hunter2"}),
+        (SecretStr, "hunter2"),
+    ],
+)
+def test_a_run_of_2_0_parks_if_json_changes_a_value(kind, given, approved):
+    """Before the step starts."""
+    with pytest.raises(UsageError, match="would get other values than the tool"):
+        paying(kind, {"value": given}, approved=approved)
+
+
+@pytest.mark.usefixtures("rules_of_2_0")
+def test_a_run_of_2_0_parks_if_only_the_function_changes_what_was_approved():
+    """The tool's class has no validator."""
+    with pytest.raises(UsageError, match="would get other values than the tool"):
+        paying(list[Payment], {"value": [GIVEN]}, step_kind=list[Euros], approved=True)
+
+
+@pytest.mark.usefixtures("rules_of_2_0")
+@pytest.mark.parametrize(
+    ("kind", "given", "step_kind", "approved", "expected"),
+    [
+        (Reversible | None, GIVEN, ..., True, Reversible(cents=5)),
+        (Routed | None, {}, ..., False, Routed()),
+        (Euros | None, GIVEN, Payment, True, Payment(500)),
+        (Euros | None, GIVEN, None, True, {"cents": 500}),
+        (Decimal, "1.10", str, False, "1.10"),
+        (datetime, "2027-01-02T00:00:00Z", None, True, "2027-01-02T00:00:00Z"),
+    ],
+)
+def test_a_run_of_2_0_passes_json_that_keeps_the_data(kind, given, step_kind, approved, expected):
+    """A node of that release may take it over, so its questions have only text."""
+    world, _, got = paying(kind, {"value": given}, step_kind=step_kind, approved=approved)
+    assert (world.result(), got) == ("ok", expected)
+    waits = [each.value for each in world.events() if is_wait(getattr(each, "value", None))]
+    questions = [each for wait in waits for each in wait[2]["questions"].values()]
+    assert {tuple(map(type, each)) for each in questions} == {(str,) * 5}
+
+
+@pytest.mark.usefixtures("rules_of_2_0")
+@pytest.mark.parametrize("approved", [False, True])
+def test_a_run_of_2_0_continues_with_a_model_that_survives_json(approved):
+    """An alias, a private attribute and a validator that is idempotent change nothing."""
+    _, seen, got = paying(Invoice | None, {"value": {"to": "ann"}}, approved=approved)
+    assert dict(got) == dict(seen)
+
+
+def test_a_new_run_does_not_try_json(monkeypatch):
+    """That would run the validators in the workflow."""
+    tried = []
+    monkeypatch.setattr("raftoral.agents.running.effect_of_reading", lambda *it: tried.append(it))
+    assert (paying(Order, {"value": GIVEN}, approved=True)[2].cents, tried) == (500, [])
+
+
+def ordering(desk, kind, step_kind, paid):
+    """Give a desk a tool that needs approval, as a release would, and return the function of its step."""
+
+    async def pay(order) -> str:
+        raise CallDeferred
+
+    def step(order):
+        paid.append(order.cents)
+        yield from Sleep("1s")
+
+    def respond(messages, _info):
+        call = ToolCallPart("pay", {"order": GIVEN}, "c")
+        return ModelResponse([TextPart("ok") if messages[1:] else call])
+
+    pay.__annotations__, step.__annotations__ = {"order": kind | None}, {"order": step_kind}
+    desk.model, desk.tools = FunctionModel(respond), [Tool(pay, requires_approval=True)]
+    return step
+
+
+@pytest.mark.usefixtures("rules_of_2_0")
+@pytest.mark.parametrize(("kind", "step_kind"), [(Reversible, Reversible), (Euros, Payment)])
+def test_a_parked_run_of_2_0_pays_what_was_approved_after_a_release(kind, step_kind):
+    """The release changes the class, or only the function."""
+    desk, paid = Desk(), []
+    tools = {"pay": ordering(desk, Euros, Euros, paid)}
+    world = desk.start(lambda agent: RunAgent(agent, tools=tools))
+    assert world.approvals()[0].request["args"] == {"order": {"cents": 500}}
+    with pytest.raises(UsageError, match="validating their JSON gives the same values"):
+        desk.decide()
+    assert paid == []
+    tools["pay"] = ordering(desk, kind, step_kind, paid)
+    world.crash()
+    world.run()
+    assert (world.result(), set(paid)) == ("ok", {500})
+
+
+@pytest.mark.usefixtures("rules_of_2_0")
+def test_a_parked_run_of_2_0_can_be_cancelled():
+    """It has paid nothing."""
+    desk, paid = Desk(), []
+    tools = {"pay": ordering(desk, Euros, Euros, paid)}
+    world = desk.start(lambda agent: RunAgent(agent, tools=tools))
+    with pytest.raises(UsageError, match="or cancel the run"):
+        desk.decide()
+    world.cancel("run")
+    world.crash()
+    world.run()
+    assert (world.status("run"), paid) == ("cancelled", [])
+
+
+@pytest.mark.usefixtures("rules_of_2_0")
+def test_a_call_that_2_0_has_recorded_replays_as_it_ran(monkeypatch):
+    """Its step has had the changed value."""
+    desk, paid = Desk(), []
+    tools = {"pay": ordering(desk, Euros, Euros, paid)}
+    world = desk.start(lambda agent: RunAgent(agent, tools=tools))
+    with monkeypatch.context() as release:
+        release.setattr("raftoral.agents.keyed.asking.is_changed", lambda *_: False)
+        world.decide(world.approvals()[0].id, Decision(True))
+        world.run(until=lambda: bool(paid))
+    world.crash()
+    world.run()
+    assert (world.result(), set(paid)) == ("ok", {50_000})
 
 
 def test_a_question_is_displayed_as_json():

@@ -1,0 +1,99 @@
+"""Finds the arguments that JSON would change on their way to a tool's step, in runs without `Rules.keeps_agent_values`.
+
+A person approves an `Order` of 500 cents. Such a run records the call as JSON, which release 2.0 must be able to
+replay, and the step's function validates it again, to 50,000. The workflow cannot refuse that, since it does not know
+whether the step has already paid. So the agent parks before it records the call.
+
+The agent does not know the function. With an approval, the workflow tells it what that function does to the JSON.
+Otherwise the function is taken to declare the classes that the tool got.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from pydantic import Secret, SecretBytes, SecretStr
+from pydantic_core import to_json
+
+from raftoral.agents.members import members_of
+from raftoral.agents.step_values import agree
+from raftoral.convert.arguments import arguments_by_name
+from raftoral.convert.classes import as_in_2_0
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+_KEEPS: Final = "keeps"
+_CHANGES: Final = "changes"
+_SECRETS: Final = (Secret, SecretBytes, SecretStr)
+
+
+def as_text(value: object) -> str:
+    """Return the JSON that a question has for a value."""
+    return to_json(value, bytes_mode="base64", serialize_unknown=True).decode()
+
+
+def read_json(function: Callable[..., Any], text: str) -> dict[str, Any]:
+    """Return the arguments that a function gets for the JSON of a call."""
+    return as_in_2_0(arguments_by_name)(function, (), json.loads(text), None)[1]
+
+
+def effect_of_reading(function: Callable[..., Any], text: str) -> str:
+    """Return whether a function keeps or changes the data of a call; "" if that is not known."""
+    with suppress(Exception):  # The serializers and validators are the application's.
+        once = as_text(read_json(function, text))
+        if agree(json.loads(text), json.loads(once)):
+            return _KEEPS
+        # A conversion that only gives the data another form, such as that of a time, is stable.
+        if not agree(json.loads(once), json.loads(as_text(read_json(function, once)))):
+            return _CHANGES
+    return ""
+
+
+def is_changed(args: Mapping[str, Any], effect: str) -> bool:
+    """Return whether a step would get other data than ``args``. ``effect`` is from `effect_of_reading`, or ""."""
+    if effect == _CHANGES:
+        return True
+    if effect == _KEEPS and _data(args) == _loaded(args):
+        return False
+    return any(map(_is_changed_by_own_class, args.values()))
+
+
+def _is_changed_by_own_class(value: Any) -> bool:
+    if isinstance(value, _SECRETS):
+        return True
+    if isinstance(value, dict):
+        return any(map(_is_changed_by_own_class, value.values()))
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(map(_is_changed_by_own_class, value))
+    if members_of(value) is None:
+        return False
+
+    def step(value: Any) -> None: ...
+
+    step.__annotations__ = {"value": type(value)}
+    try:
+        restored = read_json(step, as_text({"value": value}))["value"]
+    except Exception:  # A function with this class parks the run itself.
+        return False
+    return bool(_data(restored) != _data(value))
+
+
+def _data(value: Any) -> Any:
+    """Return the JSON data of a value's public fields, without the serializers of its classes."""
+    if isinstance(value, _SECRETS):
+        return _data(value.get_secret_value())
+    if isinstance(value, list | tuple):
+        return [*map(_data, value)]
+    if isinstance(value, set | frozenset):
+        return sorted(map(_data, value), key=repr)
+    if (members := members_of(value)) is None:
+        return _loaded(value)
+    private = getattr(value, "__pydantic_private__", None) or ()
+    return _loaded({key: _data(each) for key, each in members.items() if key not in private})
+
+
+def _loaded(value: object) -> Any:
+    return json.loads(as_text(value), parse_constant=str)  # NaN would differ from itself.
