@@ -45,6 +45,13 @@ def encode_output(result: Any) -> ToolPart:
     return ToolPart("Output", "", obstacle=f"returned a {type(result).__name__} that {reason}")
 
 
+def encode_if_json_changes(value: object) -> Any:
+    """Return what `decode_output` restores an object from, if that is its stored form; otherwise None."""
+    if not (current().rules.keeps_agent_values and _packed_unless_json_is_exact(value)):
+        return None
+    return json.loads(encode_output(value).text or "null")
+
+
 def _encode(value: Any) -> Any:
     kind: type = type(value)
     if value is None or kind in (bool, int, float, str):

@@ -23,8 +23,9 @@ from pydantic import (
     field_serializer,
     field_validator,
 )
-from pydantic_ai import CallDeferred, Tool
-from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai import CallDeferred, RunContext, Tool
+from pydantic_ai.capabilities import Hooks
+from pydantic_ai.messages import CustomEvent, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 from raftoral import Decision, Sleep, UsageError
@@ -36,6 +37,7 @@ from raftoral.replay.activity.context import current
 from raftoral.replay.activity.questions import is_wait, questions_of
 from raftoral.replay.rules import RELEASE_2_0
 from raftoral.testing import world as world_module
+from tests.agents.playing import Scripted
 from tests.agents.test_run_agent import Desk
 
 pytestmark = pytest.mark.long
@@ -387,3 +389,46 @@ def test_an_output_or_a_stored_dependency_comes_back_exactly(value):
     desk.start()
     assert repr(decode_output(json.loads(texts[0]))) == repr([value])
     assert '"=' not in texts[1]
+
+
+@dataclass(kw_only=True)
+class Ordered(CustomEvent):
+    """JSON changes both of its fields."""
+
+    order: Order
+    at: datetime
+
+
+def emitting(event, after_first=lambda: None):
+    """Return what a listener hears of a tool's event in two attempts, of which the second repeats it."""
+    desk, heard, hooks = Desk(["look"]), [], Hooks()
+
+    @hooks.on.event
+    async def listen(_ctx, each):
+        if isinstance(each, Ordered):
+            heard.append(repr((each.order, each.at, each.tool_name)))
+
+    async def look(ctx: RunContext) -> str:
+        await ctx.emit(event)
+        return "seen"
+
+    desk.model, desk.options = Scripted(["look"], ["pay"], "ok"), {"capabilities": [hooks]}
+    desk.tools[1] = look
+    desk.start()
+    after_first()
+    desk.decide()
+    return heard
+
+
+def test_a_repeated_event_has_the_values_of_the_first():
+    """No validator or serializer runs between them."""
+    event = Ordered(order=Order(**GIVEN), at=datetime(2027, 1, 2, tzinfo=PARIS))
+    assert emitting(event) == [repr((event.order, event.at, "look"))] * 2
+
+
+def test_an_event_whose_class_is_gone_parks(monkeypatch):
+    """Its listeners would otherwise miss it."""
+    event = Ordered(order=Order(**GIVEN), at=datetime(2027, 1, 2, tzinfo=PARIS))
+    other = type("Ordered", (), {})
+    with pytest.raises(UsageError, match="whose class has since been moved or changed"):
+        emitting(event, lambda: monkeypatch.setitem(globals(), "Ordered", other))
