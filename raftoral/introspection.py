@@ -81,8 +81,9 @@ def read_member(holder: object, name: str, *, raises: bool = False) -> Any:
 
 
 def is_imported_lazily(module: str) -> bool:
-    """Return whether a `lazy import` has named a module, which may not be loaded yet."""
-    return module in getattr(sys, "lazy_modules", ())
+    """Return whether a `lazy import` has named a module or one inside it, which may not be loaded yet."""
+    named = [*getattr(sys, "lazy_modules", ())]
+    return any(each == module or each.startswith(f"{module}.") for each in named)
 
 
 def is_proxy(value: object) -> bool:

@@ -83,7 +83,7 @@ def test_bulk_leaves_out_what_it_could_do_twice(node, verdict, left, capsys):
     reset()
     assert main(["bulk", "resolve", *verdict.split(), "--yes"]) == 0
     assert held(node) == left
-    assert ("add --in-doubt" in capsys.readouterr().out) == (verdict == "--again")
+    assert ("add --in-doubt" in capsys.readouterr().out) == ("-in-doubt" not in verdict)
 
 
 def test_bulk_closes_the_entries_of_steps_that_have_ended_in_doubt(node):

@@ -39,6 +39,8 @@ FILES = {
         def board():
             return (yield from ReceiveSignal("pilot", Pilot))
     """,
+    "harbour/north/__init__.py": "",
+    "harbour/north/quay.py": "from harbour.crews import Pilot, board, moor",
     "harbour/gangways.py": """
         {lazy}from harbour import crews
 
@@ -59,7 +61,7 @@ def lazy(request):
 def load(tmp_path, monkeypatch):
     """Return a function that imports the module `voyages`, beside the package `harbour`."""
     monkeypatch.syspath_prepend(tmp_path)
-    (tmp_path / "harbour").mkdir()
+    (tmp_path / "harbour/north").mkdir(parents=True)
 
     def load(imports, text="", lazy="lazy ", **others):
         files = FILES | {f"{name}.py": each for name, each in others.items()}
@@ -86,6 +88,7 @@ FORMS = [
     ("from harbour import crews", "crews.{}"),
     ("import harbour.crews", "harbour.crews.{}"),
     ("import harbour.crews as crews", "crews.{}"),
+    ("import harbour.north.quay", "harbour.north.quay.{}"),
 ]
 
 

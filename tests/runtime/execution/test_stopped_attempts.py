@@ -124,15 +124,21 @@ def test_a_cancellation_drops_a_step_with_a_compensation_that_has_not_started(tm
 def test_a_cancelled_step_is_unknown_only_if_it_had_its_worker_or_thread(
     tmp_path, monkeypatch, pool
 ):
-    """Both are ``best_effort``, so the cancellation does not wait for the thread."""
+    """Neither step has a compensation. A thread cannot be killed, so its step waits for the result."""
     monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 0.05)
 
     async def story():
-        async with waiting_step(tmp_path, pool, lambda step: step.best_effort()) as made:
-            for run_id, outcome in ("r", "not_started"), ("0", "unknown"):
-                made.do(Cancel(run_id, ""))
-                await made.ended(run_id)
-                assert events(made, run_id)[-2].outcome == outcome
+        async with waiting_step(tmp_path, pool) as made:
+            made.do(Cancel("r", ""))
+            await made.ended("r")
+            assert events(made, "r")[-2].outcome == "not_started"
+            made.do(Cancel("0", ""))
+            if pool == "thread":
+                await asyncio.sleep(0.2)
+                (tmp_path / "go").touch()
+            await made.ended("0")
+            last = events(made, "0")[-2]
+            assert last.ok if pool == "thread" else last.outcome == "unknown"
 
     on_real_loop(story)
 
