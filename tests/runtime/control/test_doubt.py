@@ -274,16 +274,15 @@ async def test_only_clean_up_may_follow_the_last_step(shape, status, calls, list
 
 @in_virtual_time
 async def test_a_release_may_add_best_effort_to_a_step_that_has_completed_a_saga():
-    """The history still replays, and the invoice no longer matters to the saga."""
+    """The history still replays, and the invoice no longer waits. The saga stays listed."""
     disk = MemoryDisk()
     faults = {"ship": "slow", "check": "declined"}
     async with started(shaped, "beside", store=MemoryNodeStore(disk), **faults) as node:
         assert await after(node, 60) == ("running", ["both/a/ship"])
+    assert sorted(CALLS) == ["check", "pay", "ship"]
     OPTIONAL.add("ship")
     async with virtual_node(REGISTRY, store=MemoryNodeStore(disk)) as node:
-        assert sorted(CALLS) == ["check", "pay", "ship"]
-        await node.resolve("r", "both/a/ship", "done")
-        assert await after(node, 1) == ("completed", [])
+        assert await after(node, 1) == ("completed", ["both/a/ship"])
     assert CALLS[3:] == ["invoice"]
 
 
