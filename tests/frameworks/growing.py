@@ -52,7 +52,7 @@ class Bank:
         async def finish(text):
             self.finished[text] += 1
 
-        activities = [self._post, activity("finish")(finish)]
+        activities = [self._post, activity("finish", idempotent=True)(finish)]
         return Registry(
             workflows=[payment, credit], activities=activities, databases=self._databases
         )
