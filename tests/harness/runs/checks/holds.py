@@ -95,7 +95,10 @@ def lasting_work_is_known(record):
 
 
 def listed_steps_are_in_doubt(record):
-    """A step that was held is no longer listed once it has a result, or had no effect. A failed compensation is."""
+    """A step that was held is no longer listed once it has a result, or had no effect.
+
+    A failed compensation is, and so is work that a cancelled saga could not undo.
+    """
     for step in steps_of(record):
         run, path = step.calls[0].run, step.calls[0].path
         ends = step._replace(histories=step.histories[-1:]).of(h.ActivityEnded)
@@ -108,7 +111,9 @@ def listed_steps_are_in_doubt(record):
                 yield "accounting/a failed compensation is not listed", f"{run} {path}"
         elif is_known and is_current and any(each.held for each in step.of(h.AttemptFailed)):
             record.tally.judges()
-            if any(subject_of(each.path) == path for each in record.views[run].holds):
+            kept = {p for end in step.histories[-1].of(h.RunEnded) for p, _ in end.kept or ()}
+            listed = [each for each in record.views[run].holds if subject_of(each.path) == path]
+            if any(each.in_doubt or path not in kept for each in listed):
                 yield "agreement/a step with a known outcome stays listed", f"{run} {path}"
 
 
