@@ -203,16 +203,20 @@ async def test_a_remote_attempt_that_a_stop_cuts_off_is_held(tmp_path, stops, is
         assert len(calls) == 1 + is_idempotent
 
 
+@pytest.mark.parametrize("grace_s", [None, 7])
 @in_virtual_time
-async def test_a_stopping_worker_returns_a_step_after_its_current_part(tmp_path):
+async def test_a_stopping_worker_does_not_end_a_step_between_its_parts(tmp_path, grace_s):
+    """The next attempt would repeat what the activity does outside its parts."""
     calls = []
     async with cluster(tmp_path, 1, lambda *_: app()) as site:
         worker = await site.worker(in_two_parts(calls))
         await start_charge(site, calls)
-        await worker.stop(7)
-        assert calls == [1]
-        await site.worker(in_two_parts(calls))
-        assert (await result_of(site), calls) == ([1, 2], [1, 2])
+        await worker.stop(grace_s)
+        assert calls == [1, 2]
+        if grace_s is None:
+            assert await result_of(site) == [1, 2]
+        else:
+            assert await site.held("r") == ("Interrupted", "its worker was stopped while it ran")
 
 
 @pytest.mark.parametrize("together", [True, False])

@@ -21,7 +21,7 @@ GRACE = timedelta(seconds=2)
 COUNT = 8
 
 
-def fetching(calls, *, as_part=False):
+def fetching(calls, *, as_part=False, idempotent=False):
     """Return an activity whose result fills an exchange. All calls finish 1.5 s after the last one has started."""
 
     async def page(number: int) -> bytes:
@@ -33,7 +33,7 @@ def fetching(calls, *, as_part=False):
     async def fetch(number: int) -> bytes:
         return await (remember("page", page, number) if as_part else page(number))
 
-    return activity("fetch")(fetch)
+    return activity("fetch", idempotent=idempotent)(fetch)
 
 
 def slow_down(worker):
@@ -71,7 +71,9 @@ async def seconds_of(work):
 @in_virtual_time
 async def test_a_burst_is_stored_after_the_grace(tmp_path, caplog, stops, as_part):
     calls = []
-    fetch, is_remote = fetching(calls, as_part=as_part), stops in ("worker", "owner")
+    # A worker cuts off an activity that waits for its part, so only an idempotent one continues from there.
+    fetch = fetching(calls, as_part=as_part, idempotent=as_part and stops == "worker")
+    is_remote = stops in ("worker", "owner")
     registry = app() if is_remote else app(fetch)
     nodes = 3 if stops == "one of three" else 1
     async with cluster(tmp_path, nodes, lambda *_: registry, stop_grace=GRACE) as site:
