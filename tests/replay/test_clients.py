@@ -247,6 +247,27 @@ def test_a_redirect_that_is_not_followed_leaves_doubt_even_if_it_is_declared(cli
         assert kinds_of(client, "GET", url) == ["other"] * 2
 
 
+@pytest.mark.parametrize("client", [_unfollowed_by_httpx, _unfollowed_by_urllib])
+def test_the_cause_of_an_own_error_shows_the_method_of_its_redirect(client):
+    """A cause with another status is that of another request."""
+
+    class ApiError(Exception):
+        def __init__(self, status_code):
+            self.status_code = status_code
+
+    def call(method, url, status):
+        try:
+            client(method, url)
+        except Exception as error:
+            raise ApiError(status) from error
+
+    with http_service("see") as port:
+        url = f"http://127.0.0.1:{port}"
+        assert kinds_of(call, "GET", url, 303)[1] == "other"
+        assert kinds_of(call, "POST", url, 303)[1] == "resend_denied"
+        assert kinds_of(call, "GET", url, 301)[1] == "resend_denied"
+
+
 def test_the_status_of_a_redirect_counts_on_an_error_of_the_application():
     """Its method is not known."""
 

@@ -12,6 +12,7 @@ import re
 from contextlib import suppress
 from enum import IntEnum
 from operator import attrgetter
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from raftoral.replay.errors.frames import module_of
@@ -145,7 +146,8 @@ def redirects_of(error: Any, finding: Finding, frames: Sequence[FrameType]) -> R
     """
     responses = []
     if finding in _REDIRECTS_AFTER_WORK:
-        responses.append((_method_of(error, frames), int(finding)))
+        method = _method_of(error, frames) or _method_of_causes(error, finding)
+        responses.append((method, int(finding)))
     with suppress(Exception):  # It has no response in the manner of httpx and requests.
         responses += [(each.request.method, each.status_code) for each in error.response.history]
     return _resend_after(responses)
@@ -160,6 +162,21 @@ def _method_of(error: Any, frames: Sequence[FrameType]) -> str:
         return str(each["request"].get_method())
     for each in _locals_of(frames, "botocore.client._make_api_call"):
         return str(each.get("request_dict", {}).get("method", ""))
+    return ""
+
+
+def _method_of_causes(error: BaseException, status: Finding) -> str:
+    """Return the method of the request whose error, with that status, ``error`` was raised from.
+
+    An error that was only being handled, or has another status, may be that of an earlier request.
+    """
+    seen = set[int]()
+    while (cause := error.__cause__) is not None and id(cause) not in seen:
+        seen.add(id(error := cause))
+        method = _method_of(cause, [frame for frame, _ in walk_tb(cause.__traceback__)])
+        for name in ("response.status_code", "status") if method else ():
+            with suppress(Exception):  # The attribute is missing, or its property raises.
+                return method if attrgetter(name)(cause) == status else ""
     return ""
 
 
