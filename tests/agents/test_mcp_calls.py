@@ -9,6 +9,7 @@ import pytest
 pytest.importorskip("fastmcp", reason="MCP is an extra of Pydantic AI")
 
 from mcp.server.mcpserver import MCPServer
+from mcp.shared.exceptions import MCPError
 from mcp.types import ToolAnnotations
 from pydantic_ai import Agent
 from pydantic_ai.mcp import MCPToolset
@@ -96,3 +97,21 @@ def test_a_call_that_was_cut_off_is_repeated_only_if_its_server_allows_that(hint
 def test_an_error_of_the_tool_still_goes_to_the_model():
     till = Till(decline)
     assert (till.attempt(), till.calls) == ("done", 1)
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "is_held"),
+    [
+        (-32000, "no such customer", False),
+        (-32001, "no such customer", False),
+        (-32000, "Connection closed", True),
+    ],
+)
+def test_a_response_of_the_server_may_have_the_code_of_a_lost_one(code, message, is_held):
+    """The last is that of a server which shuts down during the call."""
+
+    async def refuse(_till):
+        raise MCPError(code, message)
+
+    till = Till(refuse)
+    assert ("has not responded" in till.attempt(), till.calls) == (is_held, 1)

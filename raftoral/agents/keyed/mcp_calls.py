@@ -27,8 +27,11 @@ if TYPE_CHECKING:
 
     from raftoral.agents.keyed.turn import KeyedTurn
 
-_NO_RESPONSE: Final = (-32000, -32001)
-"""The codes with which an MCP client reports a closed connection, and a timeout."""
+_NO_RESPONSE: Final = ("ConnectionClosedError", "RequestTimeoutError")
+"""The classes with which an MCP client reports a closed connection, and a timeout. Servers use their codes too."""
+_BROKEN_OFF: Final = ("Connection closed", "HTTP request failed", "SSE stream")
+"""How the messages start that an HTTP transport, or a server that shuts down, reports as a plain error response."""
+_CONNECTION_CLOSED: Final = -32000
 
 
 def is_unsafe(tool: ToolDefinition) -> bool:
@@ -60,8 +63,13 @@ async def call_once(
 
 
 def _is_unanswered(error: Exception) -> bool:
-    codes = (getattr(getattr(each, "error", None), "code", None) for each in causes_of(error))
-    return any(each in _NO_RESPONSE for each in codes) or kind_of_error(error) == ErrorKind.LOST
+    return any(map(_is_broken_off, causes_of(error))) or kind_of_error(error) == ErrorKind.LOST
+
+
+def _is_broken_off(error: BaseException) -> bool:
+    code = getattr(getattr(error, "error", None), "code", None)
+    is_closed = code == _CONNECTION_CLOSED and str(error).startswith(_BROKEN_OFF)
+    return is_closed or type(error).__name__ in _NO_RESPONSE
 
 
 def _hold(tool: str) -> NoReturn:
