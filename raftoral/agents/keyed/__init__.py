@@ -10,7 +10,7 @@ Inside ``desk~by.deps.id-ID``::
 
     turn-RESPONSES-INPUT   a turn, named after the responses in its first history, and that history with the prompt
     ~begun                 an attempt has sent this prompt, if ``by`` names it
-    ~renamed               the step was held, since another agent had left work for this id
+    ~renamed               another agent's work for this id holds the step no more: it has once, or both agents have run
     ~several               an attempt had several turns with this id
     ~several-RESPONSES     and their histories had the same responses
     ~ambiguous             and they were refused
