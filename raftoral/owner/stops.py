@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 NODE_STOPPED: Final = "its node was stopped"
 
+RETURN_POLL_MS: Final = 2_000
+"""How often a step that awaits its former owner looks whether that is back. No event of its run says so."""
+
 
 def is_held_if_cut_off(wait: ComputeWait, state: RunState) -> bool:
     """Return whether a stop must not let a step be repeated. An ``at_most_once`` step has its own claim."""

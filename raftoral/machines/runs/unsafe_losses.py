@@ -5,12 +5,13 @@ so the new code would charge again under another idempotency key. Likewise, a no
 were stopped may have been stopped too, with a result in its folder.
 
 So each member publishes a digest of the code of each workflow, and the group keeps the times of such losses.
-`raftoral.owner.losses` looks a step's losses up there.
+`raftoral.owner.losses` looks a step's losses up there. A member that was stopped knows which runs had attempts, so
+its record is awaited for a while, and frees all others.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import Millis
@@ -26,33 +27,84 @@ if TYPE_CHECKING:
 KEPT: Final = 256
 """How many losses are kept. One takeover moves up to a thousand runs."""
 
+AWAITED_MS: Final = 300_000
+"""How long a step waits for a stopped member to come back and say whether it had an attempt, before it is held."""
 
-def of_run(reader: Reader, run: Run) -> dict[Millis, bool]:
-    """Return the losses that concern a run, in its time, each with whether its code was edited."""
-    code = f"{run.name}/{run.version}"
-    return {
-        Millis(at - run.clock_offset): code in edited
-        for at, is_unwitnessed, edited in _read(reader, keyspace.UNSAFE_LOSSES)
-        if is_unwitnessed or code in edited
-    }
+
+class _Loss(NamedTuple):
+    at: int
+    node: int
+    is_unwitnessed: bool
+    edited: list[Any]
+    """``[successor, versions]`` for each successor that has other code."""
+    is_awaited: bool = False
+    """The member may have stopped, and has not been back since."""
+    interrupted: list[str] | None = None
+    """The only runs that had attempts, if the member has recorded that."""
+
+
+class UnsafeLoss(NamedTuple):
+    """A loss that concerns a run."""
+
+    is_edit: bool
+    awaited_until: Millis
+    """Until then, the member may yet say that it had no attempt."""
+
+
+def of_run(reader: Reader, run: Run) -> dict[Millis, UnsafeLoss]:
+    """Return the losses that concern a run under its current owner, in the run's time."""
+    code, found = f"{run.name}/{run.version}", {}
+    for loss in _losses(reader):
+        is_edit = code in dict(loss.edited).get(run.owner, ())
+        may_have_run = loss.interrupted is None or run.id in loss.interrupted
+        if may_have_run and (loss.is_unwitnessed or is_edit):
+            at = Millis(loss.at - run.clock_offset)
+            found[at] = UnsafeLoss(is_edit, Millis(at + AWAITED_MS if loss.is_awaited else 0))
+    return found
 
 
 def publish_code(txn: Transaction, node: NodeId, code: list[str], lost_at: int | None) -> None:
     """Store a member's `Publish.code`. ``lost_at`` is the time at which its former process counts as lost, if any."""
     if lost_at is not None:
-        _add(txn, lost_at, False, _edited(_read(txn, keyspace.code_key(node)), code))
+        _add(txn, _Loss(lost_at, node, False, _edits(txn, node, {node: code})))
     if code:
         txn.put(keyspace.code_key(node), pack_record(code))
     elif txn.get(keyspace.code_key(node)) is not None:
         txn.delete(keyspace.code_key(node))
 
 
+def note_return(txn: Transaction, node: NodeId, interrupted: list[str] | None) -> None:
+    """Limit a member's awaited losses to the runs that it has ``interrupted``; None if it has no such record."""
+    losses = _losses(txn)
+    decided = [
+        each._replace(is_awaited=False, interrupted=interrupted)
+        if each.is_awaited and each.node == node
+        else each
+        for each in losses
+    ]
+    if decided != losses:
+        _store(txn, decided)
+
+
 def note_takeover(
-    txn: Transaction, lost: NodeId, successors: Iterable[NodeId], at: int, *, is_unwitnessed: bool
+    txn: Transaction,
+    lost: NodeId,
+    successors: Iterable[NodeId],
+    at: int,
+    *,
+    is_unwitnessed: bool,
+    was_stopping: bool,
 ) -> None:
     """Record a takeover if it is unwitnessed, or if one of the ``successors`` has other code."""
-    codes = [entry for node in successors for entry in _read(txn, keyspace.code_key(node))]
-    _add(txn, at, is_unwitnessed, _edited(_read(txn, keyspace.code_key(lost)), codes))
+    codes = {node: _read(txn, keyspace.code_key(node)) for node in successors}
+    edits = _edits(txn, lost, codes)
+    _add(txn, _Loss(at, lost, is_unwitnessed, edits, is_unwitnessed or was_stopping))
+
+
+def _edits(reader: Reader, lost: NodeId, codes: dict[NodeId, list[str]]) -> list[Any]:
+    """Return `_Loss.edited`."""
+    old = _read(reader, keyspace.code_key(lost))
+    return [[node, edited] for node, new in codes.items() if (edited := _edited(old, new))]
 
 
 def _edited(old: list[str], new: list[str]) -> list[str]:
@@ -61,10 +113,17 @@ def _edited(old: list[str], new: list[str]) -> list[str]:
     return sorted(names.intersection(entry.rpartition(" ")[0] for entry in {*new} - {*old}))
 
 
-def _add(txn: Transaction, at: int, is_unwitnessed: bool, edited: list[str]) -> None:
-    if is_unwitnessed or edited:
-        losses = [*_read(txn, keyspace.UNSAFE_LOSSES), [at, is_unwitnessed, edited]]
-        txn.put(keyspace.UNSAFE_LOSSES, pack_record(losses[-KEPT:]))
+def _add(txn: Transaction, loss: _Loss) -> None:
+    if loss.is_unwitnessed or loss.edited:
+        _store(txn, [*_losses(txn), loss][-KEPT:])
+
+
+def _store(txn: Transaction, losses: list[_Loss]) -> None:
+    txn.put(keyspace.UNSAFE_LOSSES, pack_record([[*each] for each in losses]))
+
+
+def _losses(reader: Reader) -> list[_Loss]:
+    return [_Loss(*each) for each in _read(reader, keyspace.UNSAFE_LOSSES)]
 
 
 def _read(reader: Reader, key: bytes) -> list[Any]:

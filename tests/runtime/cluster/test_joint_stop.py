@@ -10,6 +10,7 @@ import pytest
 
 from raftoral import activity, remember
 from raftoral.ids import GroupId
+from raftoral.machines.runs.unsafe_losses import AWAITED_MS
 from raftoral.security.keys import KeyRing, create_ring
 from tests.runtime.pods import eventually
 from tests.runtime.remote.rig import app, cluster, in_virtual_time, one
@@ -112,8 +113,36 @@ async def test_a_node_that_stopped_unseen_and_stays_away_has_its_step_held(tmp_p
         if is_idempotent:
             assert await result_of(site) == SECRET
         else:
+            await asyncio.sleep(AWAITED_MS / 1000)
             assert await site.held("r") == ("Interrupted", "its node was stopped while it ran")
         assert len(calls) == 1 + is_idempotent
+
+
+@in_virtual_time
+async def test_a_late_node_frees_the_steps_that_it_had_not_begun(tmp_path):
+    """One step was running. The others waited for a worker."""
+    calls, waiting = [], [f"w{number}" for number in range(6)]
+    code = app(charging(calls))
+
+    @activity("mail")
+    async def mail() -> None:
+        calls.append("mail")
+
+    async with cluster(tmp_path, 3, lambda *_: code, stop_grace=SHORT) as site:
+        await site.offer(mail)
+        for run_id in waiting:
+            await site.client.start("one", "mail", [], id=run_id)
+        pods = await start_charge(site, calls)
+        for pod in pods:
+            await stop(site, pod)
+        await start(site, pods[:2], code)
+        await asyncio.sleep(20)
+        await start(site, pods[2:], code)
+        await site.worker(mail)
+        for run_id in waiting:
+            await site.client.reaches(run_id, "completed")
+        assert (await site.held("r"))[0] == "Interrupted"
+        assert calls == ["charge"] + ["mail"] * len(waiting)
 
 
 @pytest.mark.parametrize("how", ["alone", "one of three", "in turn", "killed"])
