@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftoral import (
+    CallWorkflow,
     Compute,
     Flow,
     RaftoralError,
@@ -35,6 +36,11 @@ def buy() -> Flow[None]:
     yield from Saga(_steps())
 
 
+@durable
+def shop() -> Flow[None]:
+    yield from CallWorkflow("c", buy)
+
+
 @asynccontextmanager
 async def charged(folder, *, is_terminated=True):
     """Yield a client and the bank's ledger, once the run ``r`` has charged."""
@@ -43,7 +49,7 @@ async def charged(folder, *, is_terminated=True):
     async def bank(what: str) -> None:
         ledger.append(what)
 
-    code = app(activity("bank")(bank), workflows=[buy])
+    code = app(activity("bank")(bank), workflows=[buy, shop])
     async with cluster(folder, 1, lambda *_: code, groups=2) as site:
         await site.client.start(buy, id="r")
         await asyncio.sleep(1)
@@ -83,6 +89,47 @@ async def test_a_discarded_fork_passes_the_saga_on(tmp_path):
                 await node.retry(fork)
         await node.cancel("r")
         await node.reaches("r", "cancelled")
+        assert ledger == ["charge", "refund"]
+
+
+@in_virtual_time
+async def test_the_retry_of_a_parent_gives_its_child_the_saga_back(tmp_path):
+    async with charged(tmp_path) as (node, ledger):
+        ledger.clear()
+        await node.start(shop, id="p")
+        await asyncio.sleep(1)
+        await node.terminate("p/0/c")
+        await node.reaches("p", "failed")
+        await node.fork("p/0/c", AFTER_CHARGE, new_id="a")
+        with pytest.raises(UsageError, match=r"p/0/c would fail again: run a has .* terminate"):
+            await node.retry("p")
+        await node.terminate("a")
+        await node.retry("p")
+        await node.reaches("p/0/c", "running")
+        await node.signal("p/0/c", "packed", True)
+        await node.reaches("p", "completed")
+        assert ledger == ["charge"]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@in_virtual_time
+async def test_a_holder_that_may_have_undone_the_step_leaves_a_way_on(tmp_path, is_deleted):
+    """It was deleted, or retried, so its history no longer tells."""
+    async with charged(tmp_path) as (node, ledger):
+        await node.fork("r", AFTER_CHARGE, new_id="a")
+        await node.terminate("a")
+        if is_deleted:
+            await node.delete("a")
+            with pytest.raises(UsageError, match=r"work\. It is gone.* by hand.* start a new run"):
+                await node.retry("r")
+            return
+        await node.retry("a")
+        await node.terminate("a")
+        with pytest.raises(UsageError, match="Retry or fork that run instead"):
+            await node.retry("r")
+        await node.retry("a")
+        await node.cancel("a")
+        await node.reaches("a", "cancelled")
         assert ledger == ["charge", "refund"]
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from itertools import batched
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.errors import RaftoralError, ResultExpired, Unavailable, UnknownRun, UsageError
 from raftoral.ids import RunId
@@ -21,6 +23,13 @@ if TYPE_CHECKING:
     from raftoral.interface.views import RunView
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.visibility.lookup import Lookup
+
+READS_AT_ONCE: Final = 200
+
+_GONE: Final = (
+    "It is gone, and may have undone that step. Check that, and undo it by hand if it has not. "
+    "Then start a new run, which does the work again"
+)
 
 
 class _Held(NamedTuple):
@@ -70,6 +79,15 @@ class SagaHolders:
             return str(error)
         return ""
 
+    async def with_passed_steps(self, ids: list[str]) -> list[RunView]:
+        """Return those of the descendants of a retried run that need `take_back` before their own retry."""
+        sources = []
+        for batch in batched(ids, READS_AT_ONCE, strict=False):
+            holders = await asyncio.gather(*map(self._read, batch))
+            sources += [each for each, own in zip(batch, holders, strict=True) if own]
+        views = [await self.lookup.show(RunId(each)) for each in sources]
+        return [each for each in views if each.ended and each.status != runs.COMPLETED]
+
     async def take_back(self, run: RunView) -> None:
         """Make a run that is about to be retried the holder of its steps again."""
         own = await self._read(run.id)
@@ -103,15 +121,15 @@ class SagaHolders:
         """Return a holder that was terminated before it undid anything. Raises `UsageError` for any other."""
         try:
             run = await self.lookup.show(RunId(holder.id))
-        except UnknownRun, ResultExpired:
-            advice = (
-                "It is gone, and may have undone it; if it never started, fork again with its id"
-            )
+        except UnknownRun:
+            advice = f"If it never started, fork again with its id. Otherwise: {_GONE}"
+        except ResultExpired:
+            advice = _GONE
         else:
             is_untouched = run.generation == holder.generation
             if is_untouched and run.status == runs.TERMINATED and not await self.has_undone(run):
                 return run
-            advice = "Retry or fork that run instead"
+            advice = "It may have undone that step. Retry or fork that run instead"
             if is_untouched and not run.ended:
                 advice = "Continue with that run, or discard it with `raftoral terminate`"
         raise UsageError(f"{saga_holders.explain(path, holder.id)}. {advice}")
