@@ -11,6 +11,7 @@ its record is awaited for a while, and frees all others.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import NodeId
     from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import Publish
     from raftoral.machines.records.runs import Run
 
 KEPT: Final = 256
@@ -41,6 +43,8 @@ class _Loss(NamedTuple):
     """The member may have stopped, and has not been back since."""
     interrupted: list[str] | None = None
     """The only runs that had attempts, if the member has recorded that."""
+    last_stamp: int = 0
+    """As in `Publish`."""
 
 
 class UnsafeLoss(NamedTuple):
@@ -49,6 +53,8 @@ class UnsafeLoss(NamedTuple):
     is_edit: bool
     awaited_until: Millis
     """Until then, the member may yet say that it had no attempt."""
+    last_stamp: float
+    """The member has applied no entry with a later timestamp."""
 
 
 def of_run(reader: Reader, run: Run) -> dict[Millis, UnsafeLoss]:
@@ -59,14 +65,18 @@ def of_run(reader: Reader, run: Run) -> dict[Millis, UnsafeLoss]:
         may_have_run = loss.interrupted is None or run.id in loss.interrupted
         if may_have_run and (loss.is_unwitnessed or is_edit):
             at = Millis(loss.at - run.clock_offset)
-            found[at] = UnsafeLoss(is_edit, Millis(at + AWAITED_MS if loss.is_awaited else 0))
+            awaited_until = Millis(at + AWAITED_MS if loss.is_awaited else 0)
+            last_stamp = loss.last_stamp - run.clock_offset if loss.last_stamp else math.inf
+            found[at] = UnsafeLoss(is_edit, awaited_until, last_stamp)
     return found
 
 
-def publish_code(txn: Transaction, node: NodeId, code: list[str], lost_at: int | None) -> None:
+def publish_code(txn: Transaction, command: Publish, lost_at: int | None) -> None:
     """Store a member's `Publish.code`. ``lost_at`` is the time at which its former process counts as lost, if any."""
+    node, code = command.node, command.code
     if lost_at is not None:
-        _add(txn, _Loss(lost_at, node, False, _edits(txn, node, {node: code})))
+        edits = _edits(txn, node, {node: code})
+        _add(txn, _Loss(lost_at, node, False, edits, last_stamp=command.last_stamp))
     if code:
         txn.put(keyspace.code_key(node), pack_record(code))
     elif txn.get(keyspace.code_key(node)) is not None:
