@@ -84,7 +84,7 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
     """Return whether the owner must act on a wait that has no work in flight. This runs no workflow code."""
     match wait:
         case ComputeWait():
-            return wait.not_before is None or wait.not_before <= now
+            return max(wait.not_before or 0, wait.unsafe_from or 0) <= now
         case TimerWait():
             return wait.due is None or wait.due <= now
         case SignalWait():
