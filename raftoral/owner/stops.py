@@ -30,6 +30,11 @@ RETURN_POLL_MS: Final = 2_000
 """How often a step that awaits its former owner looks whether that is back. No event of its run says so."""
 
 
+def announces_call(part: str) -> bool:
+    """Return whether a part is the mark that `raftoral.agents.keyed.mcp_calls` stores just before a request."""
+    return part.rpartition("/")[2].startswith("~sent-")
+
+
 def is_held_if_cut_off(wait: ComputeWait, state: RunState) -> bool:
     """Return whether a stop must not let a step be repeated. An ``at_most_once`` step has its own claim."""
     declared, is_transactional = state.repetition(wait), state.is_transactional(wait)

@@ -16,9 +16,10 @@ from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.function import FunctionModel
 
-from raftoral import UsageError, current_attempt
+from raftoral import UsageError, activity, current_attempt
 from raftoral.agents import Durable
 from tests.agents.playing import attempt_with
+from tests.runtime.remote.rig import app, cluster, in_virtual_time
 
 pytestmark = pytest.mark.long
 
@@ -115,3 +116,35 @@ def test_a_response_of_the_server_may_have_the_code_of_a_lost_one(code, message,
 
     till = Till(refuse)
     assert ("has not responded" in till.attempt(), till.calls) == (is_held, 1)
+
+
+@pytest.mark.parametrize("iterations", [12, 18, 24])
+@in_virtual_time
+async def test_a_stop_does_not_come_between_the_mark_of_a_call_and_the_call(tmp_path, iterations):
+    """The stop begins that many iterations of the loop after the model has asked for the call."""
+    till, has_asked = Till(lambda _: asyncio.sleep(1)), asyncio.Event()
+
+    async def respond(messages, _info):
+        has_asked.set()
+        is_first = len(messages) == 1
+        return ModelResponse([ToolCallPart("pay", {}, "call") if is_first else TextPart("done")])
+
+    @activity("ask", idempotent=True)
+    async def ask() -> str:
+        await asyncio.sleep(2)
+        toolsets, capabilities = [MCPToolset(till.server)], [Durable(by="prompt")]
+        agent = Agent(
+            FunctionModel(respond), name="till", toolsets=toolsets, capabilities=capabilities
+        )
+        return (await agent.run("pay")).output
+
+    async with cluster(tmp_path, 3, lambda *_: app(ask)) as site:
+        await site.client.start("one", "ask", [], id="r")
+        owner = await site.owner("r")
+        await has_asked.wait()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await site.engines[owner].wind_down()
+        await site.stop(owner)
+        await asyncio.sleep(20)
+        assert ((await site.client.show("r")).status, till.calls) == ("completed", 1)
