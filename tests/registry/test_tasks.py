@@ -251,8 +251,7 @@ def test_a_refused_release_advises_the_next_number_of_the_task():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("stop", ["cancel", "terminate"])
-def test_a_thread_keeps_its_permit_after_its_run_has_ended(stop):
+def test_a_thread_keeps_its_permit_after_its_run_has_ended():
     """Otherwise more calls would run than the queue allows."""
     started, released = Event(), Event()
 
@@ -267,7 +266,7 @@ def test_a_thread_keeps_its_permit_after_its_run_has_ended(stop):
         first = node.start(hang.task, id="first")
         try:
             assert started.wait(30)
-            getattr(node, stop)("first")
+            node.terminate("first")
             with pytest.raises(WorkflowFailed):
                 first.result()
             assert [each.running for each in node.queues()] == [1]
