@@ -3,25 +3,32 @@
 A tool takes an `Order` whose validator turns 5 euros into 500 cents, and a person approves the 500. If the order
 travelled as JSON, the step would validate it again, and pay 50,000. Serializers would also mask or drop fields. So
 arguments travel in their stored form, from which objects are rebuilt without their validators.
+
+A function that declares another class gets the tool's values under the keys that the approver saw, such as aliases.
+That reading counts only if it changes no value, and drops none while another field takes its default.
 """
 
 from __future__ import annotations
 
 import json
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, cast
+from decimal import Decimal
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import pydantic_core
 
 from raftoral.codec import pack_value, unpack_trusted
-from raftoral.convert import EXACT_VALUES, from_json, to_json
+from raftoral.convert import EXACT_VALUES, Unreadable, from_json, to_json
 from raftoral.convert.arguments import binds, map_arguments, read_argument
 from raftoral.convert.layouts import layout_of
 from raftoral.errors import InvalidInput
 from raftoral.values.tagged import (
     BUILTIN,
     FOREIGN,
+    HIDDEN,
     RECORD,
+    JsonNumber,
     Tagged,
     outer_tag,
     remove_outer_tag,
@@ -29,46 +36,173 @@ from raftoral.values.tagged import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
+
+_SETS: Final = ("$set", "$frozenset")
 
 
 def pack_arguments(args: Mapping[str, Any]) -> bytes:
-    """Return the stored form of a call's arguments. Raises `InvalidInput` for one that has none."""
-    return pack_value({name: EXACT_VALUES.encode(value, name) for name, value in args.items()})
+    """Return the stored form of a call's arguments. Raises `InvalidInput` for one that has none.
+
+    If an approver sees any under other keys, those forms come first, in a field that no display shows.
+    """
+    stored = {name: EXACT_VALUES.encode(value, name) for name, value in args.items()}
+    data = {name: _without_classes(each) for name, each in stored.items()}
+    shown = {name: _with_shown_keys(data[name], value) for name, value in args.items()}
+    other = {
+        name: each for name, each in shown.items() if each is not data[name] and each != data[name]
+    }
+    if not other:
+        return pack_value(stored)
+    unused_name = f"~{max(stored, key=len)}"
+    return pack_value(tagged(f"{RECORD}Arguments", {unused_name: other, **stored}, bytes([HIDDEN])))
 
 
 def read_arguments(function: Callable[..., Any], packed: bytes) -> dict[str, Any]:
     """Return packed arguments as the types that a function declares. Raises `InvalidInput` if one does not fit."""
-    stored = dict(cast("dict[str, Any]", unpack_trusted(packed)))
-    if not binds(
-        function, (), stored
-    ):  # A decorator supplies some, or the call will say what is wrong.
-        return {name: EXACT_VALUES.read(each, Any) for name, each in stored.items()}
-    return map_arguments(function, (), stored, lambda each, name: _read(function, each, name))[1]
+    unpacked = cast("dict[str, Any]", unpack_trusted(packed))
+    stored = dict(unpacked)
+    shown = stored.pop(next(iter(stored))) if _is_record(unpacked) else {}
+    forms = {name: (each, shown.get(name, _without_classes(each))) for name, each in stored.items()}
+    if not binds(function, (), stored):
+        # A decorator supplies some, or the call will say what is wrong.
+        return {name: EXACT_VALUES.read(shown.get(name, it), Any) for name, it in stored.items()}
+    return map_arguments(function, (), forms, lambda each, name: _read(function, name, *each))[1]
 
 
-def _read(function: Callable[..., Any], stored: Any, name: str) -> Any:
+def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> Any:
     """Read one argument. If the function declares another type than the tool, convert it, but keep its data."""
     try:
         return read_argument(function, stored, name)
     except InvalidInput as error:
-        refusal = error
-    data = _without_classes(stored)
-    given = from_json(to_json(data))
-    for form in (data, given):
+        refusal = str(error)
+    for form in _raw_forms(shown, _without_classes(stored)):
         with suppress(InvalidInput):
             value = read_argument(function, form, name)
-            if agree(given, from_json(to_json(_without_classes(EXACT_VALUES.encode(value))))):
+            if _has_data(value, shown):
                 return value
     raise InvalidInput(
         f"{refusal}. The function of a step gets what its tool got, so declare the tool's type for `{name}`"
     )
 
 
-def _without_classes(stored: Any) -> Any:
-    """Return a stored value with its objects as raw data. Unlike JSON, this keeps their excluded fields."""
+def _raw_forms(*values: Any) -> Iterator[Any]:
+    """Yield each value, then its JSON, and then that with 3 for 3.0."""
+    for value in values:
+        yield value
+        yield (data := from_json(to_json(value)))
+        yield _with_integers(data)
+
+
+def _with_integers(data: Any) -> Any:
+    if isinstance(data, dict):
+        return {key: _with_integers(item) for key, item in data.items()}
+    if isinstance(data, list):
+        return [*map(_with_integers, data)]
+    return int(float(data)) if type(data) is JsonNumber and float(data).is_integer() else data
+
+
+def _with_shown_keys(data: Any, value: Any) -> Any:
+    """Return the raw ``data`` of a value with the keys of its JSON: aliases, and what its serializers add."""
+    dump = partial(pydantic_core.to_json, value, bytes_mode="base64", serialize_unknown=True)
+    if not isinstance(data, dict | list):
+        return data
+    try:
+        named, shown = (json.loads(dump(by_alias=each)) for each in (False, True))
+    except ValueError:  # It has no JSON, so nobody has seen other keys.
+        return data
+    return _rekeyed(data, named, shown)
+
+
+def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
+    """``named`` and ``shown`` are the JSON without and with aliases. A serializer may have masked their values."""
+    parts: Any
+    if all(isinstance(each, dict) for each in (data, named, shown)) and len(named) == len(shown):
+        if getattr(data, "extra", None) is not None:  # Its keys are no texts.
+            parts = {key: _rekeyed(it, named.get(key), shown.get(key)) for key, it in data.items()}
+        else:
+            parts = {
+                key: _rekeyed(data[name], named[name], item)
+                if name in data
+                else EXACT_VALUES.encode(item)
+                for name, (key, item) in zip(named, shown.items(), strict=True)
+            }
+            parts |= {key: it for key, it in data.items() if key not in named and key not in parts}
+    elif all(isinstance(each, list) and len(each) == len(data) for each in (data, named, shown)):
+        # The JSON of a set has another order.
+        parts = [*data] if outer_tag(data) in _SETS else [*map(_rekeyed, data, named, shown)]
+    else:
+        return data
+    if isinstance(data, Tagged):
+        return tagged(data.tag, parts, data.extra)
+    return (
+        tagged("", parts, None) if isinstance(parts, dict) else parts
+    )  # The tag keeps the order of keys.
+
+
+def _has_data(value: Any, given: Any) -> bool:
+    """Return whether a value has the stored data that it was read from, under its fields' names or aliases."""
+    got = EXACT_VALUES.encode(value)
+    return _keeps(given, got) or _keeps(given, _with_shown_keys(_without_classes(got), value))
+
+
+def _keeps(given: Any, got: Any) -> bool:
+    """Return whether one stored value has the data of another."""
+    given, got = _unwrapped(given), _unwrapped(got)
+    if _is_record(given) and outer_tag(given) == outer_tag(got):
+        return True  # It was rebuilt without validators, perhaps after an edit of its class.
+    if isinstance(given, dict) and isinstance(got, dict):
+        return _keeps_fields(given, got)
+    if not (isinstance(given, list) and isinstance(got, list)):
+        return _is_same_scalar(given, got)
+    if outer_tag(got) in _SETS:
+        return {*map(to_json, given)} == {*map(to_json, got)} or (
+            all(any(_keeps(old, new) for new in got) for old in given) and len(got) <= len(given)
+        )
+    fits = len(given) == len(got) or (_is_record(got) and len(given) < len(got))
+    return fits and all(map(_keeps, given, got))
+
+
+def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
+    """A class may omit fields, or add some. If it does both, a default may stand in for a value that was given."""
+    if not all(_keeps(item, got[key]) for key, item in given.items() if key in got):
+        return False
+    if not (added := [key for key in got if key not in given]):
+        return True
+    for dropped in (item for key, item in given.items() if key not in got):
+        renamed = next((key for key in added if _keeps(dropped, got[key])), None)
+        if renamed is None:
+            return False
+        added.remove(renamed)
+    return True
+
+
+def _is_same_scalar(given: Any, got: Any) -> bool:
+    """Return whether two stored values are equal, or one is a text or a number for the other."""
+    if to_json(given) == to_json(got):
+        return True
+    with suppress(InvalidInput, Unreadable, ValueError, ArithmeticError):
+        old, new = EXACT_VALUES.read(given, Any), EXACT_VALUES.read(got, Any)
+        if isinstance(new, int | float | Decimal):
+            return Decimal(str(old)) == Decimal(str(new)) or bool(old == new)
+        return bool(EXACT_VALUES.read(from_json(to_json(given)), type(new)) == new)
+    return False
+
+
+def _is_record(stored: Any) -> bool:
+    return outer_tag(stored)[:1] == RECORD
+
+
+def _unwrapped(stored: Any) -> Any:
+    """Return a stored value without the tags of enums and of classes that define their own stored form."""
     while outer_tag(stored)[:1] not in ("", BUILTIN, FOREIGN, RECORD):
         stored = remove_outer_tag(stored)
+    return stored
+
+
+def _without_classes(stored: Any) -> Any:
+    """Return a stored value with its objects as raw data. Unlike JSON, this keeps their excluded fields."""
+    stored = _unwrapped(stored)
     if isinstance(stored, dict):
         parts: Any = {key: _without_classes(item) for key, item in stored.items()}
     elif isinstance(stored, list):

@@ -20,8 +20,10 @@ from pydantic import (
     PlainSerializer,
     PrivateAttr,
     SecretStr,
+    computed_field,
     field_serializer,
     field_validator,
+    model_serializer,
 )
 from pydantic_ai import CallDeferred, RunContext, Tool
 from pydantic_ai.capabilities import Hooks
@@ -173,6 +175,88 @@ def test_a_step_does_not_start_with_another_value(kind, given, step_kind, messag
     with pytest.raises(UsageError, match=message) as refusal:
         paying(kind, {"value": given}, step_kind=step_kind)
     assert "hunter2" not in str(refusal.value)
+
+
+class Aliased(BaseModel):
+    """An approver sees its fields under other keys."""
+
+    cents: int = Field(alias="amount")
+    card: Annotated[str, PlainSerializer(lambda _: "****")] = Field("4242", alias="cardNumber")
+
+
+class Basket(BaseModel):
+    """An approver also sees its total."""
+
+    prices: list[int]
+
+    @computed_field
+    @property
+    def amount(self) -> int:
+        """Add the prices."""
+        return sum(self.prices)
+
+
+class Summarized(BaseModel):
+    """An approver sees none of its fields."""
+
+    euros: int
+
+    @model_serializer
+    def in_cents(self):
+        """Replace the whole object."""
+        return {"amount": self.euros * 100}
+
+
+class Charge(BaseModel):
+    """Its default must not replace an amount."""
+
+    amount: int = 0
+
+
+class AliasedCharge(BaseModel):
+    """It has one of the aliases."""
+
+    value: int = Field(0, alias="amount")
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "step_kind", "expected"),
+    [
+        (Aliased | None, {"amount": 500}, Charge, Charge(amount=500)),
+        (Aliased | None, {"amount": 500}, AliasedCharge, AliasedCharge(amount=500)),
+        (Aliased | None, {"amount": 500}, None, {"amount": 500, "cardNumber": "4242"}),
+        (dict[int, list[Aliased]], {"1": [{"amount": 5}]}, dict[int, list[Charge]], {1: [Charge(amount=5)]}),
+        (Basket | None, {"prices": [200, 300]}, Charge, Charge(amount=500)),
+        (Basket | None, {"prices": [500]}, dict, {"prices": [500], "amount": 500}),
+        (Summarized | None, {"euros": 5}, Charge, Charge(amount=500)),
+        (float, 3, int, 3),
+        (set[int], [5], list[int], [5]),
+    ],
+)  # fmt: skip
+def test_another_type_gets_the_keys_that_the_approver_saw(kind, given, step_kind, expected):
+    """With the values that the tool got."""
+    got = paying(kind, {"value": given}, step_kind=step_kind, approved=True)[2]
+    assert repr(got) == repr(expected)
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "step_kind"),
+    [
+        (Payment | None, {"cents": 500}, Charge),
+        (float, 3.5, int),
+    ],
+)
+def test_a_step_does_not_start_without_a_value(kind, given, step_kind):
+    """Neither a default nor rounding replaces it."""
+    with pytest.raises(UsageError, match="gets what its tool got"):
+        paying(kind, {"value": given}, step_kind=step_kind)
+
+
+def test_a_question_shows_each_argument_once():
+    """The form with the approver's keys is hidden."""
+    world, _, _ = paying(Aliased | None, {"value": {"amount": 500}})
+    (wait,) = (each.value for each in world.events() if is_wait(getattr(each, "value", None)))
+    assert json.loads(questions_of(wait)[0][3]).keys() == {"value"}
 
 
 class Euros(BaseModel):
