@@ -73,7 +73,10 @@ def read_arguments(function: Callable[..., Any], packed: bytes) -> dict[str, Any
 def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> Any:
     """Read one argument. If the function declares another type than the tool, convert it, but keep its data."""
     try:
-        return read_argument(function, stored, name)
+        value = read_argument(function, stored, name)
+        if _has_data(value, stored):
+            return value
+        refusal = f"{name}: its declared type would change or drop a value"
     except InvalidInput as error:
         refusal = str(error)
     for form in _raw_forms(shown, _without_classes(stored)):

@@ -152,6 +152,9 @@ def test_a_generated_default_reaches_the_step_through_crashes():
         (Order, GIVEN, Payment, Payment(500, "fast")),
         (Order, GIVEN, None, {"cents": 500, "iban": "DE89370400440532013000", "route": "fast"}),
         (Colour, "red", str, "red"),
+        (dict[str, int], {"cents": 500}, Payment, Payment(500)),
+        (list[str], ["b", "a"], set[str], {"a", "b"}),
+        (str, "PT90M", timedelta, timedelta(minutes=90)),
         (Decimal, "1.10", str, "1.10"),
         (Decimal, "1.10", Any, Decimal("1.10")),
         (str, "2027-01-02T00:00:00Z", datetime, datetime(2027, 1, 2, tzinfo=UTC)),
@@ -244,10 +247,14 @@ def test_another_type_gets_the_keys_that_the_approver_saw(kind, given, step_kind
     [
         (Payment | None, {"cents": 500}, Charge),
         (float, 3.5, int),
+        (dict[str, int], {"cents": 500}, Charge),
+        (dict[str, int], {"cents": 500}, Order),
+        (list[dict[str, int]], [{"cents": 500}], list[Order]),
+        (int, 500, Annotated[int, AfterValidator(lambda cents: max(cents, 1000))]),
     ],
 )
 def test_a_step_does_not_start_without_a_value(kind, given, step_kind):
-    """Neither a default nor rounding replaces it."""
+    """No default, rounding or validator replaces it."""
     with pytest.raises(UsageError, match="gets what its tool got"):
         paying(kind, {"value": given}, step_kind=step_kind)
 
