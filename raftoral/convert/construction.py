@@ -30,7 +30,7 @@ from raftoral.convert.validators import (
 from raftoral.values.tagged import outer_tag
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 _write: Final = Writer(lambda _value, _stored: None).write
 
@@ -68,10 +68,17 @@ def construct(value: Any, kind: Any, layout: Layout, read: raw.Read) -> Any:
     except (Exception, SystemExit) as error:  # The application's class may raise anything.
         name = "" if isinstance(error, ValueError | TypeError) else f"{type(error).__name__}: "
         raise ValueMismatch(f"{name}{error}") from None
+    _check_initialized(built, own, kinds)
+    return built
+
+
+def _check_initialized(built: Any, own: Mapping[str, Any], kinds: Mapping[str, Any]) -> None:
+    """Check the fields that an initializer sets: those with ``init=False``, or with a converter."""
     for name, each in own.items():
+        if not each.init and not hasattr(built, name):
+            raise ValueMismatch(f"Object missing required field `{name}`")
         if getattr(each, "converter", None):
             at_place(f".{name}", check_constraints, getattr(built, name), metadata_of(kinds[name]))
-    return built
 
 
 def _by_key(value: Any, kind: Any, layout: Layout) -> dict[str, Any]:

@@ -1,10 +1,11 @@
 """Unusual classes as parameters: a node accepts them, or says at once what is wrong."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+import pytest
 from pydantic import SecretStr
 
-from raftoral import Flow, Sleep, durable
+from raftoral import Flow, InvalidInput, Sleep, durable
 from raftoral.convert.validators import nested_types
 from raftoral.registry.unresolved import unresolved
 from raftoral.testing import run
@@ -35,3 +36,31 @@ def test_a_class_may_contain_itself_with_growing_arguments():
 def test_the_innermost_argument_of_a_repeated_class_is_found():
     """A secret must not hide there."""
     assert SecretStr in nested_types(Link[Link[Link[Link[SecretStr]]]], in_records=True)
+
+
+@dataclass
+class Parcel:
+    """Only a small one computes its postage."""
+
+    grams: int
+    postage: int = field(init=False)
+
+    def __post_init__(self):
+        """Leave the field unset for a large one."""
+        if self.grams < 100:
+            self.postage = 2
+
+
+@durable
+def postage(parcel: Parcel) -> Flow[int]:
+    """Read the field."""
+    yield Sleep("1ms")
+    return parcel.postage
+
+
+def test_raw_data_must_have_a_field_that_no_initializer_sets():
+    """The run would park when it reads the field."""
+    assert run(postage, {"grams": 1}).result == 2
+    assert run(postage, {"grams": 500, "postage": 7}).result == 7
+    with pytest.raises(InvalidInput, match="missing required field `postage`"):
+        run(postage, {"grams": 500})
