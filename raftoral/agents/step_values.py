@@ -85,7 +85,9 @@ def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> A
             if _has_data(value, shown):
                 return value
     raise InvalidInput(
-        f"{refusal}. The function of a step gets what its tool got, so declare the tool's type for `{name}`"
+        f"{refusal}. The function of a step gets what its tool got, which is already validated. Declare "
+        f"the class of that value for `{name}`, such as the tool's model, or a plain `int`, `str` or `dict` in place "
+        "of a type with validators"
     )
 
 

@@ -152,6 +152,7 @@ def test_a_generated_default_reaches_the_step_through_crashes():
         (Order, GIVEN, Payment, Payment(500, "fast")),
         (Order, GIVEN, None, {"cents": 500, "iban": "DE89370400440532013000", "route": "fast"}),
         (Colour, "red", str, "red"),
+        (Annotated[int, AfterValidator(lambda euros: euros * 100)], 5, int, 500),
         (dict[str, int], {"cents": 500}, Payment, Payment(500)),
         (list[str], ["b", "a"], set[str], {"a", "b"}),
         (str, "PT90M", timedelta, timedelta(minutes=90)),
@@ -168,7 +169,8 @@ def test_a_step_may_declare_another_type_for_the_same_data(kind, given, step_kin
 @pytest.mark.parametrize(
     ("kind", "given", "step_kind", "message"),
     [
-        (Order, GIVEN, OrderOfStep, "declare the tool's type for `value`"),
+        (Order, GIVEN, OrderOfStep, "Declare the class of that value for `value`"),
+        (Annotated[int, AfterValidator(lambda euros: euros * 100)], 5, ..., "a plain `int`"),
         (int, 500, Annotated[int, Field(le=100)], "100"),
         (Login | None, {"password": "hunter2"}, ..., "cannot get its arguments: value.password"),
     ],

@@ -1,11 +1,12 @@
 """Unusual classes as parameters: a node accepts them, or says at once what is wrong."""
 
 from dataclasses import dataclass, field
+from typing import Any, TypedDict, Unpack
 
 import pytest
 from pydantic import SecretStr
 
-from raftoral import Flow, InvalidInput, Sleep, durable
+from raftoral import Flow, InvalidInput, Sleep, activity, durable
 from raftoral.convert.validators import nested_types
 from raftoral.registry.unresolved import unresolved
 from raftoral.testing import run
@@ -64,3 +65,27 @@ def test_raw_data_must_have_a_field_that_no_initializer_sets():
     assert run(postage, {"grams": 500, "postage": 7}).result == 7
     with pytest.raises(InvalidInput, match="missing required field `postage`"):
         run(postage, {"grams": 500})
+
+
+class Options(TypedDict):
+    """The keywords of a function."""
+
+    width: int
+
+
+@activity("unpacked", process=True)
+def unpacked[*Ts](*parts: *Ts, **options: Unpack[Options]) -> None:
+    """Take arguments that cannot be checked."""
+
+
+@activity("advised", process=True)
+def advised(*parts: Any, **options: Any) -> None:
+    """Take the same, as the refusal advises."""
+
+
+def test_the_refusal_of_unpacked_parameters_names_a_declaration_that_works():
+    """Neither can be declared as a tuple."""
+    parts, options = unresolved(unpacked)
+    assert parts.endswith("`*parts: Any`")
+    assert options.endswith("Declare each keyword as a parameter, or `**options: Any`")
+    assert [*unresolved(advised)] == []
