@@ -22,6 +22,7 @@ from raftoral.codec import pack_value, unpack_trusted
 from raftoral.convert import EXACT_VALUES, Unreadable, from_json, to_json
 from raftoral.convert.arguments import binds, map_arguments, read_argument
 from raftoral.convert.layouts import layout_of
+from raftoral.convert.validators import checked_annotations
 from raftoral.errors import InvalidInput
 from raftoral.values.tagged import (
     BUILTIN,
@@ -74,7 +75,9 @@ def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> A
     """Read one argument. If the function declares another type than the tool, convert it, but keep its data."""
     try:
         value = read_argument(function, stored, name)
-        if _has_data(value, stored):
+        # A validator in the annotation itself also runs for an object of the tool's class.
+        is_checked = name in checked_annotations(function)
+        if _has_data(value, _without_classes(stored) if is_checked else stored):
             return value
         refusal = f"{name}: its declared type would change or drop a value"
     except InvalidInput as error:

@@ -152,6 +152,7 @@ def test_a_generated_default_reaches_the_step_through_crashes():
         (Order, GIVEN, Payment, Payment(500, "fast")),
         (Order, GIVEN, None, {"cents": 500, "iban": "DE89370400440532013000", "route": "fast"}),
         (Colour, "red", str, "red"),
+        (Order, GIVEN, Annotated[Order, AfterValidator(lambda order: order)], Order(**GIVEN)),
         (Annotated[int, AfterValidator(lambda euros: euros * 100)], 5, int, 500),
         (dict[str, int], {"cents": 500}, Payment, Payment(500)),
         (list[str], ["b", "a"], set[str], {"a", "b"}),
@@ -249,6 +250,7 @@ def test_another_type_gets_the_keys_that_the_approver_saw(kind, given, step_kind
     [
         (Payment | None, {"cents": 500}, Charge),
         (float, 3.5, int),
+        (Charge | None, {"amount": 5}, Annotated[Charge, AfterValidator(lambda _: Charge())]),
         (dict[str, int], {"cents": 500}, Charge),
         (dict[str, int], {"cents": 500}, Order),
         (list[dict[str, int]], [{"cents": 500}], list[Order]),
