@@ -20,8 +20,10 @@ from pydantic import (
     PlainSerializer,
     PrivateAttr,
     SecretStr,
+    computed_field,
     field_serializer,
     field_validator,
+    model_serializer,
 )
 from pydantic_ai import CallDeferred, RunContext, Tool
 from pydantic_ai.capabilities import Hooks
@@ -150,6 +152,11 @@ def test_a_generated_default_reaches_the_step_through_crashes():
         (Order, GIVEN, Payment, Payment(500, "fast")),
         (Order, GIVEN, None, {"cents": 500, "iban": "DE89370400440532013000", "route": "fast"}),
         (Colour, "red", str, "red"),
+        (Order, GIVEN, Annotated[Order, AfterValidator(lambda order: order)], Order(**GIVEN)),
+        (Annotated[int, AfterValidator(lambda euros: euros * 100)], 5, int, 500),
+        (dict[str, int], {"cents": 500}, Payment, Payment(500)),
+        (list[str], ["b", "a"], set[str], {"a", "b"}),
+        (str, "PT90M", timedelta, timedelta(minutes=90)),
         (Decimal, "1.10", str, "1.10"),
         (Decimal, "1.10", Any, Decimal("1.10")),
         (str, "2027-01-02T00:00:00Z", datetime, datetime(2027, 1, 2, tzinfo=UTC)),
@@ -163,7 +170,8 @@ def test_a_step_may_declare_another_type_for_the_same_data(kind, given, step_kin
 @pytest.mark.parametrize(
     ("kind", "given", "step_kind", "message"),
     [
-        (Order, GIVEN, OrderOfStep, "declare the tool's type for `value`"),
+        (Order, GIVEN, OrderOfStep, "Declare the class of that value for `value`"),
+        (Annotated[int, AfterValidator(lambda euros: euros * 100)], 5, ..., "a plain `int`"),
         (int, 500, Annotated[int, Field(le=100)], "100"),
         (Login | None, {"password": "hunter2"}, ..., "cannot get its arguments: value.password"),
     ],
@@ -173,6 +181,93 @@ def test_a_step_does_not_start_with_another_value(kind, given, step_kind, messag
     with pytest.raises(UsageError, match=message) as refusal:
         paying(kind, {"value": given}, step_kind=step_kind)
     assert "hunter2" not in str(refusal.value)
+
+
+class Aliased(BaseModel):
+    """An approver sees its fields under other keys."""
+
+    cents: int = Field(alias="amount")
+    card: Annotated[str, PlainSerializer(lambda _: "****")] = Field("4242", alias="cardNumber")
+
+
+class Basket(BaseModel):
+    """An approver also sees its total."""
+
+    prices: list[int]
+
+    @computed_field
+    @property
+    def amount(self) -> int:
+        """Add the prices."""
+        return sum(self.prices)
+
+
+class Summarized(BaseModel):
+    """An approver sees none of its fields."""
+
+    euros: int
+
+    @model_serializer
+    def in_cents(self):
+        """Replace the whole object."""
+        return {"amount": self.euros * 100}
+
+
+class Charge(BaseModel):
+    """Its default must not replace an amount."""
+
+    amount: int = 0
+
+
+class AliasedCharge(BaseModel):
+    """It has one of the aliases."""
+
+    value: int = Field(0, alias="amount")
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "step_kind", "expected"),
+    [
+        (Aliased | None, {"amount": 500}, Charge, Charge(amount=500)),
+        (Aliased | None, {"amount": 500}, AliasedCharge, AliasedCharge(amount=500)),
+        (Aliased | None, {"amount": 500}, None, {"amount": 500, "cardNumber": "4242"}),
+        (dict[int, list[Aliased]], {"1": [{"amount": 5}]}, dict[int, list[Charge]], {1: [Charge(amount=5)]}),
+        (Basket | None, {"prices": [200, 300]}, Charge, Charge(amount=500)),
+        (Basket | None, {"prices": [500]}, dict, {"prices": [500], "amount": 500}),
+        (Summarized | None, {"euros": 5}, Charge, Charge(amount=500)),
+        (float, 3, int, 3),
+        (set[int], [5], list[int], [5]),
+    ],
+)  # fmt: skip
+def test_another_type_gets_the_keys_that_the_approver_saw(kind, given, step_kind, expected):
+    """With the values that the tool got."""
+    got = paying(kind, {"value": given}, step_kind=step_kind, approved=True)[2]
+    assert repr(got) == repr(expected)
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "step_kind"),
+    [
+        (Payment | None, {"cents": 500}, Charge),
+        (float, 3.5, int),
+        (Charge | None, {"amount": 5}, Annotated[Charge, AfterValidator(lambda _: Charge())]),
+        (dict[str, int], {"cents": 500}, Charge),
+        (dict[str, int], {"cents": 500}, Order),
+        (list[dict[str, int]], [{"cents": 500}], list[Order]),
+        (int, 500, Annotated[int, AfterValidator(lambda cents: max(cents, 1000))]),
+    ],
+)
+def test_a_step_does_not_start_without_a_value(kind, given, step_kind):
+    """No default, rounding or validator replaces it."""
+    with pytest.raises(UsageError, match="gets what its tool got"):
+        paying(kind, {"value": given}, step_kind=step_kind)
+
+
+def test_a_question_shows_each_argument_once():
+    """The form with the approver's keys is hidden."""
+    world, _, _ = paying(Aliased | None, {"value": {"amount": 500}})
+    (wait,) = (each.value for each in world.events() if is_wait(getattr(each, "value", None)))
+    assert json.loads(questions_of(wait)[0][3]).keys() == {"value"}
 
 
 class Euros(BaseModel):
