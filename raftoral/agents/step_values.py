@@ -81,7 +81,8 @@ def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> A
             return value
         refusal = f"{name}: its declared type would change or drop a value"
     except InvalidInput as error:
-        refusal = str(error)
+        # Its text may quote an excluded field.
+        refusal = f"{str(error).partition(': ')[0]}: its value does not fit the declared type"
     for form in _raw_forms(shown, _without_classes(stored)):
         with suppress(InvalidInput):
             value = read_argument(function, form, name)
@@ -107,7 +108,8 @@ def _with_integers(data: Any) -> Any:
         return {key: _with_integers(item) for key, item in data.items()}
     if isinstance(data, list):
         return [*map(_with_integers, data)]
-    return int(float(data)) if type(data) is JsonNumber and float(data).is_integer() else data
+    is_whole = type(data) is JsonNumber and float(data).is_integer()
+    return int(Decimal(str(data))) if is_whole else data
 
 
 def _with_shown_keys(data: Any, value: Any) -> Any:
@@ -140,12 +142,19 @@ def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
         # The JSON of a set has another order.
         parts = [*data] if outer_tag(data) in _SETS else [*map(_rekeyed, data, named, shown)]
     else:
-        return data
+        return EXACT_VALUES.encode(shown) if _is_other_number(data, shown) else data
     if isinstance(data, Tagged):
         return tagged(data.tag, parts, data.extra)
     return (
         tagged("", parts, None) if isinstance(parts, dict) else parts
     )  # The tag keeps the order of keys.
+
+
+def _is_other_number(data: Any, shown: Any) -> bool:
+    """Return whether a serializer shows a number in another unit, such as cents as euros."""
+    with suppress(InvalidInput, Unreadable, ArithmeticError):
+        return Decimal(str(EXACT_VALUES.read(data, Any))) - Decimal(str(shown)) != 0
+    return False
 
 
 def _has_data(value: Any, given: Any) -> bool:
@@ -159,6 +168,8 @@ def _keeps(given: Any, got: Any) -> bool:
     given, got = _unwrapped(given), _unwrapped(got)
     if _is_record(given) and outer_tag(given) == outer_tag(got):
         return True  # It was rebuilt without validators, perhaps after an edit of its class.
+    if _is_record(got):  # Its validators may have changed the objects inside it.
+        given = _without_classes(given)
     if isinstance(given, dict) and isinstance(got, dict):
         return _keeps_fields(given, got)
     if not (isinstance(given, list) and isinstance(got, list)):
@@ -173,26 +184,20 @@ def _keeps(given: Any, got: Any) -> bool:
 
 def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
     """A class may omit fields, or add some. If it does both, a default may stand in for a value that was given."""
-    if not all(_keeps(item, got[key]) for key, item in given.items() if key in got):
-        return False
-    if not (added := [key for key in got if key not in given]):
-        return True
-    for dropped in (item for key, item in given.items() if key not in got):
-        renamed = next((key for key in added if _keeps(dropped, got[key])), None)
-        if renamed is None:
-            return False
-        added.remove(renamed)
-    return True
+    is_nested = given.keys() <= got.keys() or got.keys() <= given.keys()
+    return is_nested and all(_keeps(item, got[key]) for key, item in given.items() if key in got)
 
 
 def _is_same_scalar(given: Any, got: Any) -> bool:
     """Return whether two stored values are equal, or one is a text or a number for the other."""
-    if to_json(given) == to_json(got):
+    if type(got) is not bytes and to_json(given) == to_json(got):
         return True
     with suppress(InvalidInput, Unreadable, ValueError, ArithmeticError):
         old, new = EXACT_VALUES.read(given, Any), EXACT_VALUES.read(got, Any)
         if isinstance(new, int | float | Decimal):
             return Decimal(str(old)) == Decimal(str(new)) or bool(old == new)
+        if isinstance(old, str) and isinstance(new, bytes):
+            return old.encode() == new
         return bool(EXACT_VALUES.read(from_json(to_json(given)), type(new)) == new)
     return False
 

@@ -172,7 +172,7 @@ def test_a_step_may_declare_another_type_for_the_same_data(kind, given, step_kin
     [
         (Order, GIVEN, OrderOfStep, "Declare the class of that value for `value`"),
         (Annotated[int, AfterValidator(lambda euros: euros * 100)], 5, ..., "a plain `int`"),
-        (int, 500, Annotated[int, Field(le=100)], "100"),
+        (int, 500, Annotated[int, Field(le=100)], "does not fit the declared type"),
         (Login | None, {"password": "hunter2"}, ..., "cannot get its arguments: value.password"),
     ],
 )
@@ -181,6 +181,56 @@ def test_a_step_does_not_start_with_another_value(kind, given, step_kind, messag
     with pytest.raises(UsageError, match=message) as refusal:
         paying(kind, {"value": given}, step_kind=step_kind)
     assert "hunter2" not in str(refusal.value)
+
+
+class InEuros(BaseModel):
+    """Shows its cents in another unit."""
+
+    amount: Annotated[int, PlainSerializer(lambda cents: cents / 100)]
+
+
+@dataclass
+class Euros:
+    """Is written for that JSON."""
+
+    amount: float
+
+
+def test_a_step_with_another_class_gets_a_number_in_the_unit_that_was_approved():
+    """It would otherwise pay 500 euros."""
+    assert paying(InEuros, {"value": {"amount": 500}}, step_kind=Euros)[2] == Euros(5.0)
+
+
+@dataclass
+class WithFee:
+    """Changes an object that it holds."""
+
+    payment: Payment
+
+    def __post_init__(self):
+        self.payment = Payment(self.payment.cents + 30)
+
+
+@dataclass
+class Rebated:
+    """Has other names, and one default that equals a given value."""
+
+    rebate: int = 10
+    retries: int = 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "step_kind"),
+    [
+        (dict[str, Payment], {"payment": {"cents": 5}}, WithFee),
+        (dict[str, int], {"discount": 0}, Rebated),
+        (str, "test", bytes),
+    ],
+)
+def test_no_likeness_hides_a_change(kind, given, step_kind):
+    """The class, the value and the JSON are equal in turn."""
+    with pytest.raises(UsageError, match="Declare the class of that value"):
+        paying(kind, {"value": given}, step_kind=step_kind)
 
 
 class Aliased(BaseModel):

@@ -15,7 +15,7 @@ from raftoral import (
 )
 from raftoral.replay import history as h
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.rules import CURRENT, RELEASE_0_5, RELEASE_2_0
+from raftoral.replay.rules import CURRENT, RELEASE_0_5
 from tests.replay.shapes import start_of
 
 CANCEL = h.CancelRequested("")
@@ -106,14 +106,9 @@ def test_the_winner_arrives_and_the_next_wait_is_interrupted(shape, stop):
         assert play(body, "bid", stop, "slow", rules=RELEASE_0_5)[0][-1].value == []
 
 
-@pytest.mark.parametrize(
-    ("stop", "rules", "undone"),
-    [("sleep", CURRENT, True), (CANCEL, CURRENT, True), (CANCEL, RELEASE_2_0, False)],
-)
-def test_a_branch_that_gets_a_winner_compensates_if_it_has_lost_or_is_cancelled(
-    stop, rules, undone
-):
-    """Its code sees the message either way. In a run of 2.0, the saga's end takes no cancellation."""
+@pytest.mark.parametrize(("stop", "undone"), [("sleep", True), (CANCEL, False)])
+def test_a_branch_that_gets_a_winner_compensates_only_if_it_has_lost(stop, undone):
+    """Its code sees the message either way."""
     seen = set()
 
     def branch():
@@ -123,7 +118,7 @@ def test_a_branch_that_gets_a_winner_compensates_if_it_has_lost_or_is_cancelled(
     def body():
         yield from Saga(Race("outer", branch(), Sleep("1h")))
 
-    _, waits = play(body, "hold", "bid", stop, "slow", rules=rules)
+    _, waits = play(body, "hold", "bid", stop, "slow")
     assert (seen, waits) == ({7}, ["undo/outer[0]/hold"] * undone)
 
 

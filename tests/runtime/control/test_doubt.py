@@ -135,11 +135,17 @@ REGISTRY = Registry(
 )
 
 
+@pytest.fixture(autouse=True)
+def first_release():
+    """Make no work ``best_effort``."""
+    yield
+    OPTIONAL.clear()
+
+
 @asynccontextmanager
 async def started(workflow, *arguments, store=None, **faults):
     """Yield a node on which the run ``r`` has run for two seconds."""
     reset(**faults)
-    OPTIONAL.clear()
     async with virtual_node(REGISTRY, store=store) as node:
         await node.start(workflow, *arguments, id="r")
         await asyncio.sleep(2)
