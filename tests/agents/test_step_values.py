@@ -190,7 +190,7 @@ class InEuros(BaseModel):
 
 
 @dataclass
-class Euros:
+class Amount:
     """Is written for that JSON."""
 
     amount: float
@@ -198,7 +198,7 @@ class Euros:
 
 def test_a_step_with_another_class_gets_a_number_in_the_unit_that_was_approved():
     """It would otherwise pay 500 euros."""
-    assert paying(InEuros, {"value": {"amount": 500}}, step_kind=Euros)[2] == Euros(5.0)
+    assert paying(InEuros, {"value": {"amount": 500}}, step_kind=Amount)[2] == Amount(5.0)
 
 
 @dataclass

@@ -77,6 +77,7 @@ async def test_a_stop_after_a_part_settles_no_partial_result(shape):
         member.executor.stop()
         gate.set()
         await made.until(lambda: member.executor.tick() or not member.executor.attempts_in_flight())
+        await made.until(lambda: not member.executor.has_uncommitted_events())
         member.restart(made)
         made.publish(member)
         await made.until(lambda: member.executor.tick() or not made.find("r").live)
