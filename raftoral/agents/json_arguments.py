@@ -78,7 +78,7 @@ def _is_changed_by_own_class(value: Any) -> bool:
         restored = read_json(step, as_text({"value": value}))["value"]
     except Exception:  # A function with this class parks the run itself.
         return False
-    return bool(_data(restored) != _data(value))
+    return bool(restored != value and _data(restored) != _data(value))
 
 
 def _data(value: Any) -> Any:

@@ -43,7 +43,8 @@ RELEASED_AT_ONCE: Final = 1_000
 
 READ_BY_KEY_MAX: Final = 64
 
-CANCEL, CANCEL_IN_SAGA, TERMINATE = "cancel", "cancel in saga", "terminate"
+CANCEL, TERMINATE = "cancel", "terminate"
+CANCEL_AWAITED, CANCEL_IN_SAGA = "cancel awaited", "cancel in saga"
 CLOSED: Final = "its parent ended, or waits for it no longer"
 
 
@@ -241,7 +242,8 @@ def close(context: CommandContext, number: int, run_id: RunId, policy: str) -> N
 
 
 def _post_close(context: CommandContext, run_id: RunId, policy: str) -> None:
-    cancel = commands.Cancel(run_id, CLOSED, in_saga=policy == CANCEL_IN_SAGA)
+    awaited = policy in (CANCEL_AWAITED, CANCEL_IN_SAGA)
+    cancel = commands.Cancel(run_id, CLOSED, in_saga=policy == CANCEL_IN_SAGA, awaited=awaited)
     command = commands.Terminate(run_id, CLOSED) if policy == TERMINATE else cancel
     post(context, Say(run_id, command.encode()))
 

@@ -29,7 +29,7 @@ DATES = {
     "machines.queues.queued_runs.request_permit": "the queue converts it to its own log time",
     "machines.queues.queued_runs.request_after_hold": "the queue converts it to its own log time",
     "machines.settling._add_failed_compensation": "shown; it keeps a step's holds in order",
-    "machines.settling._on_run_ended": "shown; it keeps a step's holds in order",
+    "machines.settling._list_kept": "shown; it keeps a step's holds in order",
     "machines.runs.unrecorded_doubts.note": "shown; it keeps a step's holds in order",
     "machines.settling._on_attempt_failed": "shown; `held_steps.add` keeps a step's holds in order",
     "machines.starts.generations.store_history": "shown; `held_steps.add` keeps a step's holds in order",

@@ -173,7 +173,8 @@ def test_either_a_retry_or_a_deletion_wins(retried):
 
     async def test(stage, node):
         winners = set()
-        for number, lead_s in enumerate((-0.1, -0.01, -0.004, -0.002, 0, 0.002, 0.004, 0.01, 0.1)):
+        leads = -0.1, -0.01, -0.004, -0.002, 0, 0.002, 0.004, 0.01, 0.1, 0.15, 0.2, 0.5
+        for number, lead_s in enumerate(leads):
             root, target = f"r{number}", retried.replace("r", f"r{number}", 1)
             await node.start(calls, id=root)
             await asyncio.sleep(1)

@@ -1,15 +1,17 @@
 """An attempt that may have worked stays on record through every stop, and correct programs keep running."""
 
 import asyncio
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
 from raftoral import (
     CallWorkflow,
     Compute,
+    ContinueAsNew,
     ForEach,
     Parallel,
+    Race,
     Registry,
     RunHeld,
     Saga,
@@ -113,6 +115,32 @@ def shaped(shape: str):
 
 
 @durable
+def sale():
+    """Pay and ship."""
+    yield from Saga(_order(""))
+
+
+@durable
+def impatient():
+    """Give a sale five seconds."""
+    yield from Race("limit", CallWorkflow("c", sale).best_effort(), Sleep("5s"))
+
+
+def _order_beside_check():
+    yield from step("undo", "pay")
+    yield from Parallel("both", a=_ship(""), b=_check())
+
+
+@durable
+def looping(is_first: bool):
+    """Continue as new after an order's failure."""
+    if is_first:
+        with suppress(WorkflowFailed):
+            yield from Saga(_order_beside_check())
+        yield from ContinueAsNew(False)
+
+
+@durable
 def batch():
     """Ship in three children, and send an invoice if the check beside them fails."""
     children = ForEach("each", range(3), lambda _: _ship("child"))
@@ -129,7 +157,7 @@ def undeclared():
 
 
 REGISTRY = Registry(
-    workflows=[order, shipment, billing, shaped, batch, undeclared],
+    workflows=[order, shipment, billing, shaped, sale, impatient, looping, batch, undeclared],
     activities=[work, keyed, revert, charge],
     lint=False,
 )
@@ -293,6 +321,23 @@ async def test_a_release_may_add_best_effort_to_a_step_that_has_completed_a_saga
 
 
 @in_virtual_time
+async def test_a_child_that_has_lost_its_race_compensates_and_lists_what_it_cannot_undo():
+    """Nobody would get its result."""
+    async with started(impatient, ship="slow") as node:
+        (child,) = await node.list(where='parent == "r"')
+        view = await node.reaches(child.id, "cancelled", 40)
+    assert (CALLS, [each.path for each in view.holds]) == (["pay", "ship", "revert pay"], ["ship"])
+
+
+@in_virtual_time
+async def test_work_that_a_saga_could_not_undo_stays_listed_in_the_next_generation():
+    """A sibling's failure has refunded the goods."""
+    async with started(looping, True, ship="slow", check="declined") as node:
+        view = await node.reaches("r", "completed", 40)
+    assert [each.path for each in view.holds] == ["both/a/ship@0"]
+
+
+@in_virtual_time
 async def test_a_child_in_rwf_is_awaited_too():
     """Its stored program does not say whether the call was ``best_effort``."""
     source = """
@@ -300,7 +345,7 @@ async def test_a_child_in_rwf_is_awaited_too():
         workflow parcel version 1 () {
           compute work("ship")
         }
-        workflow sale version 1 () {
+        workflow trade version 1 () {
           saga {
             compute work("pay") compensate work("refund")
             call parcel()
@@ -310,7 +355,7 @@ async def test_a_child_in_rwf_is_awaited_too():
     reset(ship="slow")
     async with virtual_node(REGISTRY) as node:
         await node.deploy(source)
-        await node.start("sale", id="r")
+        await node.start("trade", id="r")
         await asyncio.sleep(2)
         await node.cancel("r")
         await node.reaches("r", "completed", 40)
