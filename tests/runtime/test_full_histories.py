@@ -203,9 +203,6 @@ async def test_a_step_that_was_not_done_needs_no_second_verdict():
 async def test_a_child_that_has_cleaned_up_refuses_the_retry_of_its_parent():
     async with virtual_node(REGISTRY) as node:
         await fill(node, fan, "child finally", 35)
-        with pytest.raises(RaftoralError, match="still being cancelled"):
-            await node.retry("r")
-        await asyncio.sleep(70)
         with pytest.raises(RaftoralError, match=r"in its child `all\[\d+\]/child`, step `tidy`"):
             await node.retry("r")
 

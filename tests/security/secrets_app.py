@@ -36,7 +36,7 @@ async def _part(text: str) -> str:
     return text
 
 
-@activity("secrets.long")
+@activity("secrets.long", idempotent=True)
 async def long(text: str, token: str) -> str:
     """Go on until the owner is lost; then answer with what the first attempt left."""
     SEEN["token"], attempt = token, current_attempt()
