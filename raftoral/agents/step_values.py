@@ -154,7 +154,7 @@ def _is_other_number(data: Any, shown: Any) -> bool:
     """Return whether a serializer shows a number in another unit, such as cents as euros."""
     with suppress(InvalidInput, Unreadable, ArithmeticError):
         return Decimal(str(EXACT_VALUES.read(data, Any))) - Decimal(str(shown)) != 0
-    return False
+    return type(data) is int and isinstance(shown, str)  # Such as "5.00 EUR".
 
 
 def _has_data(value: Any, given: Any) -> bool:
@@ -184,20 +184,28 @@ def _keeps(given: Any, got: Any) -> bool:
 
 def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
     """A class may omit fields, or add some. If it does both, a default may stand in for a value that was given."""
+    # A validation alias such as `orderId` is in no dump of the class.
+    spelled = {_bare(key): key for key in got if key not in given}
+    given = {key if key in got else spelled.get(_bare(key), key): it for key, it in given.items()}
     is_nested = given.keys() <= got.keys() or got.keys() <= given.keys()
     return is_nested and all(_keeps(item, got[key]) for key, item in given.items() if key in got)
 
 
+def _bare(key: str) -> str:
+    return key.replace("_", "").replace("-", "").casefold()
+
+
 def _is_same_scalar(given: Any, got: Any) -> bool:
     """Return whether two stored values are equal, or one is a text or a number for the other."""
-    if type(got) is not bytes and to_json(given) == to_json(got):
+    if bytes not in (type(given), type(got)) and to_json(given) == to_json(got):
         return True
     with suppress(InvalidInput, Unreadable, ValueError, ArithmeticError):
         old, new = EXACT_VALUES.read(given, Any), EXACT_VALUES.read(got, Any)
         if isinstance(new, int | float | Decimal):
             return Decimal(str(old)) == Decimal(str(new)) or bool(old == new)
-        if isinstance(old, str) and isinstance(new, bytes):
-            return old.encode() == new
+        if bytes in (type(old), type(new)):
+            old, new = (each.encode() if isinstance(each, str) else each for each in (old, new))
+            return bool(old == new)
         return bool(EXACT_VALUES.read(from_json(to_json(given)), type(new)) == new)
     return False
 

@@ -201,6 +201,18 @@ def test_a_step_with_another_class_gets_a_number_in_the_unit_that_was_approved()
     assert paying(InEuros, {"value": {"amount": 500}}, step_kind=Amount)[2] == Amount(5.0)
 
 
+class Validated(BaseModel):
+    """Reads a key that it does not write."""
+
+    order_id: str = Field(validation_alias="orderId")
+
+
+def test_a_step_may_read_a_key_by_a_validation_alias():
+    """It is no default that stands in for a dropped value."""
+    got = paying(dict[str, str], {"value": {"orderId": "o"}}, step_kind=Validated)[2]
+    assert got.order_id == "o"
+
+
 @dataclass
 class WithFee:
     """Changes an object that it holds."""
@@ -225,6 +237,7 @@ class Rebated:
         (dict[str, Payment], {"payment": {"cents": 5}}, WithFee),
         (dict[str, int], {"discount": 0}, Rebated),
         (str, "test", bytes),
+        (bytes, "test", str),
     ],
 )
 def test_no_likeness_hides_a_change(kind, given, step_kind):

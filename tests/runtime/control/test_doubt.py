@@ -121,9 +121,15 @@ def sale():
 
 
 @durable
-def impatient():
+def agent():
+    """Leave a sale to a child."""
+    yield from CallWorkflow("c", sale)
+
+
+@durable
+def impatient(child: str):
     """Give a sale five seconds."""
-    yield from Race("limit", CallWorkflow("c", sale).best_effort(), Sleep("5s"))
+    yield from Race("limit", CallWorkflow("c", child).best_effort(), Sleep("5s"))
 
 
 def _order_beside_check():
@@ -132,11 +138,13 @@ def _order_beside_check():
 
 
 @durable
-def looping(is_first: bool):
+def looping(is_first: bool, waits: bool = False):
     """Continue as new after an order's failure."""
     if is_first:
         with suppress(WorkflowFailed):
             yield from Saga(_order_beside_check())
+        if waits:
+            yield from Sleep("1d")
         yield from ContinueAsNew(False)
 
 
@@ -157,7 +165,18 @@ def undeclared():
 
 
 REGISTRY = Registry(
-    workflows=[order, shipment, billing, shaped, sale, impatient, looping, batch, undeclared],
+    workflows=[
+        order,
+        shipment,
+        billing,
+        shaped,
+        sale,
+        agent,
+        impatient,
+        looping,
+        batch,
+        undeclared,
+    ],
     activities=[work, keyed, revert, charge],
     lint=False,
 )
@@ -320,12 +339,13 @@ async def test_a_release_may_add_best_effort_to_a_step_that_has_completed_a_saga
     assert CALLS[3:] == ["invoice"]
 
 
+@pytest.mark.parametrize("child", ["sale", "agent"])
 @in_virtual_time
-async def test_a_child_that_has_lost_its_race_compensates_and_lists_what_it_cannot_undo():
+async def test_a_child_that_has_lost_its_race_compensates_and_lists_what_it_cannot_undo(child):
     """Nobody would get its result."""
-    async with started(impatient, ship="slow") as node:
-        (child,) = await node.list(where='parent == "r"')
-        view = await node.reaches(child.id, "cancelled", 40)
+    async with started(impatient, child, ship="slow") as node:
+        (seller,) = await node.list(name="sale")
+        view = await node.reaches(seller.id, "cancelled", 40)
     assert (CALLS, [each.path for each in view.holds]) == (["pay", "ship", "revert pay"], ["ship"])
 
 
@@ -335,6 +355,15 @@ async def test_work_that_a_saga_could_not_undo_stays_listed_in_the_next_generati
     async with started(looping, True, ship="slow", check="declined") as node:
         view = await node.reaches("r", "completed", 40)
     assert [each.path for each in view.holds] == ["both/a/ship@0"]
+
+
+@in_virtual_time
+async def test_so_it_is_while_the_run_waits_until_an_operator_closes_the_entry():
+    """A termination would otherwise forget it."""
+    async with started(looping, True, True, ship="slow", check="declined") as node:
+        assert await after(node, 60) == ("running", ["both/a/ship"])
+        await node.resolve("r", "both/a/ship", "done")
+        assert await after(node, 60) == ("running", [])
 
 
 @in_virtual_time
