@@ -245,7 +245,7 @@ def test_no_fork_is_offered_after_an_attempt_that_has_left_no_event(bank):
     """The node stopped during the mail. A plain step that was always withheld keeps the offer."""
     has_started = threading.Event()
 
-    @activity("slow")
+    @activity("slow", idempotent=True)
     async def slow(text):
         has_started.set()
         await asyncio.Event().wait()
@@ -594,14 +594,16 @@ def test_purges_retries_forks_and_generations_are_no_loss(bank, compare):
         node.terminate("source")
         node.fork("source", 2, new_id="fork")
         assert bank.decide("fork").status == "completed"
-        node.retry("source")
+        bank.debit("revived")
+        node.terminate("revived")
+        node.retry("revived")
         compare()
         assert not bank.warnings()
         assert script.purge(node, older_than="0s") > 10
     with bank.running():
         compare()
         assert not bank.warnings()
-        assert bank.decide("source").status == "completed"
+        assert bank.decide("revived").status == "completed"
 
 
 def test_a_purge_that_was_lost_excuses_nothing(bank, compare):

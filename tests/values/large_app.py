@@ -64,7 +64,7 @@ def route(ledger: str, manifest: dict) -> dict:
     return manifest
 
 
-@activity("clear", process=True, raises="Closed")
+@activity("clear", process=True, raises="Closed", idempotent=True)
 def clear(ledger: str, shipment: Shipment) -> Shipment:
     """Return the objects from a worker process, unless customs are closed."""
     if Path(f"{ledger}.closed").exists():
