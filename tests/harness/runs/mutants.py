@@ -32,7 +32,7 @@ from raftoral.machines.retry import causes, deferred, effectless, outcomes
 from raftoral.machines.runs import deletion, lifecycle, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
-from raftoral.owner import capacity, decisions, endings, updates
+from raftoral.owner import capacity, decisions, endings, stops, updates
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
@@ -53,6 +53,7 @@ from raftoral.runtime.control.family import Family
 from raftoral.runtime.control.retry import refused_updates
 from raftoral.runtime.control.retry.cuts import Cuts
 from raftoral.runtime.control.retry.retry_and_fork import ForkService
+from raftoral.runtime.control.retry.retry_versions import RetryVersions
 from raftoral.runtime.definitions.canaries import Canaries
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.activities.streams import StreamWriter
@@ -409,6 +410,13 @@ def _matching_nothing(_right):
     return lambda _sent: object()
 
 
+def _no_steps(_right):
+    async def steps(*_):
+        return []
+
+    return steps
+
+
 DEFAULTS_AS_INPUT = Planted(
     "accounting/a recorded step is done again",
     Mutant(
@@ -643,6 +651,10 @@ MUTANTS = (
          Throttle, "_end_wait", _returning(None), "throttled"),
 
     DEFAULTS_AS_INPUT,
+    Planted("accounting/a stop repeats work", Mutant("stop: claim no attempt", stops, "is_held_if_cut_off",
+            _returning(False)), "work takes restart", place="stops"),
+    Planted("resources/several forks release one booking",
+            Mutant("fork: take no saga over", RetryVersions, "copied_sagas", _no_steps), "book fork cancel"),
 
     _bug("advice/retry is offered and refused", "offer every retry",
          ForkService, "add_retry_refusal", _unchanged, "retry"),
