@@ -20,6 +20,9 @@ async def _true_verdict(player, view, path, *, again):
         if (call.run, call.path) == (view.id, name) and call.generation >= first
     ]
     done = [call for call in calls if call.has_worked and call.key == calls[-1].key]
+    done = [
+        call for call in done if call.returned or call.service != "close"
+    ]  # See `Services.respond`.
     if again and not (done and done[-1].options.get("once")):
         return {"verdict": "again"}
     return {"verdict": "done", "result": done[-1].result} if done else {"verdict": "fail"}
