@@ -11,6 +11,7 @@ That reading counts only if it changes no value, and drops none while another fi
 from __future__ import annotations
 
 import json
+import re
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
@@ -154,7 +155,9 @@ def _is_other_number(data: Any, shown: Any) -> bool:
     """Return whether a serializer shows a number in another unit, such as cents as euros."""
     with suppress(InvalidInput, Unreadable, ArithmeticError):
         return Decimal(str(EXACT_VALUES.read(data, Any))) - Decimal(str(shown)) != 0
-    return type(data) is int and isinstance(shown, str)  # Such as "5.00 EUR".
+    # Such as "5.00 EUR". A mask or a date has no single amount.
+    amounts = re.findall(r"(?<!\S)\W?(\d+\.\d+)(?!\S)", shown) if isinstance(shown, str) else ()
+    return type(data) is int and len(amounts) == 1 and Decimal(amounts[0]) != data
 
 
 def _has_data(value: Any, given: Any) -> bool:
@@ -184,9 +187,12 @@ def _keeps(given: Any, got: Any) -> bool:
 
 def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
     """A class may omit fields, or add some. If it does both, a default may stand in for a value that was given."""
-    # A validation alias such as `orderId` is in no dump of the class.
-    spelled = {_bare(key): key for key in got if key not in given}
-    given = {key if key in got else spelled.get(_bare(key), key): it for key, it in given.items()}
+    if _is_record(got):  # A validation alias such as `orderId` is in no dump of the class.
+        spelled = {_bare(key): key for key in got if key not in given}
+        named = {k if k in got else spelled.get(_bare(k), k): item for k, item in given.items()}
+        if len(named) < len(given):
+            return False
+        given = named
     is_nested = given.keys() <= got.keys() or got.keys() <= given.keys()
     return is_nested and all(_keeps(item, got[key]) for key, item in given.items() if key in got)
 

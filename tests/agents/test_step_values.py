@@ -238,6 +238,7 @@ class Rebated:
         (dict[str, int], {"discount": 0}, Rebated),
         (str, "test", bytes),
         (bytes, "test", str),
+        (dict[str, int], {"AbC": 5}, dict[Annotated[str, AfterValidator(str.lower)], int]),
     ],
 )
 def test_no_likeness_hides_a_change(kind, given, step_kind):
