@@ -7,8 +7,8 @@ the run instead and then retried it, they would be shipped twice.
 So an attempt that may have worked stays on record until a result, a declared error or a verdict shows its outcome.
 Meanwhile nothing happens that is right only if it had not worked:
 
-- No repeat that its author has not allowed (`may_repeat`). The one exception is a crash, which repeats the attempt
-  under its idempotency key: otherwise each failover would need an operator.
+- No repeat that its author has not allowed (`may_repeat`, `may_resume`). The one exception is a crash, which repeats
+  the attempt under its idempotency key: otherwise each failover would need an operator.
 - No compensation of its saga. A cancellation lets the attempt end (`halt`), and holds the step if its outcome
   stays unknown (`stays_held`).
 - No fallback. Where there is nothing to undo, the step ends in doubt, and clean-up and the run's end go on. But the
@@ -31,8 +31,9 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.replay.effects import Ask, CallWorkflow, Compute, ContinueAsNew, Group, StartWorkflow
+from raftoral.replay.effects.compute import ONCE
 from raftoral.replay.effects.repetition import Repetition
-from raftoral.replay.effects.sagas import Compensate
+from raftoral.replay.effects.sagas import UNTIL_DONE, Compensate
 from raftoral.replay.errors.failures import HAS_READ_KEY, MISSING_REPETITION, UNPROBED
 from raftoral.replay.history import AttemptOutcome
 from raftoral.replay.stored_failures import failure_details
@@ -53,6 +54,19 @@ def may_repeat(wait: ComputeWait, declared: Repetition, *, is_transactional: boo
         return True
     is_idempotent = declared is Repetition.ALWAYS and not options.once
     return (is_idempotent or is_transactional) and not lacked_key(wait.failure)
+
+
+def may_resume(wait: ComputeWait, declared: Repetition) -> bool:
+    """Return whether a stop may end an attempt between two `remember` parts, and leave the rest to another.
+
+    The next attempt runs the code outside the parts again, such as a fee that is booked before the first. With any kind
+    of retry, the author has said that this is harmless. A cancelled step may get no next attempt.
+    """
+    options = wait.effect.options
+    if options.once or wait.cancelling:
+        return False
+    has_retry = options.policy is not ONCE and options.policy is not UNTIL_DONE
+    return declared is not Repetition.NEVER or options.best_effort or has_retry
 
 
 def lacked_key(failure: Failure | None) -> bool:

@@ -10,6 +10,7 @@ import pytest
 
 from raftoral import activity, remember
 from raftoral.ids import GroupId
+from raftoral.machines.records import runs
 from raftoral.machines.runs.unsafe_losses import AWAITED_MS
 from raftoral.security.keys import KeyRing, create_ring
 from tests.runtime.pods import eventually
@@ -32,8 +33,8 @@ def charging(calls, **options):
     return activity("charge", **options)(charge)
 
 
-def in_two_parts(calls):
-    """Return an activity with two parts, each like `charging`."""
+def in_two_parts(calls, outside=None, **options):
+    """Return an activity with two parts, each like `charging`. Before them, it adds to ``outside``."""
 
     async def page(number: int) -> int:
         calls.append(number)
@@ -41,9 +42,11 @@ def in_two_parts(calls):
         return number
 
     async def charge() -> list[int]:
+        if outside is not None:
+            outside.append("fee")
         return [await remember(f"page{number}", page, number) for number in (1, 2)]
 
-    return activity("charge")(charge)
+    return activity("charge", **options)(charge)
 
 
 async def stop(site, pod):
@@ -67,6 +70,21 @@ async def start(site, pods, code, **settings):
     for pod in pods:
         site.start(pod, registry=code, **settings)
     await site.ready(*pods)
+
+
+async def stop_while_starting(site, pods, code, until):
+    """Start nodes whose registration hangs, and stop them as soon as ``until(engine)`` is true for all."""
+    for pod in pods:
+        site.start(pod, registry=code)
+        site.engines[pod]._register = lambda _identity: asyncio.Event().wait()
+    engines = [site.engines[pod] for pod in pods]
+    await eventually(lambda: all(1 in each.executors and until(each) for each in engines))
+    await asyncio.gather(*(stop(site, pod) for pod in pods))
+
+
+def is_published(engine):
+    members = runs.members(engine.host.groups[GroupId(1)].state)
+    return members[engine.node] == (engine.incarnation, True)
 
 
 @in_virtual_time
@@ -116,6 +134,36 @@ async def test_a_node_that_stopped_unseen_and_stays_away_has_its_step_held(tmp_p
             await asyncio.sleep(AWAITED_MS / 1000)
             assert await site.held("r") == ("Interrupted", "its node was stopped while it ran")
         assert len(calls) == 1 + is_idempotent
+
+
+@pytest.mark.parametrize("until", [is_published, lambda engine: engine._manager.has_proposed_start])
+@in_virtual_time
+async def test_a_stop_during_the_start_is_no_crash(tmp_path, until):
+    """The others are started and stopped again at once, while the node with the result stays away."""
+    calls = []
+    code = app(charging(calls))
+    async with cluster(tmp_path, 3, lambda *_: code) as site:
+        pods = await start_charge(site, calls)
+        for pod in pods:
+            await stop(site, pod)
+        for _ in range(2):
+            await stop_while_starting(site, pods[:2], code, until)
+        await start(site, pods[:2], code)
+        await asyncio.sleep(60)
+        assert calls == ["charge"]
+
+
+@in_virtual_time
+async def test_a_stop_during_the_start_waits_for_a_step_that_has_begun(tmp_path):
+    """The node executes its runs before it has finished its registration."""
+    calls = []
+    code = app(charging(calls))
+    async with cluster(tmp_path, 1, lambda *_: code) as site:
+        await site.client.start_run("one", ["charge", []], id="r", delay=2 * SHORT)
+        await stop(site, 0)
+        await stop_while_starting(site, [0], code, lambda _: calls)
+        await start(site, [0], code)
+        assert (await result_of(site), calls) == (SECRET, ["charge"])
 
 
 @in_virtual_time
@@ -263,3 +311,42 @@ async def test_a_stop_between_two_parts_repeats_none(tmp_path, together):
             assert (await result_of(site), calls) == ([1, 2], [1, 2])
         else:
             assert ((await site.held("r"))[0], calls) == ("Interrupted", [1])
+
+
+@pytest.mark.parametrize("on_worker", [False, True])
+@pytest.mark.parametrize("declared", ["", "retry", "idempotent"])
+@in_virtual_time
+async def test_only_a_declaration_lets_a_stop_repeat_the_code_outside_parts(
+    tmp_path, declared, on_worker
+):
+    calls, outside = [], []
+    charge = in_two_parts(calls, outside, **({declared: True} if declared else {}))
+    code = app() if on_worker else app(charge)
+    async with cluster(tmp_path, 1, lambda *_: code) as site:
+        if on_worker:
+            await site.worker(charge)
+        await start_charge(site, calls)
+        await stop(site, 0)
+        assert calls == ([1] if declared else [1, 2])
+        await start(site, [0], code)
+        assert (await result_of(site), calls) == ([1, 2], [1, 2])
+        assert outside == ["fee"] * (2 if declared else 1)
+
+
+@pytest.mark.parametrize("retry", [False, True])
+@in_virtual_time
+async def test_a_stop_does_not_wait_for_a_paused_run_between_two_parts(tmp_path, retry):
+    calls, outside = [], []
+    code = app(in_two_parts(calls, outside, retry=retry))
+    async with cluster(tmp_path, 1, lambda *_: code) as site:
+        await start_charge(site, calls)
+        await site.client.pause("r")
+        await stop(site, 0)
+        await start(site, [0], code)
+        await site.client.resume("r")
+        if retry:
+            assert await result_of(site) == [1, 2]
+        else:
+            await asyncio.sleep(10)
+            (hold,) = (await site.client.show("r")).holds
+            assert (hold.in_doubt, outside) == (True, ["fee"])

@@ -40,7 +40,7 @@ async def render(name: str, seconds: int) -> None:
     await _work(name, seconds)
 
 
-@activity("study")
+@activity("study", retry=True)
 async def study(name: str, seconds: int) -> None:
     """Three parts that are not safe to repeat."""
     for number in range(3):

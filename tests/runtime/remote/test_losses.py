@@ -184,7 +184,7 @@ async def test_a_stopping_owner_ends_a_step_after_its_part_and_cuts_others_at_it
     """Both resume after the restart."""
     async with cluster(tmp_path, stop_grace=timedelta(seconds=8)) as site:
         done = []
-        await site.worker(in_parts(done, 2), site.work("w", idempotent=True))
+        await site.worker(in_parts(done, 2, retry=True), site.work("w", idempotent=True))
         await site.start_work("long", 12)
         await site.client.start("one", "parts", [], id="r")
         await asyncio.sleep(3)

@@ -71,8 +71,8 @@ async def seconds_of(work):
 @in_virtual_time
 async def test_a_burst_is_stored_after_the_grace(tmp_path, caplog, stops, as_part):
     calls = []
-    # A worker cuts off an activity that waits for its part, so only an idempotent one continues from there.
-    fetch = fetching(calls, as_part=as_part, idempotent=as_part and stops == "worker")
+    # The grace ends while the activity waits for its part, and only a declaration lets it continue from there.
+    fetch = fetching(calls, as_part=as_part, idempotent=as_part)
     is_remote = stops in ("worker", "owner")
     registry = app() if is_remote else app(fetch)
     nodes = 3 if stops == "one of three" else 1

@@ -90,7 +90,7 @@ class Service(StackCluster):
             await remember("text", fetch, f"text {page}", 1.0)
             await remember("images", fetch, f"images {page}", 1.5)
 
-        @activity("crawl")
+        @activity("crawl", retry=True)
         async def crawl(pages: int) -> int:
             for page in range(pages):
                 left = remember(f"left-{page}", column, page)
