@@ -10,6 +10,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from functools import partial
 from math import isfinite
+from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from raftoral.codec import pack_part
@@ -37,6 +38,7 @@ DEPTH_MAX: Final = 40
 
 IMMUTABLE: Final = SCALARS | {Decimal, Money, date, datetime, timedelta}
 _NO_OFFSET: Final = timedelta()
+_pack_millis: Final = Struct(">q").pack
 
 
 class Declined(Exception):
@@ -143,11 +145,12 @@ def _decimal(value: Decimal) -> Any:
 
 
 def _stored_time(value: datetime) -> Any:
-    if value.fold or not (value.tzinfo is UTC or _has_fixed_offset(value)):
+    is_utc = value.tzinfo is UTC
+    if value.fold or not (is_utc or _has_fixed_offset(value)):
         return None
-    if value.microsecond % 1000 or (value.tzinfo is not UTC and value.utcoffset() != _NO_OFFSET):
+    if value.microsecond % 1000 or not (is_utc or value.utcoffset() == _NO_OFFSET):
         return MARK, MOMENT, value.isoformat()
-    return Ext(wire.TIMESTAMP, millis_since_epoch(value).to_bytes(8, signed=True))
+    return Ext(wire.TIMESTAMP, _pack_millis(millis_since_epoch(value)))
 
 
 def _compared_time(value: datetime) -> Any:
@@ -155,7 +158,7 @@ def _compared_time(value: datetime) -> Any:
         if value.tzinfo is None or not _has_fixed_offset(value):
             return None
         value = value.astimezone(UTC)
-    instant = Ext(wire.TIMESTAMP, millis_since_epoch(value).to_bytes(8, signed=True))
+    instant = Ext(wire.TIMESTAMP, _pack_millis(millis_since_epoch(value)))
     return (instant, micros) if (micros := value.microsecond % 1000) else instant
 
 

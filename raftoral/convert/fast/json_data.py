@@ -136,6 +136,8 @@ def pack_call(activity: str, values: list[Any]) -> tuple[bytes, bool] | None:
 
     ``values`` has the positional arguments, and last a dict of the others.
     """
+    if not _CLASSES.issuperset(map(type, values)):
+        return None
     survey = Survey()
     # A fingerprint has 3 for 3.0.
     if not survey.take(values) or any(map(float.is_integer, survey.floats)):

@@ -15,7 +15,7 @@ from collections import defaultdict, deque
 from functools import partial
 from itertools import chain, repeat
 from math import isfinite
-from operator import itemgetter, setitem
+from operator import setitem
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.caches import is_permanent
@@ -118,12 +118,11 @@ class Snapshot:
         self.has_shared_parts = True
         self.measure()
 
-    def meet_all(self, values: list[Any]) -> bool:
-        """Note some mutable parts, if none of them is shared. Return whether that is so."""
-        addresses = {*map(id, values)}
-        if is_new := len(addresses) == len(values) and self.seen.isdisjoint(addresses):
-            self.seen |= addresses
-        return is_new
+    def meet_all(self, values: Sequence[Any]) -> bool:
+        """Note some mutable parts, and return whether none is shared. Otherwise each will count as met again."""
+        count = len(self.seen) + len(values)
+        self.seen.update(map(id, values))
+        return len(self.seen) == count
 
     def measure(self) -> None:
         """Raise if the values are far too large, or contain themselves."""
@@ -330,7 +329,7 @@ def _take_typed_dict(fields: Fields, general: Take) -> Take:
 def _take_map(take_items: Callable[[Any, Snapshot, int], None], general: Take) -> Take:
     def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
         copy = value.copy()
-        if not _ONLY_STR.issuperset(map(type, copy)):
+        if copy and not _ONLY_STR.issuperset(map(type, copy)):
             general(value, parent, key, snapshot, depth)
             return
         if (address := id(value)) in snapshot.seen:
@@ -475,8 +474,11 @@ def _take_alike(items: list[Any], table: _Table, snapshot: Snapshot, depth: int)
     has_marks = record.defaults or sum(map(len, fields_sets)) < len(rows) * len(record.keys)
     marks = [*map(record.marks, rows, fields_sets)] if has_marks else []
     tables = dict.fromkeys(record.keys, table) if table.shape is UNTYPED else _field_tables(record)
-    for name, own in tables.items():
-        _take_column(rows, name, own, snapshot, depth + 1)
+    columns = [*zip(*map(dict.values, rows), strict=True)]
+    for (name, own), column in zip(tables.items(), columns, strict=True):
+        kinds = {*map(type, column)}
+        if not _are_final(column, kinds, own.shape, snapshot.purpose):
+            _take_column(rows, name, column, kinds, own, snapshot, depth + 1)
     if marks:
         items[:] = map(partial(_form_of_row, record, snapshot), rows, marks, repeat(0))
     elif snapshot.purpose == STORED:
@@ -487,20 +489,43 @@ def _take_alike(items: list[Any], table: _Table, snapshot: Snapshot, depth: int)
     return True
 
 
-def _take_column(rows: list[Any], name: str, table: _Table, snapshot: Snapshot, depth: int) -> None:
-    column = [*map(itemgetter(name), rows)]
-    kinds = {*map(type, column)}
-    if _are_final(column, kinds, table.shape, snapshot.purpose):
-        return
+def _take_column(
+    rows: list[Any],
+    name: str,
+    column: Sequence[Any],
+    kinds: set[type],
+    table: _Table,
+    snapshot: Snapshot,
+    depth: int,
+) -> None:
+    """Take the field ``name`` of some rows, which has the values ``column`` of the classes ``kinds``."""
     if kinds == {list} and table.of_lists is not None and snapshot.meet_all(column):
         lists = [*map(list.copy, column)]
         deque(map(setitem, rows, repeat(name), lists), 0)
         _take_lists(lists, table.of_lists, snapshot, depth + 1)
         return
+    if len(kinds) == 1 and _take_atoms(rows, name, column, table.shape, snapshot):
+        return
     take_for, other = table.by_class.get, table.other
-    for row, each in zip(rows, column, strict=True):
+    for row, each in zip(rows, column, strict=False):
         if take := take_for(type(each), other):
             take(each, row, name, snapshot, depth)
+
+
+def _take_atoms(
+    rows: list[Any], name: str, column: Sequence[Any], shape: Shape, snapshot: Snapshot
+) -> bool:
+    """Like `_take_atom`, for a column of times, dates or decimals. Return whether all have a form."""
+    own = type(column[0])
+    if own in SCALARS or own not in forms.IMMUTABLE or own not in shape.members:
+        return False
+    taken = [*map(forms.of_atoms(own, None)[snapshot.purpose], column)]
+    if not all(taken):
+        return False
+    as_read = snapshot.purpose == STORED and forms.AS_READ.get(own)
+    deque(map(setitem, rows, repeat(name), taken), 0)
+    snapshot.copies += zip(rows, repeat(name), map(as_read, column) if as_read else column)
+    return True
 
 
 def _take_lists(lists: list[list[Any]], table: _Table, snapshot: Snapshot, depth: int) -> None:
@@ -532,7 +557,7 @@ def _take_scattered(places: list[Any], table: _Table, snapshot: Snapshot, depth:
     return True
 
 
-def _are_final(values: list[Any], kinds: set[type], shape: Shape, purpose: int) -> bool:
+def _are_final(values: Sequence[Any], kinds: set[type], shape: Shape, purpose: int) -> bool:
     """Return whether values, which have the classes ``kinds``, are their own forms and their own copies."""
     if kinds <= shape.plain:
         return True
