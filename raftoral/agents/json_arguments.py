@@ -1,11 +1,13 @@
 """Finds the arguments that JSON would change on their way to a tool's step, in runs without `Rules.keeps_agent_values`.
 
 A person approves an `Order` of 500 cents. Such a run records the call as JSON, which release 2.0 must be able to
-replay, and the step's function validates it again, to 50,000. The workflow cannot refuse that, since it does not know
-whether the step has already paid. So the agent parks before it records the call.
+replay, and the step's function validates it again, to 50,000. So the agent parks before it records the call.
 
 The agent does not know the function. With an approval, the workflow tells it what that function does to the JSON.
 Otherwise the function is taken to declare the classes that the tool got.
+
+The workflow has only the JSON, so it sees what a validator changes, but not what a serializer has dropped. It checks
+that much once more before the step, which covers a call that release 2.0 has recorded.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 _KEEPS: Final = "keeps"
-_CHANGES: Final = "changes"
+CHANGES: Final = "changes"
 _SECRETS: Final = (Secret, SecretBytes, SecretStr)
 
 
@@ -48,13 +50,23 @@ def effect_of_reading(function: Callable[..., Any], text: str) -> str:
             return _KEEPS
         # A conversion that only gives the data another form, such as that of a time, is stable.
         if not agree(json.loads(once), json.loads(as_text(read_json(function, once)))):
-            return _CHANGES
+            return CHANGES
     return ""
+
+
+def refusal(tool: str) -> str:
+    """Return why a run parks before the step of a tool, and the ways on."""
+    return (
+        f"the step of the tool {tool} would get other values than the tool, since this run started "
+        "before the upgrade to 3.0 was finished, and passes them as JSON. Change their types so that "
+        "validating their JSON gives the same values, or cancel the run and start it again after "
+        "`upgrade --finish`"
+    )
 
 
 def is_changed(args: Mapping[str, Any], effect: str) -> bool:
     """Return whether a step would get other data than ``args``. ``effect`` is from `effect_of_reading`, or ""."""
-    if effect == _CHANGES:
+    if effect == CHANGES:
         return True
     if effect == _KEEPS and _data(args) == _loaded(args):
         return False

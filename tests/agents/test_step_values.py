@@ -30,9 +30,10 @@ from pydantic_ai.capabilities import Hooks
 from pydantic_ai.messages import CustomEvent, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
-from raftoral import Decision, Sleep, UsageError
-from raftoral.agents import RunAgent
+from raftoral import Compute, Decision, Parallel, ReceiveSignal, Sleep, UsageError, activity
+from raftoral.agents import RunAgent, running
 from raftoral.agents.encoding import decode_output, encode_output
+from raftoral.agents.keyed import asking
 from raftoral.agents.step_values import result_text
 from raftoral.agents.turn import entered
 from raftoral.replay.activity.context import current
@@ -591,3 +592,65 @@ def test_an_event_whose_class_is_gone_parks(monkeypatch):
     other = type("Ordered", (), {})
     with pytest.raises(UsageError, match="whose class has since been moved or changed"):
         emitting(event, lambda: monkeypatch.setitem(globals(), "Ordered", other))
+
+
+def deferred_by_2_0(monkeypatch, work):
+    """Return a world whose agent has recorded a call without a check, and whose step follows a delay."""
+    desk = Desk()
+
+    async def pay(value: Euros | None) -> str:
+        raise CallDeferred
+
+    def step(value: Euros | None):
+        yield from Sleep("1s")
+        return (yield from work(value.cents))
+
+    def respond(messages, _info):
+        part = TextPart("ok") if messages[1:] else ToolCallPart("pay", {"value": GIVEN}, "c")
+        return ModelResponse([part])
+
+    monkeypatch.setattr(asking, "is_changed", lambda *_: False)
+    desk.model, desk.tools = FunctionModel(respond), [Tool(pay)]
+    return desk.start(lambda agent: RunAgent(agent, tools={"pay": step}))
+
+
+@pytest.mark.usefixtures("rules_of_2_0")
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_call_that_2_0_has_deferred_parks_before_its_step(monkeypatch, is_nested):
+    """The step would pay a hundred times the amount."""
+    paid = []
+
+    @activity("transfer")
+    def transfer(cents: int) -> None:
+        paid.append(cents)
+
+    def work(cents):
+        step = Compute("transfer", transfer, cents)
+        return Parallel("both", step, Sleep("1s")) if is_nested else step
+
+    with pytest.raises(UsageError, match="would get other values than the tool"):
+        deferred_by_2_0(monkeypatch, work).result()
+    assert not paid
+
+
+@pytest.mark.usefixtures("rules_of_2_0")
+def test_a_call_that_2_0_has_paid_still_replays(monkeypatch):
+    """A refusal would come too late."""
+    paid = []
+
+    @activity("transfer")
+    def transfer(cents: int) -> None:
+        paid.append(cents)
+
+    def work(cents):
+        yield from Compute("transfer", transfer, cents)
+        yield from ReceiveSignal("go")
+        yield from Compute("rest", transfer, 1)
+
+    with monkeypatch.context() as as_in_2_0:
+        as_in_2_0.setattr(running, "effect_of_reading", lambda *_: "")
+        world = deferred_by_2_0(monkeypatch, work)
+        world.run()
+    world.crash()
+    world.signal("go")
+    assert (world.result(), paid) == ("ok", [50_000, 1])
