@@ -652,5 +652,6 @@ def test_a_call_that_2_0_has_paid_still_replays(monkeypatch):
         world = deferred_by_2_0(monkeypatch, work)
         world.run()
     world.crash()
-    world.signal("go")
+    world.signal("run", "go")
+    world.run()
     assert (world.result(), paid) == ("ok", [50_000, 1])
