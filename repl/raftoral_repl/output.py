@@ -124,6 +124,8 @@ def describe_opened(session: Session) -> Iterator[Line | str]:
         yield Line(f"it has a time limit of {format_span(span_of(limit))}; see `timers`", "note")
     if not _is_recorded_code(session.trace.code.definition, view):
         yield Line("this code differs from the code that the run was recorded with", "note")
+    if session.run.difference:
+        yield Line(session.run.difference, "note")
     last = session.trace.events[-1]
     if isinstance(last, RunEnded) and last.status in ("cancelled", "terminated"):
         reason = as_error(last.value).message

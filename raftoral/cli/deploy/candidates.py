@@ -40,10 +40,10 @@ class Candidate(NamedTuple):
         return self.definition.kind == "python" and self.code is not None
 
 
-def load_candidates(files: Sequence[str]) -> list[Candidate]:
+def load_candidates(files: Sequence[str], *, is_deploy: bool = True) -> list[Candidate]:
     """Return the workflows of all targets; by default, those of ``[tool.raftoral]``.
 
-    Exits with 1 if a file has errors or a failing test, and with 2 if there is no workflow at all.
+    Exits with 1 if a file has errors or a failing test, and with 2 if a deploy has no workflow at all.
     """
     from raftoral.cli.shared.sources import expand_folders, required_application
     from raftoral.registry.bundles import SUFFIX
@@ -67,9 +67,10 @@ def load_candidates(files: Sequence[str]) -> list[Candidate]:
             failed = failed or compiled is None
             candidates += compiled or ()
     if failed:
-        print_error("nothing is deployed")
+        if is_deploy:
+            print_error("nothing is deployed")
         raise typer.Exit(1)
-    if not candidates:
+    if is_deploy and not candidates:
         refuse(f"there is no workflow in {', '.join(files)}, so there is nothing to deploy")
     trimmed = trim_helpers([each.definition for each in candidates])
     return [each._replace(definition=one) for each, one in zip(candidates, trimmed, strict=True)]

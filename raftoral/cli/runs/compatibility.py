@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from raftoral.testing.histories import Code
 
 LIVE_STATUSES: Final[tuple[Status, ...]] = ("running", "paused", "parked")
-FINISHED_RUNS_MAX: Final = 10
-PAGE_SIZE: Final = 200
 REPORT_AFTER_S: Final = 5.0
 WATCHDOG_TIMEOUT_S: Final = 5.0
 """How long workflow code may compute between two steps before the watchdog interrupts it."""
@@ -60,11 +58,11 @@ class Shape(NamedTuple):
     has_timer: bool = False
     crashes: bool = False
 
-    def view(self, kind: str = "live") -> CheckView:
-        """Return the result as a view. ``kind`` is "live" or "ended"."""
+    def view(self) -> CheckView:
+        """Return the result as a view."""
         from raftoral.interface.views import CheckView
 
-        head = kind, self.version, self.example, self.runs, self.steps
+        head = "live", self.version, self.example, self.runs, self.steps
         return CheckView(*head, not self.divergence, "".join(self.divergence[:1]))
 
     def line(self) -> str:
@@ -93,18 +91,6 @@ def _subject(runs: int, versions: Sequence[int], example: str) -> str:
     return f"{runs:,} runs of {of} (such as {example}) are"
 
 
-def iter_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[RunView]:
-    """Yield all runs that have one of ``statuses``. ``filters`` are passed to `Client.list`."""
-    for status in statuses:
-        after = None
-        while True:
-            page = http.list(status, limit=PAGE_SIZE, after=after, **filters)
-            yield from page
-            if len(page) < PAGE_SIZE:
-                break
-            after = page.after
-
-
 def live_histories(
     http: Client, name: str, version: int | None = None, *, sample: bool = False
 ) -> Iterator[Sample]:
@@ -114,6 +100,7 @@ def live_histories(
     event count and ``waiting_for``.
     """
     from raftoral.cli.shared import render
+    from raftoral.client.paging import iter_runs
     from raftoral.errors import ResultExpired, UnknownRun
 
     def position(run: RunView) -> tuple[int, int, str]:
@@ -163,18 +150,6 @@ def one_of_each_shape(samples: Iterable[Sample]) -> Iterator[HistoryView]:
 def _steps_of(events: Iterable[Event]) -> tuple[tuple[str, str], ...]:
     """Return the kind and the path of each event."""
     return tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
-
-
-def ended_histories(http: Client, name: str) -> Iterator[Sample]:
-    """Yield the histories of a workflow's latest completed and failed runs, skipping unreadable ones."""
-    from raftoral.errors import CodecFailed, Forbidden, ResultExpired, UnknownRun
-
-    for run in [
-        *http.list("completed", name, FINISHED_RUNS_MAX),
-        *http.list("failed", name, FINISHED_RUNS_MAX),
-    ]:
-        with suppress(CodecFailed, Forbidden, ResultExpired, UnknownRun):
-            yield Sample(http.history(run.id))
 
 
 def has_pending_timer(events: Iterable[Event]) -> bool:

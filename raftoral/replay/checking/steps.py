@@ -16,8 +16,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, assert_never
 
 from raftoral.errors import NonDeterminismError
+from raftoral.ids import Millis
 from raftoral.replay.display.describe import describe_call
 from raftoral.replay.display.text import short
+from raftoral.replay.effects import SleepUntil
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.errors.failures import as_error
 from raftoral.replay.history import (
@@ -66,12 +68,15 @@ from raftoral.replay.waits import (
     VerdictWait,
     Wait,
     WorkWait,
+    due_after,
+    timer_due,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftoral.ids import RunId
+    from raftoral.replay.effects import Invocation
     from raftoral.replay.scheduler import Begin
 
 END: Final = ""
@@ -88,6 +93,13 @@ _ONE_STEP_PER_EVENT: Final = frozenset({"set", "end", CLOSED})
 """The kinds for which every event is a separate step."""
 
 
+class Limit(NamedTuple):
+    """The length of a sleep, a timeout or a deadline, or the date at which a sleep ends."""
+
+    millis: int
+    is_date: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class Step:
     """One effect that a workflow yielded.
@@ -95,7 +107,7 @@ class Step:
     ``path`` and ``count`` identify it. ``count`` is the number of earlier steps with that path, since a
     checkpoint can be set many times. ``arguments`` holds its arguments, for comparison, and ``text`` describes it for
     display. A recorded step has ``position``, that of its first event; a yielded step has ``line``, its location
-    in the code.
+    in the code, its ``limit``, which no replay compares, and an activity's ``call``.
     """
 
     kind: str
@@ -105,6 +117,8 @@ class Step:
     count: int = 0
     position: int = -1
     line: str = ""
+    limit: Limit | None = None
+    call: Invocation | None = None
 
     @property
     def name(self) -> tuple[str, int]:
@@ -155,7 +169,8 @@ def _next_count(step: Step, counts: defaultdict[str, int]) -> int:
 
 def _with_location(step: Step, position: int, count: int, line: str = "") -> Step:
     """Return a copy of a step with its history position, count and source line."""
-    return Step(step.kind, step.path, step.arguments, step.text, count, position, line)
+    head = step.kind, step.path, step.arguments, step.text
+    return Step(*head, count, position, line, step.limit, step.call)
 
 
 def _step_of(event: Event) -> Step | None:
@@ -235,11 +250,13 @@ class Yielded(NamedTuple):
     """The ``steps`` that code yields, and whether it ran to its end.
 
     ``bugs`` holds the description and the exception of each bug that stopped a branch, by the branch's path.
+    ``stop`` says why the code could not go on otherwise.
     """
 
     steps: list[Step]
     ended: bool
     bugs: dict[str, tuple[str, BaseException]]
+    stop: str = ""
 
 
 def yielded_steps(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Yielded:
@@ -283,13 +300,16 @@ class _Lookahead:
         first = self._events[0] if self._events else None
         if not isinstance(first, RunStarted):
             return Yielded([], False, {})
+        stop = ""
         try:
             self._replay.feed(encode(first, floats=True))
             while not self._replay.ended or self._replay.uncommitted:
                 if not (self._feed_yielded() or self._feed_answer() or self._feed_arrival()):
                     break
-        except NonDeterminismError:
-            pass  # No recorded event matches what the code waits for, so stop here.
+            stop = self._unanswered()
+        except NonDeterminismError as error:
+            # No recorded event matches what the code waits for, so stop here.
+            stop = str(error).removeprefix(f"run {self._replay.run_id}").lstrip(": ")
         finally:
             ended = self._replay.ended
             bugs = {branch.path: bug for branch, bug in self._replay.bugs.items()}
@@ -298,7 +318,15 @@ class _Lookahead:
         # A wait that lost can have an event after the winner's, such as the start of its timer.
         recorded = self._answered | {step.path for step in recorded_steps(self._events)}
         dropped = self._waited - recorded - still_open
-        return Yielded([step for step in self._steps if step.path not in dropped], ended, bugs)
+        return Yielded(
+            [each for each in self._steps if each.path not in dropped], ended, bugs, stop
+        )
+
+    def _unanswered(self) -> str:
+        path = next(iter(self._replay.waits), None)
+        if path is None:
+            return "the history ends before the code does"
+        return f"{self._replay.line_of(path)}: the history has no result for {path}".lstrip(": ")
 
     def _add_waits(self) -> None:
         """Add a step for each new wait. Events that the code yielded earlier have been added already."""
@@ -306,7 +334,7 @@ class _Lookahead:
             step = None if path in self._waited else _step_of_wait(self._as_recorded(wait))
             if step is not None:
                 self._waited.add(path)
-                self._add_step(step, self._replay.line_of(path))
+                self._add_step(replace(step, limit=_limit_of(wait)), self._replay.line_of(path))
 
     def _as_recorded(self, wait: Wait) -> Wait:
         """Return a wait with its recorded call, if a replay accepts that in place of its own."""
@@ -384,10 +412,25 @@ class _Lookahead:
         return True
 
 
+def _limit_of(wait: Wait) -> Limit | None:
+    match wait:
+        case TimerWait(_, effect) | SignalWait(_, effect):
+            due = timer_due(effect, Millis(0))
+            return None if due is None else Limit(due, isinstance(effect, SleepUntil))
+        case ComputeWait():
+            span = wait.effect.options.deadline
+        case TokenWait():
+            span = wait.effect.within
+        case _:
+            span = None
+    return None if span is None else Limit(due_after(span, Millis(0)))
+
+
 def _step_of_wait(wait: Wait) -> Step | None:
     match wait:
-        case ComputeWait(path, _, call):
-            return Step("compute", path, call, f"compute {path} = {describe_call(call)}")
+        case ComputeWait(path, effect, call):
+            text = f"compute {path} = {describe_call(call)}"
+            return Step("compute", path, call, text, call=effect.call)
         case AskWait(path, _, call):
             return Step("ask", path, call, f"{path} = {describe_call(call)}")
         case TimerWait(path):

@@ -20,6 +20,7 @@ from raftoral_repl import output
 from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.history import strip_restarts
 from raftoral_repl.opening import Cluster
+from raftoral_repl.previews import comparable
 from raftoral_repl.trace import Trace
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ def _open(session: Session, rest: str) -> Output:
         return
     else:
         target, _, on = rest.partition(" on ")
-        session.open(target, on or None)
+        session.open(target, on or session.previewed.get(target))
     yield from output.describe_opened(session)
 
 
@@ -98,6 +99,25 @@ def _runs(session: Session, rest: str) -> Output:
         yield f"{run.id}  {run.name}@{run.version}  {run.status}  {reason}"
     if not runs:
         yield "no matching runs"
+
+
+@command("preview", "[limit=N] [FILTER]")
+def _preview(session: Session, rest: str) -> Output:
+    """Show what the open file would have decided in finished runs. `open RUN` then goes to a difference."""
+    from raftoral.testing.preview import RUNS, preview
+
+    draft, limit = session.draft, RUNS
+    if draft.problem:
+        raise UsageError(draft.problem)
+    if rest.startswith("limit="):
+        number, _, rest = rest.removeprefix("limit=").partition(" ")
+        limit = max(1, parse_number(number, "limit"))
+    session.previewed = {}
+    for name in dict.fromkeys(each.definition.name for each in draft.codes):
+        runs = session.sources.cluster.finished_runs(name, limit, rest.strip())
+        found = preview(comparable(draft.workflow(name)), runs)
+        session.previewed |= dict.fromkeys(found.named_runs(), draft.spec)
+        yield from found.lines()
 
 
 @command("follow")

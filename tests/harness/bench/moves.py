@@ -17,7 +17,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from raftoral import Client, RaftoralError
-from raftoral.cli.runs.compatibility import LIVE_STATUSES, iter_runs
+from raftoral.cli.runs.compatibility import LIVE_STATUSES
+from raftoral.client.paging import iter_runs
 from tests.harness.bench.ten.load import addresses
 
 APP = """

@@ -1,0 +1,52 @@
+"""Reads the histories of a workflow's finished runs from a cluster, one run at a time."""
+
+from __future__ import annotations
+
+from heapq import merge
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from raftoral.client.paging import PAGE_SIZE, iter_runs
+from raftoral.errors import CodecFailed, ResultExpired, UnknownRun
+from raftoral.replay.history import ContinuedAsNew, decode
+from raftoral.runtime.base.sealing import decrypt_history
+from raftoral.testing.preview import FinishedRun
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.client.clients import Client
+    from raftoral.interface.views import HistoryView, RunView
+
+GENERATIONS_MAX: Final = 20
+
+
+def finished_runs(http: Client, name: str, limit: int, where: str = "") -> Iterator[FinishedRun]:
+    """Yield up to ``limit`` completed and failed runs, newest first."""
+    size = min(limit, PAGE_SIZE)
+    lists = [
+        iter_runs(http, [each], size, name=name, where=where) for each in ("completed", "failed")
+    ]
+    for run in islice(merge(*lists, key=lambda run: -run.started_at), limit):
+        yield _with_generations(http, run)
+
+
+def _with_generations(http: Client, run: RunView) -> FinishedRun:
+    histories: list[HistoryView] = []
+    gap = ""
+    for generation in range(run.generation, -1, -1):
+        if run.generation - generation >= GENERATIONS_MAX:
+            gap = f"only the last {GENERATIONS_MAX} generations were compared"
+            break
+        try:
+            view = decrypt_history(http.history(run.id, generation=generation))
+        except ResultExpired, UnknownRun:
+            gap = "its earlier generations are gone" if histories else "its history is gone"
+            break
+        except CodecFailed:
+            gap = "its history cannot be decrypted"
+            break
+        # A generation that ended otherwise was retried, and the next one has what counts of it.
+        if not histories or isinstance(decode(view.events[-1]), ContinuedAsNew):
+            histories.append(view)
+    return FinishedRun(run.id, histories[::-1], gap)

@@ -1,0 +1,263 @@
+"""Finds what other code would have decided in one finished run.
+
+A release halves the fee for charities. A replay of a charity's run stops at the first changed value, and says only
+that the code is incompatible. A canary would not notice at all, since nothing fails. But the author wants to know which
+runs would have paid another amount, and how much.
+
+So the code runs on past each difference, and every step gets its recorded result, even if its arguments have changed
+(`raftoral.replay.checking.steps`). What follows the first difference is therefore a supposition. A step without a
+recorded result ends the comparison, and the run is then never counted as the same.
+
+`raftoral.testing.preview` sums these results up over many runs.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.codec import unpack_trusted
+from raftoral.replay.checking.steps import (
+    CLOSED,
+    END,
+    WAIT,
+    ChildCall,
+    Limit,
+    Step,
+    branches_of,
+    recorded_steps,
+    steps_by_branch,
+    yielded_steps,
+)
+from raftoral.replay.history import CallbackOpened, RunStarted, TimerStarted, decode
+from raftoral.values import instant_of, span_of
+from raftoral.values.tagged import is_equivalent
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from raftoral.ids import RunId
+    from raftoral.replay.effects import Invocation
+    from raftoral.replay.history import Event
+    from raftoral.replay.scheduler import Begin
+
+    type Parameters = Callable[[Invocation], Sequence[str]]
+    """Returns the names of an activity's positional parameters, as far as they are known."""
+
+SETTLING_MS: Final = 2_000
+"""A history has a timer's end, and when that was stored. The timer has started up to this much earlier."""
+
+_INDEX: Final = re.compile(r"\[[^\]]*\]")
+_TIMED: Final = ("sleep", "receive", "callback", "compute")
+
+
+class Outcome(StrEnum):
+    """What the code would have done in a run."""
+
+    SAME = "same"
+    DIFFERS = "differs"
+    PARKS = "parks"
+    UNKNOWN = "unknown"
+    """The history cannot tell, from some step on."""
+
+
+class Absent:
+    """The side of a `Difference` that has no value to show."""
+
+
+class Difference(NamedTuple):
+    """One changed value or step. ``what`` has no indexes, so that the items of a list and of a loop are one group.
+
+    ``position`` is that of the first recorded event that is concerned. ``is_limit`` marks a changed time limit.
+    """
+
+    line: str
+    what: str
+    position: int
+    old: Any = Absent
+    new: Any = Absent
+    is_limit: bool = False
+
+
+class WhatIf(NamedTuple):
+    """The result for one run. ``reason`` says why it parks, or is unknown."""
+
+    outcome: Outcome
+    differences: list[Difference]
+    reason: str = ""
+
+
+class Past(NamedTuple):
+    """A history, with the time of each event. ``own`` starts the code that has made it, if that is still known."""
+
+    run_id: RunId
+    history: Sequence[bytes]
+    times: Sequence[int]
+    own: Begin | None = None
+
+
+def what_if(past: Past, begin: Begin, parameters: Parameters) -> WhatIf:
+    """Compare a finished run with what the code that ``begin`` starts would have done. No activity is called."""
+    events = [*map(decode, past.history)]
+    old = {step.name: step for step in recorded_steps(events)}
+    now = yielded_steps(past.run_id, begin, past.history)
+    limits = _Limits(past, events)
+    found: list[Difference] = []
+    position = 0
+    for step in now.steps:
+        if (before := old.get(step.name)) is None:
+            if step.kind != CLOSED:
+                found.append(Difference(step.line, f"{_name(step)} is a new step", position + 1))
+            continue
+        position = before.position
+        found += _changed_values(before, step, parameters)
+        found += limits.compare(before, step)
+    found += _moved(old, now.steps)
+    if now.bugs:
+        return WhatIf(Outcome.PARKS, found, next(iter(now.bugs.values()))[0])
+    if not now.ended:
+        return WhatIf(Outcome.UNKNOWN, found, now.stop)
+    taken = {step.name for step in now.steps}
+    dropped = (step for name, step in old.items() if name not in taken and step.kind != CLOSED)
+    found += (
+        Difference("", f"{_name(each)} is no longer taken", each.position) for each in dropped
+    )
+    if not found and limits.doubt:
+        return WhatIf(Outcome.UNKNOWN, found, limits.doubt)
+    return WhatIf(Outcome.DIFFERS if found else Outcome.SAME, found)
+
+
+def _name(step: Step) -> str:
+    return "result" if step.path == END else _INDEX.sub("[]", step.path)
+
+
+def _changed_values(old: Step, new: Step, parameters: Parameters) -> Iterator[Difference]:
+    if old.kind not in (new.kind, WAIT):
+        yield Difference(new.line, _name(new), old.position, old.text, new.text)
+    elif old.arguments is not None and old.arguments != new.arguments:
+        for field, was, now in _changed_fields(old, new, parameters(new.call) if new.call else ()):
+            yield Difference(new.line, _name(new) + field, old.position, was, now)
+
+
+def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the place, the old value and the new value of each change in what two steps of one kind send."""
+    was, now = old.arguments, new.arguments
+    if isinstance(was, ChildCall):
+        # Its version is left out, since a new number is no decision.
+        yield from _leaves(was.name, now.name, " workflow")
+        yield from _leaves(was.close, now.close, " on close")
+        yield from _arguments(was.input, now.input)
+    elif old.path == END and was[0] != now[0]:
+        yield "", old.text, new.text
+    elif old.path == END:
+        yield from _leaves(was[1], now[1], "")
+    elif old.kind in ("compute", "ask"):
+        yield from _changed_call(unpack_trusted(was), unpack_trusted(now), names)
+    else:
+        yield from _leaves(was, now, " branches" if old.kind == "branches" else "")
+
+
+def _changed_call(old: Any, new: Any, names: Sequence[str]) -> Iterator[tuple[str, Any, Any]]:
+    if str(old[0]) != str(new[0]):
+        yield " activity", str(old[0]), str(new[0])
+    elif isinstance(old[1], str) or isinstance(new[1], str):  # A long call is stored as a digest.
+        yield " has other arguments", Absent, Absent
+    else:
+        found = [*_arguments(old[1], new[1], names), *_arguments(old[2], new[2])]
+        # A call leaves out the fields that have their defaults, except in the digest on its name.
+        yield from found or [(" has other arguments", Absent, Absent)]
+
+
+def _arguments(old: Any, new: Any, names: Sequence[str] = ()) -> Iterator[tuple[str, Any, Any]]:
+    if not (isinstance(old, list) and isinstance(new, list) and len(old) == len(new)):
+        yield from _leaves(old, new, "")
+        return
+    for at, (was, now) in enumerate(zip(old, new, strict=True)):
+        yield from _leaves(was, now, f".{names[at]}" if at < len(names) else f" argument {at + 1}")
+
+
+def _leaves(old: Any, new: Any, at: str) -> Iterator[tuple[str, Any, Any]]:
+    if is_equivalent(old, new):
+        return
+    if isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys():
+        inner = [each for key in old for each in _leaves(old[key], new[key], f"{at}.{key}")]
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        inner = [each for pair in zip(old, new, strict=True) for each in _leaves(*pair, f"{at}[]")]
+    else:
+        inner = []
+    yield from inner or [(at, old, new)]
+
+
+def _moved(old: dict[tuple[str, int], Step], new: list[Step]) -> Iterator[Difference]:
+    """Yield the first step of each branch that comes before one which it used to follow."""
+    common = [step for step in new if step.name in old and step.kind != CLOSED]
+    for steps in steps_by_branch(common, branches_of(new)).values():
+        positions = [old[step.name].position for step in steps]
+        for step, position, expected in zip(steps, positions, sorted(positions), strict=True):
+            if position != expected:
+                yield Difference(step.line, f"{_name(step)} comes earlier", expected)
+                break
+
+
+class _Limits:
+    """Compares the sleeps, timeouts and deadlines of one run. A replay ignores them, since a timer keeps its end."""
+
+    def __init__(self, past: Past, events: Sequence[Event]) -> None:
+        self._past = past
+        self._timers: dict[str, int] = {}
+        self._last: dict[str, int] = {}
+        self._events = events
+        for position, event in enumerate(events):
+            if isinstance(event, TimerStarted | CallbackOpened) and event.due:
+                self._timers.setdefault(event.path, position)
+            self._last[getattr(event, "path", END)] = position
+        self._own: dict[tuple[str, int], Limit | None] | None = None
+        self.doubt = ""
+        """Why one of them cannot be compared."""
+
+    def compare(self, old: Step, new: Step) -> Iterator[Difference]:
+        """Yield the change of a step's time limit, if any."""
+        if new.kind not in _TIMED or (new.limit is None and old.path not in self._timers):
+            return
+        own = self._own_limits()
+        was = own[old.name] if old.name in own else self._recorded(old, new)
+        if was != new.limit:
+            what = _name(new) if new.kind == "sleep" else f"{_name(new)} time limit"
+            yield Difference(new.line, what, old.position, _shown(was), _shown(new.limit), True)
+
+    def _own_limits(self) -> dict[tuple[str, int], Limit | None]:
+        if self._own is None:
+            run_id, history, _, own = self._past
+            steps = yielded_steps(run_id, own, history).steps if own else ()
+            self._own = {step.name: step.limit for step in steps}
+        return self._own
+
+    def _recorded(self, old: Step, new: Step) -> Limit | None:
+        """Return a step's limit as the history shows it; that of ``new`` if the history agrees with that."""
+        times, limit = self._past.times, new.limit
+        if (position := self._timers.get(old.path)) is None:
+            # A signal that is already there starts no timer, so only a wait shows that there was no limit.
+            waited = times[self._last[old.path]] - times[old.position - 1]
+            return limit if new.kind == "receive" and waited <= SETTLING_MS else None
+        timer: Any = self._events[position]
+        if limit is not None and (asked := getattr(timer, "asked", 0)):
+            return Limit(asked, limit.is_date)
+        if limit is not None and limit.is_date:
+            is_same = abs(timer.due - limit.millis) <= SETTLING_MS
+            return limit if is_same else Limit(timer.due, is_date=True)
+        rest = timer.due - times[position]
+        if limit is not None and abs(limit.millis - rest) <= SETTLING_MS:
+            return limit
+        first = self._events[0]
+        if limit and limit.millis > rest and isinstance(first, RunStarted) and first.generation:
+            # A retry stores the timers of its earlier generation again, with the ends that they had.
+            self.doubt = f"{new.line}: a retry may have shortened the time limit of {_name(new)}"
+            return limit
+        return Limit(max(0, round(rest, -3)))
+
+
+def _shown(limit: Limit | None) -> object:
+    if limit is None:
+        return None
+    return instant_of(limit.millis) if limit.is_date else span_of(limit.millis)

@@ -1,0 +1,39 @@
+"""Compares finished runs with the code that the user is editing; see `raftoral.testing.preview`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+from raftoral.replay.history import RunEnded
+from raftoral_repl.languages.python import PythonCode
+
+if TYPE_CHECKING:
+    from raftoral.interface.views import HistoryView
+    from raftoral.registry.definition import Definition
+    from raftoral.replay.effects import Workflow
+    from raftoral_repl.languages.base import Code
+    from raftoral_repl.trace import Trace
+
+
+def comparable(code: Code) -> Workflow[..., Any] | Definition:
+    """Return the debugger's code as a preview takes it."""
+    return code.workflow if isinstance(code, PythonCode) else code.definition
+
+
+def changed_limit(view: HistoryView, trace: Trace) -> tuple[int, str] | None:
+    """Return the stop and the text of a finished run's first difference, if a replay passes it.
+
+    That is a changed sleep, timeout or deadline. At any other difference, the replay diverges by itself.
+    """
+    from raftoral.testing.preview import Comparer, FinishedRun, describe_change
+
+    if not isinstance(trace.events[-1], RunEnded):
+        return None
+    with closing(Comparer(comparable(trace.code))) as comparer:
+        found = comparer.compare(FinishedRun(view.run_id, [view])).differences
+    first = min(found, key=lambda each: each.position, default=None)
+    if first is None or not first.is_limit or first.position >= len(trace.event_stops):
+        return None
+    text = f"{first.line} {first.what}: {describe_change(first)}"
+    return trace.event_stops[first.position], f"the first difference is {text}"
