@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftoral.errors import UsageError
-from raftoral.lang.calls import CONTRACT_DIFFERS, checked_calls
+from raftoral.lang.calls import CONTRACT_DIFFERS, checked_calls, event_calls, signal_span
 from raftoral.lang.diagnostics import Diagnostic
 from raftoral.lang.read import parse_and_check
 from raftoral.lang.source import Source
@@ -60,6 +60,13 @@ def call_diagnostics(
                 found[
                     f"the contract of `{call.name}` does not match: {text}", span
                 ] = not isinstance(text, Caution)
+        for call in event_calls(unit) if registry else ():
+            span = signal_span(call, workflow)
+            for text in (
+                () if file.allows.covers(CONTRACT_DIFFERS, span) else _compare(call, (), registry)
+            ):
+                message = f"this signal does not match its topic: {text}"
+                found[message, span] = not isinstance(text, Caution)
     return [
         Diagnostic(CONTRACT_DIFFERS, *each, severity="warning", is_slip=is_slip)
         for each, is_slip in found.items()

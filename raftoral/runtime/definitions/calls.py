@@ -28,7 +28,9 @@ from raftoral.lang.calls import (
 )
 from raftoral.machines.records import runs
 from raftoral.registry import catalog
+from raftoral.replay import topic_ids
 from raftoral.runtime.base.routing import retry_unavailable
+from raftoral.runtime.execution.preload import off_loop, preload
 from raftoral.runtime.execution.replays.guard import TRIAL, TooSlow
 from raftoral.system.loggers import OwnLogger
 
@@ -93,7 +95,8 @@ class CallChecks:
 
     async def _in_use(self, names: Collection[str]) -> list[tuple[Definition, int]]:
         """Return the `.rwf` versions in use that may call one of these workflows, with their live runs."""
-        topology, mention = self._routing.topology, re.compile("|".join(map(re.escape, names)))
+        written = (each.removeprefix(topic_ids.PREFIX) for each in names)
+        topology, mention = self._routing.topology, re.compile("|".join(map(re.escape, written)))
         code = {
             (each.name, each.version): each
             for each in (catalog.all_definitions(topology) if names else ())
@@ -122,12 +125,15 @@ class CallChecks:
             code, live = version
             return Caller(code.name, code.version, calls_of(code.ir, code.source), live)
 
-        return await self._in_job(read, versions)
+        return await _compiled(read, versions)
 
     async def _in_job(self, function: Callable[[T], R], items: Sequence[T]) -> list[R]:
-        """Map a function in a thread, since it may compile a source or evaluate the application's annotations."""
+        """Map a function in a thread, since it may evaluate the application's annotations."""
         if not items:
             return []
+        await preload(
+            "raftoral.registry.child_calls"
+        )  # The limit on time is for the application's code.
         try:
             return await self._guard.run_job(
                 (TRIAL, "", 0), lambda watchdog: [*map(function, watchdog.each(items))]
@@ -177,7 +183,7 @@ class CallChecks:
             calls = activity_calls(unit_of(code.ir), allowed_in(code.source, ACTIVITY_DIFFERS))
             return Caller(code.name, code.version, [*calls])
 
-        callers = await self._in_job(read, definitions)
+        callers = await _compiled(read, definitions)
         distinct = [*{call: None for caller in callers for call in caller.calls}]
         results = dict(zip(distinct, await self._in_job(self._compare_here, distinct), strict=True))
         of_peers = await self._ask_peers([call for call in distinct if results[call] is None])
@@ -319,6 +325,11 @@ class CallChecks:
                 ]
             results[call] = max(known, key=len, default=[])
         return results
+
+
+async def _compiled(read: Callable[[T], R], items: Sequence[T]) -> list[R]:
+    """Map a function that may compile a source. That is not the application's code, so no watchdog limits it."""
+    return await off_loop(lambda: [*map(read, items)]) if items else []
 
 
 def _view(
