@@ -12,6 +12,7 @@ from typing import get_args
 
 from raftoral.interface.views import Overlap, Policy
 from tests.harness.runs.bugs import add_bugs, twin_story
+from tests.harness.runs.contests import contest_story
 from tests.harness.runs.coordination import add_coordination
 from tests.harness.runs.hazards import add_hazards
 from tests.harness.runs.holds import (
@@ -138,6 +139,8 @@ WITH_TURNS = WITH_BUGS + 1_000_000
 """From this seed on, every fourth of the other stories is one of `tests.harness.runs.turns`."""
 WITH_LATE_VERDICTS = WITH_TURNS + 1_000_000
 """From this seed on, stories with those faults may have `add_late_verdicts`."""
+WITH_CONTESTS = 9_004_000_000
+"""From here on, a seventh of the stories are races between inlets."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -149,6 +152,8 @@ def generate(seed, without=()):
 
 
 def _story(seed, without):
+    if seed >= WITH_CONTESTS and seed % 7 == 0:
+        return contest_story(Random(f"contest {seed}"))
     if WITH_LOOPS <= seed < WITH_BUGS:
         return looping_story(Random(f"loops {seed}"))
     if seed >= WITH_BUGS and seed % 5 == 0:

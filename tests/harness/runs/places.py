@@ -20,6 +20,7 @@ from tests.harness.runs.editing import (
 )
 from tests.harness.runs.growing import GrowingClusterPlayer, play_growing
 from tests.harness.runs.holds import LATE_REFUSALS
+from tests.harness.runs.inlets import ClusterContestPlayer, ContestPlayer
 from tests.harness.runs.player import play
 from tests.harness.runs.real_stage import RealPlayer, RealStage
 from tests.harness.runs.record import Violation
@@ -160,7 +161,20 @@ def on_real_node(story):
     return _agreed(record, exact_time=False)
 
 
-PLACES = {
+def _with_contests(name, place):
+    """Return a place that also plays contests: on three nodes if it has those, and otherwise on one."""
+
+    def play_there(story):
+        if "contest" not in story:
+            return place(story)
+        if name in ("cluster", "workers", "stops", "rolling", "growing"):
+            return play(story, ClusterStage(crc32(dumps(story).encode())), ClusterContestPlayer)
+        return play(story, player_class=ContestPlayer)
+
+    return play_there
+
+
+_PLACES = {
     "node": play,
     "cluster": on_cluster,
     "workers": on_workers,
@@ -176,4 +190,5 @@ PLACES = {
     "rwf": as_rwf,
     "real": on_real_node,
 }
+PLACES = {name: _with_contests(name, place) for name, place in _PLACES.items()}
 """For each place, the function that plays a story there and returns its `Record`."""
