@@ -1,9 +1,9 @@
-"""Orders the messages that a run waits for, among themselves and against its timers, by their log indexes.
+"""Orders the messages that a run waits for, among themselves and against its timers, once they have arrived.
 
-A run has a *mailbox* for each name of a signal or an update. The *rivals* of a timer are the waits for a message in
-the other branches of a race around it. A message that reaches the log first wins against the timer, so a due timer
-waits for its *backlog*: the messages that were in the log when it became due. The time limit of a callback
-counts as a timer.
+A run has a *mailbox* for each name of a signal or an update, and for each callback. The *rivals* of a timer are the
+waits for a message in the other branches of a race around it. A message that reaches the log first wins against the
+timer, so a due timer waits for its *backlog*: the messages that were in the log when it became due. The time limit of a
+callback counts as a timer. `raftoral.owner.barrier` waits for the messages that have not arrived.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.machines.runs import mail
-from raftoral.machines.topics import subscriptions
+from raftoral.machines.runs import callback_results, mail
+from raftoral.replay import rivalry
+from raftoral.replay.bytecode.lookahead import CALLBACK, SIGNAL
 from raftoral.replay.waits import (
     SignalWait,
     UpdateWait,
@@ -23,48 +24,55 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral.kv import Reader
+    from raftoral.replay.bytecode.lookahead import Inlet
     from raftoral.replay.interpreter import Replay
+    from raftoral.replay.rivalry import MessageWait
 
 OPEN_TAKES: Final = 2
 """A backlog includes new messages until this many were taken from it. The first may have been in flight before the
 timer was due. Once the second is committed, the owner has applied every entry from before that time."""
 
 
-def mailbox_of(wait: SignalWait | UpdateWait) -> str:
+def mailbox_of(wait: MessageWait) -> str:
     """Return the name of the mailbox that a wait takes from."""
-    kind = mail.SIGNAL if isinstance(wait, SignalWait) else mail.UPDATE
-    return mail.mailbox_name(kind, wait.effect.name)
+    if isinstance(wait, SignalWait):
+        return mail.mailbox_name(mail.SIGNAL, wait.effect.name)
+    return _mailbox_at(rivalry.inlet_of(wait))
 
 
-def arrival(reader: Reader, run_id: RunId, wait: SignalWait | UpdateWait) -> int | None:
-    """Return the log index of the oldest message for a wait, or None if there is none."""
-    return mail.oldest_log_index(reader, run_id, mailbox_of(wait))
+def _mailbox_at(inlet: Inlet) -> str:
+    if inlet.kind == CALLBACK:
+        return callback_results.MAILBOX + inlet.name
+    return mail.mailbox_name(mail.SIGNAL if inlet.kind == SIGNAL else mail.UPDATE, inlet.name)
 
 
-def by_arrival(
-    reader: Reader, run_id: RunId, waits: list[SignalWait | UpdateWait]
-) -> list[SignalWait | UpdateWait]:
+def arrival(reader: Reader, run_id: RunId, wait: MessageWait) -> mail.Arrival | None:
+    """Return the arrival of the oldest message for a wait, or None if there is none."""
+    return mail.oldest_arrival(reader, run_id, mailbox_of(wait))
+
+
+def arrival_at(reader: Reader, run_id: RunId, inlet: Inlet) -> mail.Arrival | None:
+    """Like `arrival`, for a wait that need not be open."""
+    return mail.oldest_arrival(reader, run_id, _mailbox_at(inlet))
+
+
+def by_arrival(reader: Reader, run_id: RunId, waits: list[MessageWait]) -> list[MessageWait]:
     """Return ``waits``, ordered by the arrival of the oldest message that each can take."""
     if len(waits) < 2:
         return waits
     mailboxes = {mailbox_of(wait): wait for wait in waits}
-    arrivals = {name: arrival(reader, run_id, wait) or 0 for name, wait in mailboxes.items()}
+    arrivals = {name: arrival(reader, run_id, wait) or () for name, wait in mailboxes.items()}
     return sorted(waits, key=lambda wait: arrivals[mailbox_of(wait)])
 
 
-def rivals(replay: Replay, fired: Sequence[str]) -> Iterator[tuple[str, SignalWait | UpdateWait]]:
+def rivals(replay: Replay, fired: Sequence[str]) -> Iterator[tuple[str, MessageWait]]:
     """Yield each ``fired`` timer with each wait for a message in another branch of a race around it."""
-    timers: dict[str, list[tuple[str, int]]] = {}
     for path in fired:
-        for group, index in replay.contests(path) if path in replay.waits else ():
-            timers.setdefault(group, []).append((path, index))
-    for wait in replay.waits.values() if timers else ():
-        if isinstance(wait, SignalWait | UpdateWait):
-            for group, own in replay.contests(wait.path):
-                yield from ((path, wait) for path, index in timers.get(group, ()) if index != own)
+        if path in replay.waits:
+            yield from ((path, wait) for wait in rivalry.rival_waits(replay, path))
 
 
-def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[SignalWait | UpdateWait]:
+def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[MessageWait]:
     """Yield the waits for a message that are siblings or rivals of a ``fired`` timer."""
     groups = {path.rpartition("/")[0].rpartition("/")[0] for path in fired}
     prefixes = tuple(f"{group}/" for group in groups if group)
@@ -74,17 +82,10 @@ def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[SignalWait | Up
     yield from (wait for _, wait in rivals(replay, fired))
 
 
-def may_lose_to_signal(replay: Replay, fired: Sequence[str]) -> bool:
-    """Return whether a signal could beat one of the ``fired`` timers, if an outbox delivered it first."""
+def inlets_against(replay: Replay, fired: Sequence[str]) -> set[Inlet]:
+    """Return the inlets of the signals that could beat one of the ``fired`` timers."""
     waits = chain(map(replay.waits.get, fired), neighbours(replay, fired))
-    return any(isinstance(wait, SignalWait) and wait.effect.outbox for wait in waits)
-
-
-def may_lose_to_event(reader: Reader, run_id: RunId, replay: Replay, fired: Sequence[str]) -> bool:
-    """Return whether the event of a topic that a run subscribes to could beat one of the ``fired`` timers."""
-    waits = chain(map(replay.waits.get, fired), neighbours(replay, fired))
-    names = {wait.effect.name for wait in waits if isinstance(wait, SignalWait)}
-    return any(subscriptions.has_topic(reader, run_id, name) for name in names)
+    return {rivalry.inlet_of(wait) for wait in waits if isinstance(wait, SignalWait)}
 
 
 class _Backlog(NamedTuple):

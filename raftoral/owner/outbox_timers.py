@@ -1,8 +1,8 @@
-"""Parks a run before a timer that has waited too long for an outbox.
+"""Parks a run before a timer or a message that has waited too long for an outbox.
 
 A signal that was committed in time must beat its timeout, however long the database is away. But that timer may be the
 escalation about this very outage. So the run parks where an operator sees it. It continues by itself once the outbox
-is read, and a resume fires the timers that are due by then.
+is read, and a resume lets the timers and messages pass that have waited until then.
 """
 
 from __future__ import annotations
@@ -12,11 +12,14 @@ from typing import TYPE_CHECKING, Final
 from raftoral.machines.records import park_kinds
 from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner import mailboxes, restored_timers
+from raftoral.owner.barrier import Sources, time_before
 from raftoral.owner.decisions import due_time, is_overdue
 from raftoral.owner.obstacles import Obstacle
+from raftoral.replay import rivalry
+from raftoral.replay.waits import CallbackWait, SignalWait, UpdateWait
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
     from raftoral.kv import Reader
     from raftoral.owner.state import OwnerState
@@ -28,6 +31,12 @@ UNREAD: Final = Obstacle(
     Kind.UNREAD_OUTBOX,
     f"{park_kinds.UNREAD_OUTBOX}it may hold a signal that was sent in time. {_THEN}",
 )
+UNREAD_BEFORE_MESSAGE: Final = Obstacle(
+    Kind.UNREAD_OUTBOX,
+    "a message would win a race, but an outbox is not being delivered: it may hold an earlier signal. The run "
+    "continues once that is delivered. `raftoral resume` lets it read the message anyway",
+)
+OBSTACLES: Final = (UNREAD, UNREAD_BEFORE_MESSAGE)
 NOT_REDELIVERED: Final = Obstacle(
     Kind.UNREAD_OUTBOX,
     f"{park_kinds.UNREAD_OUTBOX}it may hold a signal that the restore has lost. {_THEN}, and ends the wait "
@@ -41,12 +50,42 @@ def due_timers(core: OwnerState, replay: Replay, paths: Iterable[str]) -> dict[s
     return {wait.path: due_time(wait, core) for wait in waits if is_overdue(wait, core)}
 
 
-def is_blocked(
-    core: OwnerState, reader: Reader, replay: Replay, is_clear: Callable[[int], bool]
-) -> bool:
-    """Return whether all that a run can do is fire a timer, which an outbox may beat unless it ``is_clear`` by then."""
+def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | None:
+    """Return why a run must park, if all that it can do is what a signal in an outbox may beat."""
     timers = due_timers(core, replay, replay.waits)
-    racing = [due for path, due in timers.items() if mailboxes.may_lose_to_signal(replay, [path])]
-    if not racing or is_clear(first := min(racing)):
+    racing = [
+        due
+        for path, due in timers.items()
+        if any(inlet.outbox for inlet in mailboxes.inlets_against(replay, [path]))
+    ]
+    is_blocked = racing and not _is_clear(core, min(racing))
+    if is_blocked and restored_timers.is_next_input(core, reader, replay, min(racing)):
+        return UNREAD
+    return UNREAD_BEFORE_MESSAGE if _blocks_message(core, reader, replay) else None
+
+
+def _is_clear(core: OwnerState, at: int) -> bool:
+    return bool(core.barrier.passed(core.run, Sources.OUTBOX, [at]))
+
+
+def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
+    """Return whether a run has no work, and its oldest message waits for an outbox."""
+    run, waits = core.run, [*replay.waits.values()]
+    takers = [
+        wait
+        for wait in waits
+        if isinstance(wait, SignalWait | UpdateWait)
+        or (isinstance(wait, CallbackWait) and replay.callbacks.is_awaited(wait))
+    ]
+    arrivals = [
+        (at, wait.path) for wait in takers if (at := mailboxes.arrival(reader, run.id, wait))
+    ]
+    others = [
+        wait for wait in waits if not isinstance(wait, SignalWait | UpdateWait | CallbackWait)
+    ]
+    if not arrivals or not restored_timers.is_at_rest(core, reader, replay, others):
         return False
-    return restored_timers.is_next_input(core, reader, replay, first)
+    arrival, path = min(arrivals)
+    rivals = rivalry.rivals_of(replay, path)
+    has_outbox = rivals is not None and any(inlet.outbox for inlet in rivals.open)
+    return has_outbox and arrival.at > 0 and not _is_clear(core, time_before(run, arrival))

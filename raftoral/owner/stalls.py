@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from raftoral.machines.asks import asks
 from raftoral.machines.records import runs
-from raftoral.machines.runs import callbacks
+from raftoral.machines.runs import callback_results, callbacks
 from raftoral.replay.waits import (
     AskWait,
     CallbackWait,
@@ -94,7 +94,8 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
             return runs.oldest_update(reader, run_id, wait.effect.name) is not None
         case CallbackWait():
             record = callbacks.find(reader, run_id, wait.path)
-            return record is None or bool(record.overdue(now))
+            has_result = callback_results.find(reader, run_id, wait.path) is not None
+            return record is None or has_result or bool(record.overdue(now))
         case ValueWait() | TokenWait():
             return True
         case AskWait():

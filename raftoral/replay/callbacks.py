@@ -52,6 +52,10 @@ class Callbacks:
         """Return whether a branch is blocked on a callback."""
         return any(each.blocked is wait for each in self._waiters.get(wait.path, ()))
 
+    def waiters(self, wait: CallbackWait) -> list[Branch]:
+        """Return the branches that are blocked on a callback."""
+        return [each for each in self._waiters.get(wait.path, ()) if each.blocked is wait]
+
     def take_waiters(self, path: str) -> list[Branch]:
         """Forget and return the branches that have waited for a callback. Some may have been cancelled since."""
         return [*self._waiters.pop(path, ())]

@@ -174,7 +174,7 @@ def test_a_run_that_waits_for_its_answer_has_not_stalled(shop):
         node.start(wait, "timeout", id="a")
         until(lambda: questions(node).open)
         core = node.node._engine.executors[1].cached["a"].core
-        until(lambda: core._awaiting_outbox)
+        until(lambda: core._delayed_timers)
         assert core.describe_overdue_work() == ""
         node.signal("a", "go", "direct")
         assert node.wait("a").result == "direct"

@@ -63,7 +63,7 @@ def test_every_key_has_a_cell_for_every_transition():
     assert {b"h/", b"w", b"w/"} <= built <= SECTIONS.keys()
     layout = keyspace.__doc__.partition("Keys of a run")[2].partition("Indexes of runs")[0]
     names = " ".join(re.findall(r"^\s+(\S+(?:, \S+)*)  ", layout, re.MULTILINE)).split()
-    assert {re.match(r"\w/?", name)[0].encode() for name in names} == {
+    assert {re.match(r"\w[\w/]?", name)[0].encode() for name in names} == {
         each[:2] for each in SECTIONS
     }
     for *others, fork in SECTIONS.values():

@@ -13,6 +13,7 @@ from base64 import b32decode, b32encode
 from binascii import Error as Base32Error
 from dataclasses import astuple, dataclass, replace
 from hashlib import sha256
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import normalize_packed, pack_record, unpack_record
@@ -29,9 +30,10 @@ from raftoral.machines.context import (
     unpack_outcome,
 )
 from raftoral.machines.events import CallbackMarked
-from raftoral.machines.records import approvals, runs
+from raftoral.machines.records import approvals, idle_runs, runs
 from raftoral.machines.retry import outcomes
-from raftoral.machines.runs.appends import append_arrival
+from raftoral.machines.runs import callback_results, mail
+from raftoral.machines.runs.appends import append_arrival, append_events
 from raftoral.replay import history
 from raftoral.replay.keys import DECISION, REQUEST
 
@@ -194,6 +196,12 @@ def record_opened(context: CommandContext, run: Run, event: CallbackOpened) -> N
     record = Open(
         sha256(event.token.encode()).digest(), event.due, event.beat, context.time_of(run)
     )
+    # A retry keeps an unread result, which belongs to this callback only if its token is the same.
+    if accepted := callback_results.find(context.txn, run.id, event.path):
+        if accepted.token == record.token:
+            record = replace(record, outcome=accepted.outcome)
+        else:
+            callback_results.set_aside(context, run, event.path)
     _put(context.txn, run.id, event.path, record)
 
 
@@ -254,8 +262,13 @@ def _digest_of(outcome: outcomes.Outcome) -> bytes:
 
 
 def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
-    """End a callback for its owner: as it ended before a retry, or else with a timeout."""
+    """End a callback for its owner: with its unread result, as it ended before a retry, or else with a timeout."""
     record = find(context.txn, run.id, event.path)
+    if record and (accepted := callback_results.find(context.txn, run.id, event.path)):
+        if _digest(event.ok, event.value) != accepted.outcome:
+            raise Refused("stale", "a result arrived first")
+        callback_results.remove(context.txn, run.id, event.path)
+        return
     outcome = record and _before_retry(context.txn, run, event.path, record.token)
     if record and outcome and outcome.event and record.outcome in (b"", ABANDONED):
         _close(context.txn, run.id, event, replace(record, outcome=_digest_of(outcome)))
@@ -320,7 +333,29 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _find_by_token(context, command.token)
-    return complete_step(context, run, path, record, command.value, ok=command.ok)
+    is_mail = context.supports("ordered_inlets") and not path.endswith(DECISION)
+    if is_mail and not command.has_outbox:
+        is_mail = _has_other_inlets(context.txn, run)
+    return complete_step(context, run, path, record, command.value, ok=command.ok, is_mail=is_mail)
+
+
+def _has_other_inlets(reader: Reader, run: Run) -> bool:
+    """Return whether any other message may have been acknowledged for a run. If not, a result can pass none."""
+    callbacks = [*islice(reader.scan(keyspace.callback_key(run.id, "")), 2)]
+    return run.subscribes or len(callbacks) > 1 or mail.has_had_any(reader, run.id)
+
+
+def append_unread_results(context: CommandContext, run: Run) -> Run:
+    """Append the results that no unread message precedes, so that a cancellation does not pass them."""
+    results = callback_results.of_run(context.txn, run.id)
+    oldest = mail.oldest_unread(context.txn, run) if results else None
+    for path, each in results.items():
+        is_first = oldest is None or (each.at, each.log_index) < oldest
+        event = callback_results.event_of(context.txn, run.id, path)
+        if is_first and event and find(context.txn, run.id, path):
+            callback_results.remove(context.txn, run.id, path)
+            run = append_events(context, run, run, [event])
+    return run
 
 
 def complete_step(
@@ -332,8 +367,12 @@ def complete_step(
     *,
     ok: bool,
     by: str = "",
+    is_mail: bool = False,
 ) -> Result:
-    """End a callback with a packed result or failure, unless it has ended with that one."""
+    """End a callback with a packed result or failure, unless it has ended with that one.
+
+    If it ``is_mail``, the result enters the history only when the run's owner reads it.
+    """
     value = unpack_outcome(ok, data, "the result of a callback")
     check_size_for(context.txn, run, data, "the result of a callback")
     check_sealed(run, value)
@@ -348,7 +387,15 @@ def complete_step(
     if (outcome := _before_retry(context.txn, run, path, record.token)) and outcome.is_withheld:
         raise _not_reached(run, path)
     record_completed(context.txn, run, event)
-    append_arrival(context, run, run, event)
+    if not is_mail:
+        append_arrival(context, run, run, event)
+        return ok_result("completed")
+    accepted = callback_results.Accepted(
+        context.log_time, context.index, record.token, _digest(ok, value)
+    )
+    callback_results.add(context.txn, run.id, path, accepted, history.encode(event, floats=True))
+    idle_runs.wake(context.txn, run)
+    context.events.append(CallbackMarked(run.id, path))
     return ok_result("completed")
 
 

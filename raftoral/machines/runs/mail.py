@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from hashlib import blake2b
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -46,6 +46,7 @@ from raftoral.machines.context import (
 )
 from raftoral.machines.events import Answered, Signalled, Warned
 from raftoral.machines.records import idle_runs, runs
+from raftoral.machines.runs import callback_results
 from raftoral.replay import history, topic_ids
 from raftoral.replay.effects import check_key
 from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome, SignalReceived, TimerFired
@@ -100,6 +101,15 @@ class _MessageRecord(NamedTuple):
     """Why an accepted update gets no response."""
     sent_at: int = 0
     """See `commands.Signal`."""
+    at: int = 0
+    """The log time at which it was acknowledged; 0 before format 10."""
+
+
+class Arrival(NamedTuple):
+    """The place of a message in the order of all messages for its run. The fields are those of `_MessageRecord`."""
+
+    at: int
+    log_index: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +174,8 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
             else ok_result("seen")
         )
     seen = _MessageRecord(command.name, 0, sent_at=command.sent_at)
+    if command.written_at:
+        seen = seen._replace(at=_time_of_row(context, run, command.written_at))
     if command.ordered:
         seen = seen._replace(log_index=context.index)
         if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
@@ -174,6 +186,19 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
         if seen.after_timer
         else ok_result("delivered")
     )
+
+
+def _time_of_row(context: CommandContext, run: Run, written_at: int) -> int:
+    """Return the log time of an outbox's signal. A run's rows keep their order, whatever their dates."""
+    key = SIGNAL.count_key(run.id, "/")
+    at = max(keyspace.number_of(context.txn.get(key)), _log_time(context, written_at))
+    context.txn.put(key, keyspace.u64(at))
+    return at
+
+
+def _log_time(context: CommandContext, date: int) -> int:
+    """Return the log time of a date in the past."""
+    return max(1, min(date, context.now) + context.offset)
 
 
 def is_mailbox_full(refusal: Result) -> bool:
@@ -233,6 +258,8 @@ def deliver_event(context: CommandContext, run: Run, command: commands.DeliverEv
     """Add a topic's event to a mailbox, beyond its limit, and also after the run's end: a retry receives it."""
     name, event_id, payload = topic_ids.topic_of(command.hub), command.event_id, command.payload
     seen = _MessageRecord(name, 0, log_index=context.index, sent_at=command.sent_at)
+    if command.published_at:
+        seen = seen._replace(at=_log_time(context, command.published_at))
     if run.generation:  # See `set_aside_events`.
         context.txn.delete(_aside_prefix(run.id) + event_id.encode())
     _deliver(context, run, SIGNAL, seen, event_id, payload, bounded=False, needs_live=False)
@@ -393,7 +420,8 @@ def _deliver(
     if len(payload) > VALUE_BYTES_MAX:
         _count_large(context.txn, run, [mailbox_name(kind, name), number, len(payload)], bounded)
     context.txn.put(count_key, keyspace.u64(number + 1))
-    kind.put(context.txn, run.id, mail_id, seen._replace(number=number))
+    at = seen.at or (context.log_time if context.supports("ordered_inlets") else 0)
+    kind.put(context.txn, run.id, mail_id, seen._replace(number=number, at=at))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
     if needs_live or run.live:
         idle_runs.wake(context.txn, run)
@@ -559,23 +587,43 @@ def mailbox_name(kind: _Kind, name: str) -> str:
 
 def is_empty(reader: Reader, run_id: RunId, mailbox: str) -> bool:
     """Return whether the mailbox with this `mailbox_name` has no message."""
+    if mailbox.startswith(callback_results.MAILBOX):
+        return oldest_arrival(reader, run_id, mailbox) is None
     box, _, name = mailbox.partition("/")
     return next(reader.scan(runs.mailbox_prefix(run_id, name, box.encode())), None) is None
 
 
 def unread_numbers(reader: Reader, run_id: RunId, mailbox: str) -> range:
     """Return the numbers of the messages in the mailbox with this `mailbox_name`."""
+    if mailbox.startswith(callback_results.MAILBOX):
+        return range(not is_empty(reader, run_id, mailbox))
     box, _, name = mailbox.partition("/")
     kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
     end = keyspace.number_of(reader.get(kind.count_key(run_id, name)))
     return range(_oldest_number(reader, run_id, kind, name, end), end)
 
 
-def oldest_log_index(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
-    """Return the log index of a mailbox's oldest message, or None if it is empty. Before format 4 it is 0."""
+def oldest_arrival(reader: Reader, run_id: RunId, mailbox: str) -> Arrival | None:
+    """Return the arrival of a mailbox's oldest message, or None if it is empty."""
     box, _, name = mailbox.partition("/")
-    oldest = _oldest_record(reader, run_id, SIGNAL if box.encode() == SIGNAL.box else UPDATE, name)
-    return None if oldest is None else oldest.log_index
+    oldest: callback_results.Accepted | _MessageRecord | None
+    if mailbox.startswith(callback_results.MAILBOX):
+        oldest = callback_results.find(reader, run_id, name)
+    else:
+        kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
+        oldest = _oldest_record(reader, run_id, kind, name)
+    return None if oldest is None else Arrival(oldest.at, oldest.log_index)
+
+
+def has_had_any(reader: Reader, run_id: RunId) -> bool:
+    """Return whether a run has ever been sent a signal, an update or an event."""
+    return next(reader.scan(keyspace.run_prefix(run_id) + b"f/"), None) is not None
+
+
+def oldest_unread(reader: Reader, run: Run) -> Arrival | None:
+    """Return the arrival of a run's oldest unread signal, update or event; None if it has none."""
+    unread = (Arrival(seen.at, seen.log_index) for _, _, seen in _unread(reader, run))
+    return min(unread, default=None)
 
 
 def oldest_sent_at(reader: Reader, run_id: RunId, name: str) -> int:
@@ -655,7 +703,8 @@ def restore(
 def has_leftovers(reader: Reader, run_id: RunId) -> bool:
     """Return whether a run has unread or set-aside messages. For an ended run, this is one short scan."""
     prefix = keyspace.run_prefix(run_id)
-    sections = (prefix + SIGNAL.box + b"/", prefix + UPDATE.box + b"/", _aside_prefix(run_id))
+    boxes = (SIGNAL.box + b"/", UPDATE.box + b"/", callback_results.SECTION)
+    sections = (*(prefix + each for each in boxes), _aside_prefix(run_id))
     for key, _ in reader.scan(prefix, min(sections)):  # noqa: SIM110 - `any` costs a call per key
         if key.startswith(sections):
             return True
@@ -692,11 +741,15 @@ def describe_unread(reader: Reader, run: Run, limit: int | None = None) -> list[
         (seen.log_index, f"{kind.noun} {seen.name} ({mail_id})")
         for kind, mail_id, seen in _unread(reader, run)
     )
-    return [text for _, text in sorted(islice(messages, limit), key=itemgetter(0))]
+    results = (
+        (each.log_index, f"the result of callback {path}")
+        for path, each in callback_results.of_run(reader, run.id).items()
+    )
+    return [text for _, text in sorted(islice(chain(results, messages), limit), key=itemgetter(0))]
 
 
 def unread_messages(reader: Reader, run: Run) -> Iterator[tuple[str, str, Value]]:
-    """Yield the noun, the name and the stored payload of each message that `describe_unread` lists."""
+    """Yield the noun, the name and the stored payload of each signal and update that `describe_unread` lists."""
     for kind, _, seen in _unread(reader, run):
         data = reader.get(kind.mail_key(run.id, seen.name, seen.number))
         assert data is not None, "a pending message is in its mailbox"
@@ -763,6 +816,12 @@ class Aside(NamedTuple):
     payload: Value
     reason: str
     at: Millis
+
+    def describe(self) -> str:
+        """Return its line in `show`. It may stand for the result of a callback."""
+        if self.id == callback_results.ASIDE + self.name:
+            return f"callback {self.name}: {self.reason}"
+        return f"signal {self.name} ({self.id}): {self.reason}"
 
 
 def _aside_prefix(run_id: RunId) -> bytes:

@@ -122,9 +122,11 @@ def _forward(
 ) -> None:
     shared = send_queue.share_payload(context.txn, event.payload, len(receivers))
     sent_at = event.written_at if event.is_resent else 0
+    is_dated = context.supports("ordered_inlets") and not event.is_resent
+    published_at = event.written_at or event.at if is_dated else 0
     for run_id, each in receivers:
         command = commands.DeliverEvent(
-            run_id, RunId(hub_id), each.token, event.delivered_id, sent_at=sent_at
+            run_id, RunId(hub_id), each.token, event.delivered_id, b"", sent_at, published_at
         )
         message = send_queue.Forward(
             run_id, command.encode(), "", shared, len(event.payload), each.encrypted

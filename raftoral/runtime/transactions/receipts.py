@@ -18,6 +18,7 @@ from raftoral.machines.cluster import management, outbox_claims, reopening, work
 from raftoral.machines.commands import ClaimOutbox, MarkOutboxes
 from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
+from raftoral.replay import topic_ids
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.runtime.base.routing import rerouted
 from raftoral.runtime.transactions import database_notes
@@ -93,6 +94,11 @@ class Receipts:
         """Return the id with which to deliver a signal again that was first sent at ``sent_at``."""
         return resent_id(signal_id, sent_at)
 
+    async def dated_id(self, signal_id: str, written_at: int) -> str:
+        """Return the id with which to deliver a signal, so that it keeps its place among its run's messages."""
+        is_known = self._routing.supports("ordered_inlets")
+        return topic_ids.with_time(signal_id, written_at) if is_known else signal_id
+
     async def restores(self) -> Restores | None:
         """Return where the cluster's state comes from; None if it was never restored."""
         routing = self._routing
@@ -164,6 +170,8 @@ class Receipts:
                     result = [*await self.receipt(run_id)]
                 case ["resent_id", str(signal_id), int(sent_at)]:
                     result = await self.resent_id(signal_id, sent_at)
+                case ["dated_id", str(signal_id), int(written_at)]:
+                    result = await self.dated_id(signal_id, written_at)
                 case ["restores"]:
                     result = [*(await self.restores() or ())]
                 case ["restored_at"]:

@@ -4,7 +4,7 @@ Such a story has a ``contest`` in place of runs:
 
 ``branches``
     Each waits at an ``inlet``: for a signal, an update, a topic's event, a callback or an approval. A ``busy`` one
-    first takes a step of so many seconds; for an approval, that is its notification.
+    first takes a step of so many seconds, unless it is an approval.
 ``opens_after``, ``timer``
     The seconds of a step before the race, and of a sleep in it.
 ``lag``
@@ -26,6 +26,9 @@ def contest_story(random):
         | ({"busy": random.choice((1, 3))} if random.random() < 0.3 else {})
         for _ in range(random.randint(2, 3))
     ]
+    for branch in branches:
+        if branch["inlet"] == "approval":
+            branch.pop("busy", None)
     contest = {"branches": branches, "lag": random.choice((0.05, 0.25, 2))}
     if random.random() < 0.3:
         contest["opens_after"] = random.choice((1, 3))

@@ -36,7 +36,7 @@ END_S = 150
 
 # ------------------------------------------------------------------ the workflow
 def _work(seconds):
-    return Compute("work", "inlets.work", None, seconds).best_effort()
+    return Compute("work", "inlets.work", seconds).best_effort()
 
 
 def _by_signal(name, busy):
@@ -65,8 +65,7 @@ def _branch(name, spec, callbacks):
         case "callback":
             return _by_callback(callbacks[name], busy)
         case "approval":
-            approval = Approval(name, name, str)
-            return approval.notify("inlets.work", busy) if busy else approval
+            return Approval(name, name, str)
         case _:
             return _by_signal(name, busy)
 
@@ -136,7 +135,7 @@ class _Contest:
             await asyncio.sleep(seconds)
 
         @activity("inlets.work", idempotent=True)
-        async def work(_id: str | None, seconds: float) -> None:
+        async def work(seconds: float) -> None:
             await asyncio.sleep(seconds)
 
         registry = _Registry(workflows=[CONTEST, *TOPICS], activities=[hand_out, work], lint=False)

@@ -324,7 +324,7 @@ def _continue_last(right):
 
 
 def _forget_the_order(right):
-    return lambda *mailbox: None if right(*mailbox) is None else 0
+    return lambda *mailbox: None if right(*mailbox) is None else mail.Arrival(0, 0)
 
 
 def _start_only_awaited(right):
@@ -488,7 +488,7 @@ MUTANTS = (
     _bug("accounting/a timeout passes over a message", "prefer a due timeout to a signal",
          RunOwner, "_advance", _prefer_the_timeout, "signal timeout"),
     _bug("accounting/a race takes the younger signal", "ignore the order of arrival",
-         mail, "oldest_log_index", _forget_the_order, "either"),
+         mail, "oldest_arrival", _forget_the_order, "either"),
     _bug("accounting/a race drops its winner", "prefer a cancellation to the winner of a race",
          Join, "has_winner", lambda _right: False, "either plain cancel"),
     _of_the_owner("accounting/a message is consumed and dropped", "take from two mailboxes at once", "either"),

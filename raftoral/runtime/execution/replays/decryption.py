@@ -21,14 +21,16 @@ from raftoral.machines.children import earlier_children
 from raftoral.machines.records import runs
 from raftoral.machines.records.park_kinds import Kind
 from raftoral.machines.retry import outcomes, reuse
+from raftoral.machines.runs import callback_results
 from raftoral.owner.protocol import Committed
 from raftoral.replay.history import sealed_in
-from raftoral.replay.waits import AskWait, SignalWait, UpdateWait
+from raftoral.replay.waits import AskWait, CallbackWait, SignalWait, UpdateWait
 from raftoral.runtime.execution.replays.vault import Vault
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from raftoral.codec import Sealed
     from raftoral.ids import RunId
     from raftoral.kv import Reader
     from raftoral.runtime.execution.driver.driver import CachedRun
@@ -85,13 +87,16 @@ class Decryptor:
             if replay.unfed or cached.is_aborted:
                 self._on_decrypted(cached.id)
                 return False
-        sealed = []
+        sealed: list[bytes | Sealed] = []
         for wait in () if core.replay is None else core.replay.waits.values():
             if isinstance(wait, (SignalWait, UpdateWait)):
                 oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
                 mail = oldest(reader, cached.id, wait.effect.name)
                 if mail and (payload := sealed_in(mail[1])):
                     sealed.append(payload)
+            elif type(wait) is CallbackWait:
+                if result := callback_results.event_of(reader, cached.id, wait.path):
+                    sealed.append(result)
             elif type(wait) is AskWait:
                 ask = asks.find(reader, cached.id, wait.path)
                 if ask and ask.value and (payload := sealed_in(unpack_trusted(ask.value))):

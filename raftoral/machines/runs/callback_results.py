@@ -1,0 +1,82 @@
+"""The results of callbacks that were accepted, and that their runs have yet to read.
+
+A claim is withdrawn by a signal at 9:00, while its run is busy. At 9:01 a callback reports that the claim is checked.
+If that result entered the history at once, it would pass the signal in the mailbox, and win their race. So it waits
+here, as the only message of a mailbox of its own, until a branch awaits it and `raftoral.owner.barrier` lets it pass.
+
+A result that loses stays here, where `show` finds it, and so does a retry.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack, pack_record, unpack_record
+from raftoral.machines import keyspace
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+SECTION: Final = b"mc/"
+MAILBOX: Final = SECTION.decode()
+"""Precedes a callback's path in the name of its mailbox."""
+ASIDE: Final = "~callback:"
+"""Starts the id of a result among the signals that were set aside."""
+
+
+class Accepted(NamedTuple):
+    """An unread result. ``token`` and ``outcome`` are as in `callbacks.Open`, and ``at`` is a log time."""
+
+    at: int
+    log_index: int
+    token: bytes
+    outcome: bytes
+
+
+def _key(run_id: str, path: str) -> bytes:
+    return keyspace.run_prefix(run_id) + SECTION + path.encode()
+
+
+def _event_key(run_id: str, path: str) -> bytes:
+    """Return the key of the event. It is apart from the record, which is read far more often."""
+    return keyspace.run_prefix(run_id) + b"me/" + path.encode()
+
+
+def find(reader: Reader, run_id: str, path: str) -> Accepted | None:
+    """Return the record of a callback's unread result, or None."""
+    data = reader.get(_key(run_id, path))
+    return None if data is None else Accepted(*unpack_record(data))
+
+
+def event_of(reader: Reader, run_id: str, path: str) -> bytes | None:
+    """Return the encoded `CallbackEnded` of an unread result, or None."""
+    return reader.get(_event_key(run_id, path))
+
+
+def of_run(reader: Reader, run_id: str) -> dict[str, Accepted]:
+    """Return the unread results of a run by path, oldest first."""
+    prefix = _key(run_id, "")
+    found = [(Accepted(*unpack_record(data)), key) for key, data in reader.scan(prefix)]
+    return {key[len(prefix) :].decode(): record for record, key in sorted(found)}
+
+
+def add(txn: Transaction, run_id: str, path: str, record: Accepted, event: bytes) -> None:
+    """Store a result until its run reads it."""
+    txn.put(_key(run_id, path), pack_record(record))
+    txn.put(_event_key(run_id, path), event)
+
+
+def remove(txn: Transaction, run_id: str, path: str) -> None:
+    """Delete a result that has entered the history."""
+    txn.delete(_key(run_id, path))
+    txn.delete(_event_key(run_id, path))
+
+
+def set_aside(context: CommandContext, run: Run, path: str) -> None:
+    """Replace a result that no code can read any more by a note for `show`."""
+    remove(context.txn, run.id, path)
+    reason = "its result was accepted, but the run went on without it"
+    key = keyspace.run_prefix(run.id) + f"x/{ASIDE}{path}".encode()
+    context.txn.put(key, pack_record([path, pack(None), reason, context.now]))

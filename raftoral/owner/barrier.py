@@ -1,0 +1,114 @@
+"""Keeps whatever would win a race behind all that was acknowledged for its run before.
+
+At 9:00 a customer withdraws a claim, in a transaction whose row the outbox has yet to deliver. At 9:01 a manager
+approves the claim. The decision reaches the run first, but it must not win.
+
+A *contender* is what would end a wait: a timer, a signal, an update, an event, a callback's result or a decision. Its
+time is when it was due, or was acknowledged. An earlier message for a rival branch can be in three places:
+
+- In an outbox, or on its way from a topic. These *sources* are asked, in that order since an outbox feeds topics, until
+  they have delivered all that they had at the contender's time.
+- In the mailbox of an open wait. The owner takes the oldest message first (`raftoral.owner.mailboxes`).
+- In the mailbox of a wait that a busy branch has yet to reach (`raftoral.replay.rivalry`). The contender waits for that
+  branch's steps, unless it is a timer, whose purpose is to limit them.
+
+A run without such a rival asks nothing.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, Flag, auto
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.machines.topics import subscriptions
+from raftoral.owner import mailboxes
+from raftoral.replay.bytecode.lookahead import CALLBACK, SIGNAL
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+    from raftoral.kv import Reader
+    from raftoral.machines.records.runs import Run
+    from raftoral.machines.runs.mail import Arrival
+    from raftoral.replay.bytecode.lookahead import Inlet
+    from raftoral.replay.interpreter import Replay
+    from raftoral.replay.rivalry import Rivals
+
+
+class Sources(Flag):
+    """The places that acknowledge a message before it is in its mailbox."""
+
+    NONE = 0
+    OUTBOX = auto()
+    TOPICS = auto()
+
+
+class Behind(Enum):
+    """What a message has to wait for."""
+
+    DELIVERY = auto()
+    STEP = auto()
+
+
+class Barrier(NamedTuple):
+    """How a node asks the sources. Both functions return until which of a run's times it has all their messages.
+
+    If that is before the given time, the run is processed again once this has changed, or once the outbox
+    ``is_overdue``; see `raftoral.owner.outbox_timers`. ``clear_until`` is None on a node without an outbox.
+    """
+
+    clear_until: Callable[[Run, int], int] | None = None
+    delivered_until: Callable[[Run, int], int] = lambda _run, at: at
+    is_overdue: Callable[[], bool] = lambda: False
+
+    def sources(self, reader: Reader, run: Run, inlets: Iterable[Inlet]) -> Sources:
+        """Return the sources that may have a message for one of these inlets."""
+        found = Sources.NONE
+        for kind, name, has_outbox in inlets if self.clear_until or run.subscribes else ():
+            if has_outbox and self.clear_until:
+                found |= Sources.OUTBOX
+            if kind == SIGNAL and run.subscribes and subscriptions.has_topic(reader, run.id, name):
+                found |= Sources.TOPICS
+        return found
+
+    def passed(self, run: Run, sources: Sources, times: Collection[int]) -> list[int]:
+        """Return those of a run's ``times`` by which the ``sources`` have nothing more for it."""
+        passed = [*times]
+        if passed and Sources.OUTBOX in sources and self.clear_until:
+            until = self.clear_until(run, max(passed))
+            passed = [at for at in passed if at <= until]
+        if passed and Sources.TOPICS in sources and run.subscribes:
+            until = self.delivered_until(run, max(passed))
+            passed = [at for at in passed if at <= until]
+        return passed
+
+    def holds(
+        self, reader: Reader, run: Run, replay: Replay, rivals: Rivals, arrival: Arrival
+    ) -> Behind | None:
+        """Return what a message with this ``arrival`` must wait for, other than the older ones of open waits."""
+        if earlier_at(reader, run, replay, rivals.ahead, arrival):
+            return Behind.STEP
+        if rivals.is_subscribing:
+            return Behind.DELIVERY
+        sources = self.sources(reader, run, rivals.open | rivals.ahead)
+        # A message from before format 10 has no time.
+        if sources and arrival.at and not self.passed(run, sources, [time_before(run, arrival)]):
+            return Behind.DELIVERY
+        return None
+
+
+def time_before(run: Run, arrival: Arrival) -> int:
+    """Return the last of a run's times before a message. An outbox may still list that message itself."""
+    return arrival.at - run.clock_offset - 1
+
+
+def earlier_at(
+    reader: Reader, run: Run, replay: Replay, inlets: Iterable[Inlet], arrival: Arrival
+) -> Inlet | None:
+    """Return one of the ``inlets`` that has a message from before ``arrival``."""
+    for inlet in sorted(inlets):
+        end = replay.callbacks.ended.get(inlet.name) if inlet.kind == CALLBACK else None
+        oldest = mailboxes.arrival_at(reader, run.id, inlet)
+        if (end is not None and end.ok) or (oldest is not None and oldest < arrival):
+            return inlet
+    return None

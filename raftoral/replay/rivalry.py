@@ -1,0 +1,100 @@
+"""Finds the messages that could end a race before the branch of some wait does.
+
+A *contest* is a group that ends once some of its branches have succeeded, such as a race. The *rivals* of a wait are in
+the other branches of the contests around it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.replay import topic_ids
+from raftoral.replay.bytecode.lookahead import CALLBACK, SIGNAL, UPDATE, Inlet, last_inlets
+from raftoral.replay.effects.branches import RACE
+from raftoral.replay.joins import Join, live_branches
+from raftoral.replay.waits import (
+    AskWait,
+    CallbackWait,
+    ChildWait,
+    ComputeWait,
+    SignalWait,
+    TokenWait,
+    UpdateWait,
+    ValueWait,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.replay.interpreter import Replay
+    from raftoral.replay.joins import Branch
+
+type MessageWait = SignalWait | UpdateWait | CallbackWait
+
+_WORK = (ComputeWait, AskWait, ChildWait, ValueWait, TokenWait)
+
+
+class Rivals(NamedTuple):
+    """The inlets at which rival branches wait, and those at which they will, once their steps have ended."""
+
+    open: set[Inlet]
+    ahead: set[Inlet]
+    is_subscribing: bool
+    """Whether one of them is in `Subscribe`, and so has yet to get its kept events."""
+
+
+def inlet_of(wait: MessageWait) -> Inlet:
+    """Return where a wait gets its message."""
+    if isinstance(wait, SignalWait):
+        return Inlet(SIGNAL, wait.effect.name, wait.effect.outbox)
+    if isinstance(wait, UpdateWait):
+        return Inlet(UPDATE, wait.effect.name)
+    return Inlet(CALLBACK, wait.path)
+
+
+def rival_branches(replay: Replay, path: str) -> Iterator[Branch]:
+    """Yield the other branches of each contest around a wait."""
+    for waiting in replay.branches_at(path):
+        branch = waiting.caller or waiting
+        while (join := branch.join) is not None:
+            if _is_contest(join):
+                yield from (each for each in join.branches.values() if each is not branch)
+            branch = join.parent
+
+
+def rival_waits(replay: Replay, path: str) -> Iterator[MessageWait]:
+    """Yield the rivals of a wait that are waiting for a message."""
+    for rival in rival_branches(replay, path):
+        for branch in live_branches(rival):
+            wait = branch.blocked
+            if isinstance(wait, SignalWait | UpdateWait | CallbackWait) and wait.path != path:
+                yield wait
+
+
+def rivals_of(replay: Replay, path: str) -> Rivals | None:
+    """Return by which messages a wait can be beaten; None if there are none."""
+    open_now, ahead, is_subscribing = set[Inlet](), set[Inlet](), False
+    for rival in rival_branches(replay, path):
+        waits = [branch.blocked for branch in live_branches(rival)]
+        for wait in waits:
+            if isinstance(wait, SignalWait | UpdateWait | CallbackWait) and wait.path != path:
+                open_now.add(inlet_of(wait))
+            elif isinstance(wait, AskWait) and wait.effect.name == topic_ids.SUBSCRIBE:
+                is_subscribing |= topic_ids.is_hub_id(wait.effect.target)
+        if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
+            ahead |= _ahead_of(rival)
+    return Rivals(open_now, ahead, is_subscribing) if open_now or ahead else None
+
+
+def _ahead_of(branch: Branch) -> set[Inlet]:
+    """Return the inlets of the waits with which a busy branch can end."""
+    join, inner = branch.blocked, set[Inlet]()
+    if isinstance(join, Join) and _is_contest(join):
+        for each in join.branches.values():
+            if isinstance(each.blocked, (*_WORK, Join)):
+                inner |= _ahead_of(each)
+    return last_inlets(branch.generator, inner)
+
+
+def _is_contest(join: Join) -> bool:
+    return join.plan.mode == RACE or join.plan.enough is not None

@@ -1,0 +1,41 @@
+"""Notes when a group could not take heartbeats, so that its owners do not count that time as a holder's silence."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.machines.records import runs
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.runtime.execution.driver.port import Port
+
+OUTAGE_MIN_S: Final = 2.0
+"""A request waits through a shorter gap, such as an election."""
+
+
+class Outages:
+    """The last time in which one node was down, frozen, or without the leader of a group."""
+
+    def __init__(self, port: Port, clock: Callable[[], float]) -> None:
+        self._port, self._clock = port, clock
+        self.heard_at: float | None = None
+        """When the group was last known to work. It is None while there are no runs, and nothing is noted."""
+        self._last = (0, 0)
+
+    def on_start(self) -> None:
+        """Count the time since the last entry that this node has applied."""
+        down_ms = self._port.now() - runs.clock(self._port.reader)
+        self.heard_at = self._clock() - max(down_ms / 1000, 2 * OUTAGE_MIN_S)
+
+    def tick(self) -> None:
+        """Note whether the group works."""
+        if self._port.connected() and self._port.published():
+            self._last = self.last()
+            self.heard_at = self._clock()
+
+    def last(self) -> tuple[int, int]:
+        """Return the length of the last outage in milliseconds, and the log time until which it has lasted."""
+        gap_s = 0 if self.heard_at is None else self._clock() - self.heard_at
+        return (int(gap_s * 1000), self._port.now()) if gap_s > OUTAGE_MIN_S else self._last
