@@ -30,7 +30,7 @@ from raftoral.machines.events import SendQueueGrew
 from raftoral.machines.records import runs
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.records.runs import Run
@@ -176,6 +176,18 @@ def post(context: CommandContext, message: Message) -> int:
     return number
 
 
+def post_all(context: CommandContext, messages: Sequence[Message]) -> range:
+    """Like `post` for each of some messages, but with one update of the counters. Return their numbers."""
+    first = last_number(context.txn) + 1
+    numbers = range(first, first + len(messages))
+    for number, message in zip(numbers, messages, strict=True):
+        context.txn.put(keyspace.message_key(number), encode(message))
+    context.txn.put(keyspace.LAST_MESSAGE, keyspace.u64(numbers[-1]))
+    keyspace.add(context.txn, "outbox", len(messages))
+    context.events.append(SendQueueGrew(numbers[-1]))
+    return numbers
+
+
 def drop(txn: Transaction, number: int) -> Message | None:
     """Remove a message and return it; None if it was already removed."""
     key = keyspace.message_key(number)
@@ -203,6 +215,14 @@ def share_payload(txn: Transaction, payload: bytes, users: int) -> int:
     txn.put(payload_key, payload)
     txn.put(count_key, keyspace.u64(users))
     return number
+
+
+def share_again(txn: Transaction, number: int) -> bool:
+    """Let one more message use a shared payload. Return False if that is gone."""
+    count_key = _shared_keys(number)[1]
+    if users := keyspace.number_of(txn.get(count_key)):
+        txn.put(count_key, keyspace.u64(users + 1))
+    return bool(users)
 
 
 def shared_payload(reader: Reader, message: Forward) -> bytes | None:

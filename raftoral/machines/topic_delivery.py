@@ -10,7 +10,7 @@ from raftoral.machines.asks import asks
 from raftoral.machines.base import ok_result
 from raftoral.machines.context import check_sealed, kept_packed, unpack_canonical
 from raftoral.machines.records import runs
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import mail, retention
 from raftoral.machines.topics import hubs, subscriptions
 from raftoral.replay import topic_ids
 
@@ -24,8 +24,10 @@ def receive(
     context: CommandContext,
     hub: Run,
     command: commands.SignalWithStart | commands.UpdateWithStart | commands.AddSubscriber,
+    *,
+    is_repeated: bool,
 ) -> None:
-    """Give a live hub a new event or a subscriber."""
+    """Give a live hub a new event or a subscriber. See `hubs.add_event` for ``is_repeated``."""
     if isinstance(command, commands.AddSubscriber):
         if context.origin is None:
             raise UsageError("a subscription comes from a send queue")
@@ -40,7 +42,13 @@ def receive(
     if hub.encrypted:
         check_sealed(hub, payload)
     mail.record_event_id(context.txn, hub.id, command.signal_id)
-    if hubs.add_event(context, command).events == 1:
+    if context.supports("bounded_topics"):
+        # Only a key that stays in use needs this. Any other is purged with its ids.
+        age = retention.age(context)
+        for expired in hubs.take_expired_ids(context, hub, age):
+            context.txn.delete(mail.SIGNAL.seen_key(hub.id, expired))
+        hubs.note_id(context, hub.id, command.signal_id, age)
+    if hubs.add_event(context, command, is_repeated=is_repeated).events == 1:
         asks.wake_hub(context, hub)
 
 

@@ -29,6 +29,7 @@ DELIVERED: Final = "topic:"
 EVENT_BYTES_MAX: Final = 256 * 1024
 KEY_LENGTH_MAX: Final = 128
 """The id of a hub has the start and a digest of a key that is longer, once escaped."""
+PUBLISHED_KEY_LENGTH_MAX: Final = 4_096
 
 _NAME_LENGTH_MAX: Final = 60
 _NAME: Final = r"[\w-]+(?:\.[\w-]+)*"
@@ -52,6 +53,16 @@ def key_text(key: object) -> str:
             f"the key of an event is a text that is not empty, an integer or a UUID, not {key!r:.60}"
         )
     return str(plain)
+
+
+def published_key(key: object) -> str:
+    """Like `key_text`, with the limit. `Subscribe` has none, since a replay must accept the key of a stored run."""
+    if len(text := key_text(key)) > PUBLISHED_KEY_LENGTH_MAX:
+        raise InvalidInput(
+            f"the key of an event has at most {PUBLISHED_KEY_LENGTH_MAX:,} characters, not {len(text):,}; use an "
+            "id or a hash as the key"
+        )
+    return text
 
 
 def hub_id(topic: str, key: object) -> str:

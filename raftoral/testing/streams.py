@@ -52,5 +52,5 @@ def stored_items(reader: Reader, run_id: RunId, returns: Any) -> list[StreamItem
     head, batches = streams.head_of(reader, run_id), list[tuple[int, bytes]]()
     while page := streams.page(reader, run_id, head, batches[-1][0] if batches else 0):
         batches += page
-    items = items_of(mark_of("world", head), 0, batches)
+    items = items_of(mark_of(f"world/{run_id}", head), 0, batches)
     return [replace(item, value=result_as(item.value, returns)) for item in items]

@@ -28,6 +28,7 @@ from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import entry_format
 from raftoral.machines.cluster.reopening import Reopening
+from raftoral.machines.cluster.token_secret import TokenSecret
 from raftoral.machines.commands import (
     ID_RETENTION_MS,
     RETENTION_MS,
@@ -134,6 +135,10 @@ class Port:
     def connected(self) -> bool:
         """Tell whether the leader is heard."""
         return self.is_connected
+
+    def token_secret(self):
+        """Return none, so that tokens are random."""
+        return TokenSecret()
 
     def reopening(self):
         """Return the state of a cluster that was never closed."""

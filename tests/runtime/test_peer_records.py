@@ -167,7 +167,7 @@ A response whose length has a meaning can gain a field only in its longest form.
 """
 
 WITHOUT_FIELDS = """
-    run.due run.ahead run.restored run.retried_on run.reacted node.symptoms run.awaiting
+    run.due run.ahead run.restored run.retried_on run.queued run.reacted node.symptoms run.awaiting
     access.confirm backup.chunk backup.digest backup.drop backup.renew backup.take cluster.id
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed

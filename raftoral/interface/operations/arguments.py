@@ -38,7 +38,7 @@ from raftoral.convert.sizes import check_size
 from raftoral.errors import CorruptionError, InvalidInput, UsageError
 from raftoral.ids import ID_LENGTH_MAX, fit_id
 from raftoral.replay.effects import Queue, as_span
-from raftoral.replay.topic_ids import key_text
+from raftoral.replay.topic_ids import published_key
 from raftoral.values import (
     EPOCH,
     INT_MAX,
@@ -440,7 +440,7 @@ Cursor: TypeAlias = Annotated[str, Kind(cursor)]
 RunId: TypeAlias = Annotated[str, Kind(_check_run_id)]
 NewId: TypeAlias = Annotated[str, Kind(_check_new_id)]
 RequestId: TypeAlias = Annotated[str | None, REQUEST]
-EventKey: TypeAlias = Annotated[str, Kind(lambda value: text(key_text(value)))]
+EventKey: TypeAlias = Annotated[str, Kind(lambda value: text(published_key(value)))]
 MailId: TypeAlias = Annotated[str | None, MAIL_ID]
 Actor: TypeAlias = Annotated[str, ACTOR]
 Author: TypeAlias = Annotated[str, AUTHOR]

@@ -52,7 +52,8 @@ def _check(checker: Body, block: ast.Block | None) -> None:
             case ast.Try():
                 for catch in node.catches:
                     names = checker.definitions.error_names(catch.names)
-                    _check_reachable(checker, [node.block], names, catch.span, "`catch`")
+                    if len(names) == len(catch.names):  # Otherwise a name is misspelt.
+                        _check_reachable(checker, [node.block], names, catch.span, "`catch`")
             case ast.For() | ast.Parallel() if group is not None and group.tolerate is not None:
                 body = [node.block] if isinstance(node, ast.For) else node.branches
                 _check_reachable(checker, [*body], [], group.tolerate.span, "`tolerate`")

@@ -22,6 +22,7 @@ from raftoral.machines.cluster import (
     offers,
     outbox_claims,
     reopening,
+    token_secret,
     tokens,
     worker_outboxes,
 )
@@ -82,6 +83,9 @@ class Management:
                 case commands.AdvanceClock() as advance:
                     dev_clock.advance(txn, advance, len([*management.nodes(txn)]))
                     return ok_result(), (ClockAdvanced(),)
+                case commands.SetTokenSecret() as secret:
+                    token_secret.store(txn, secret, group_time.log_time(txn))
+                    return ok_result(), ()
                 case commands.UseFormat() as use:
                     return _use_format(txn, use)
                 case commands.AddNode() as add:

@@ -17,6 +17,7 @@ Keys::
     R          the number of replicas, unless it is three
     K          the codec's fingerprint, if values are encrypted
     O          whether it is closed after a restore (`raftoral.machines.cluster.reopening`)
+    secret     what tokens are derived from (`raftoral.machines.cluster.token_secret`)
     S          absent nodes, which have not responded for a long time
     n/<id>     nodes
     q/<id>     nodes that are leaving

@@ -73,6 +73,9 @@ ID_LENGTH_MAX: Final = 200
 MAILBOX_FULL: Final = "which is the limit; try again when the run has received some"
 """The end of the refusal by a full mailbox. In every release, only this tells it from a permanent limit."""
 
+ALIASES: Final = b"ia/"
+"""The section of a run's keys for `known_id`."""
+
 AFTER_TIMER: Final = "after_timer"
 """Last item of a signal's result if it arrived directly after a timer fired, and so may be too late (`is_late`)."""
 
@@ -163,10 +166,11 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
     run = get_run(context, command.run_id)
     if run.restartable and context.supports("topics") and topic_ids.is_hub(run.id, run.name):
         raise hub_error(run.id)
-    seen = SIGNAL.find(context.txn, run.id, command.signal_id)
+    signal_id = known_id(context, run.id, command.signal_id)
+    seen = SIGNAL.find(context.txn, run.id, signal_id)
     if seen is not None:
         _check_name(run, SIGNAL, command.signal_id, seen, command.name)
-        if is_late(context.txn, run, command.signal_id):
+        if is_late(context.txn, run, signal_id):
             raise Refused("run_ended", late_message(run.id, command.name))
         return (
             ok_result(*results.Signaled("seen", AFTER_TIMER))
@@ -181,11 +185,50 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
         if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
             seen = seen._replace(after_timer=(run.generation, run.length))
     _deliver(context, run, SIGNAL, seen, command.signal_id, command.payload)
+    if not (command.written_at or command.sent_at):
+        _add_alias(context, run.id, command.signal_id)
     return (
         ok_result(*results.Signaled("delivered", AFTER_TIMER))
         if seen.after_timer
         else ok_result("delivered")
     )
+
+
+def _alias_key(run_id: RunId, digest: str) -> bytes:
+    return keyspace.run_prefix(run_id) + ALIASES + digest.encode()
+
+
+def _add_alias(context: CommandContext, run_id: RunId, signal_id: str) -> None:
+    if len(signal_id) <= ID_LENGTH_MAX and context.supports("shared_signal_ids"):
+        context.txn.put(_alias_key(run_id, topic_ids.event_id(signal_id)), signal_id.encode())
+
+
+def known_id(context: CommandContext, run_id: RunId, signal_id: str) -> str:
+    """Return the id under which a run has had a signal by the other way, or else ``signal_id``.
+
+    The row of an outbox has only the digest of its signal's id. So a direct signal leaves that digest as an *alias*.
+    """
+    if not context.supports("shared_signal_ids"):
+        return signal_id
+    digest, txn = topic_ids.event_id(signal_id), context.txn
+    if txn.get(SIGNAL.seen_key(run_id, digest)) is not None:
+        other = digest
+    elif len(signal_id) == len(digest) and (direct := txn.get(_alias_key(run_id, signal_id))):
+        other = direct.decode()
+    else:
+        return signal_id
+    is_own = txn.get(SIGNAL.seen_key(run_id, signal_id)) is not None
+    return signal_id if is_own or SIGNAL.find(txn, run_id, other) is None else other
+
+
+def forget_read_signals(txn: Transaction, run_id: RunId) -> None:
+    """Free the ids of the signals that a run has read, since the run that replaces it waits for them again."""
+    prefix = SIGNAL.seen_key(run_id, "")
+    for key, data in [*txn.scan(prefix)]:
+        seen = _MessageRecord(*unpack_record(data))
+        is_unread = txn.get(SIGNAL.mail_key(run_id, seen.name, seen.number)) is not None
+        if not is_unread and txn.get(_aside_prefix(run_id) + key[len(prefix) :]) is None:
+            txn.delete(key)
 
 
 def _time_of_row(context: CommandContext, run: Run, written_at: int) -> int:
@@ -240,6 +283,7 @@ def deliver_with_start(
         context.txn.delete(_aside_prefix(run.id) + signal_id.encode())
     seen = _MessageRecord(command.name, 0, log_index=context.index, with_start=True)
     _deliver(context, run, SIGNAL, seen, signal_id, command.payload, bounded=bounded)
+    _add_alias(context, run.id, signal_id)
 
 
 def hub_error(run_id: RunId) -> UsageError:

@@ -79,7 +79,11 @@ def send(context: CommandContext, command: _Message) -> Result:
                 f"run {run.id} belongs to workflow {run.name}, not {start.name}; use another id",
             )
         stored = _next_start(txn, run.id)
+        if isinstance(command, commands.SignalWithStart) and not is_hub:
+            command = replace(command, signal_id=mail.known_id(context, run.id, command.signal_id))
         if _is_duplicate(context, run, command):
+            if is_hub and isinstance(command, commands.SignalWithStart):
+                hubs.date_event(context, command)
             return ok_result(
                 *results.SentWithStart("seen", 0 if stored is None else stored.marked_at)
             )
@@ -104,7 +108,7 @@ def send(context: CommandContext, command: _Message) -> Result:
         next_start = _NextStart(command.start, is_pinned, marked_at)
         txn.put(keyspace.next_start_key(run.id), pack_record(next_start))
     if is_hub:
-        topic_delivery.receive(context, run, command)
+        topic_delivery.receive(context, run, command, is_repeated=start.restored)
     elif isinstance(command, commands.AddSubscriber):
         raise UsageError(f"run {run.id} belongs to no topic")
     # Only a running generation can empty a full mailbox, so the signal that starts one is always accepted.

@@ -7,13 +7,15 @@ cursors, and an event may leave it as soon as it is posted.
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
+from raftoral.errors import UsageError
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.context import Refused
+from raftoral.machines.runs import restored_runs
 from raftoral.replay import topic_ids
 from raftoral.values import instant_of
 
@@ -22,12 +24,23 @@ if TYPE_CHECKING:
 
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
 
 KEPT_EVENTS_MAX: Final = 1_000
 KEPT_BYTES_MAX: Final = 2 * 1024 * 1024
 SUBSCRIBERS_MAX: Final = 10_000
 
+BACKLOG_MAX: Final = 1_000
+BACKLOG_PER_MS: Final = 4
+FEW_EVENTS: Final = 10
+"""While its group has a backlog of messages, a subscription with more than a few kept events waits for its turn: a
+millisecond after the last one for every `BACKLOG_PER_MS` messages. Otherwise 150 subscribers of a full key would post
+150,000 messages within a few entries, and the node would miss its heartbeats."""
+
+IDS_EXPIRED_AT_ONCE: Final = 500
+
 STATE, EVENTS, SUBSCRIBERS = b"E", b"E/", b"S/"
+ID_AGES, SHARED, HAS_UNDATED = b"Ei/", b"Ep/", b"Eu"
 """The sections of a hub's keys."""
 
 
@@ -55,13 +68,21 @@ class Hub(NamedTuple):
 
 
 class _Event(NamedTuple):
-    """``at`` is when the hub got it. The last two fields are those of its `commands.SignalWithStart`."""
+    """``at`` is when the hub got it. ``written_at`` and ``is_resent`` are those of its `commands.SignalWithStart`.
+
+    It ``is_undated`` if an operator has sent it again after a restore, without its first time.
+    """
 
     at: int
     delivered_id: str
     payload: bytes
     written_at: int = 0
     is_resent: bool = False
+    is_undated: bool = False
+
+    def packed(self) -> bytes:
+        """Return its stored form. Before format 10, that lacks the last field."""
+        return pack_record(self if self.is_undated else self[:-1])
 
 
 class Subscriber(NamedTuple):
@@ -94,11 +115,20 @@ def _event(reader: Reader, hub_id: str, number: int) -> _Event:
     return _Event(*unpack_record(data))
 
 
-def add_event(context: CommandContext, command: commands.SignalWithStart) -> Hub:
-    """Keep an event and post it to all subscribers. Return the new totals."""
+def add_event(
+    context: CommandContext, command: commands.SignalWithStart, *, is_repeated: bool
+) -> Hub:
+    """Keep an event and post it to all subscribers. Return the new totals.
+
+    It ``is_repeated`` if the cluster is closed after a restore.
+    """
     txn, hub_id, payload = context.txn, command.run_id, command.payload
     hub, delivered_id = find(txn, hub_id), topic_ids.delivered_id(hub_id, command.signal_id)
     event = _Event(context.now, delivered_id, payload, command.written_at, command.is_resent)
+    if is_repeated and not command.written_at and context.supports("bounded_topics"):
+        _check_needs_no_date(context, hub_id)
+        event = event._replace(is_undated=True)
+        txn.put(keyspace.run_prefix(hub_id) + HAS_UNDATED, b"")
     # An outbox that lags brings events from before a subscriber's `since`.
     receivers = [
         (run_id, each)
@@ -107,8 +137,9 @@ def add_event(context: CommandContext, command: commands.SignalWithStart) -> Hub
     ]
     if receivers:
         send_queue.check_capacity(txn)
-        _forward(context, hub_id, event, receivers)
-    txn.put(_event_key(hub_id, hub.end), pack_record(event))
+        shared = send_queue.share_payload(txn, payload, len(receivers))
+        _forward(context, hub_id, event, shared, receivers)
+    txn.put(_event_key(hub_id, hub.end), event.packed())
     hub = hub._replace(end=hub.end + 1, size=hub.size + len(payload))
     while hub.events > 1 and (hub.events > KEPT_EVENTS_MAX or hub.size > KEPT_BYTES_MAX):
         oldest = _event(txn, hub_id, hub.first)
@@ -117,26 +148,81 @@ def add_event(context: CommandContext, command: commands.SignalWithStart) -> Hub
     return hub
 
 
+def _check_needs_no_date(context: CommandContext, hub_id: str) -> None:
+    """Refuse an undated event if only its first time could tell whether a subscriber gets it."""
+    lost = restored_runs.lost_dates(context)
+    for run_id, each in subscribers(context.txn, hub_id):
+        if each.since in lost:
+            raise UsageError(
+                f"run {run_id} takes only the events since {_text_of(each.since)}, and the restore has lost "
+                "whether this one is older. Give the time at which it was first published, with `--published-at`"
+            )
+
+
+def date_event(context: CommandContext, command: commands.SignalWithStart) -> None:
+    """Give a kept, undated event the first time that its duplicate has."""
+    txn, hub_id = context.txn, command.run_id
+    if not command.is_resent or txn.get(keyspace.run_prefix(hub_id) + HAS_UNDATED) is None:
+        return
+    hub, delivered_id = find(txn, hub_id), topic_ids.delivered_id(hub_id, command.signal_id)
+    for number in range(hub.first, hub.end):
+        event = _event(txn, hub_id, number)
+        if event.is_undated and event.delivered_id == delivered_id:
+            dated = event._replace(written_at=command.written_at, is_resent=True, is_undated=False)
+            txn.put(_event_key(hub_id, number), dated.packed())
+
+
+def _text_of(date: int) -> str:
+    return instant_of(date).isoformat(timespec="milliseconds")
+
+
 def _forward(
-    context: CommandContext, hub_id: str, event: _Event, receivers: list[tuple[RunId, Subscriber]]
+    context: CommandContext,
+    hub_id: str,
+    event: _Event,
+    shared: int,
+    receivers: list[tuple[RunId, Subscriber]],
 ) -> None:
-    shared = send_queue.share_payload(context.txn, event.payload, len(receivers))
+    """Post an event, whose payload the send queue has as number ``shared``."""
     sent_at = event.written_at if event.is_resent else 0
     is_dated = context.supports("ordered_inlets") and not event.is_resent
     published_at = event.written_at or event.at if is_dated else 0
+    messages = []
     for run_id, each in receivers:
         command = commands.DeliverEvent(
             run_id, RunId(hub_id), each.token, event.delivered_id, b"", sent_at, published_at
         )
-        message = send_queue.Forward(
-            run_id, command.encode(), "", shared, len(event.payload), each.encrypted
+        messages.append(
+            send_queue.Forward(
+                run_id, command.encode(), "", shared, len(event.payload), each.encrypted
+            )
         )
-        last = send_queue.post(context, message)
-        context.txn.put(_subscriber_key(hub_id, run_id), pack_record(each._replace(last=last)))
+    numbers = send_queue.post_all(context, messages)
+    prefix = _subscriber_key(hub_id, "")
+    for (run_id, each), last in zip(receivers, numbers, strict=True):
+        record = pack_record([each.token, each.encrypted, last, each.since])
+        context.txn.put(prefix + run_id.encode(), record)
+
+
+def _shared_key(hub_id: str, number: int) -> bytes:
+    return keyspace.run_prefix(hub_id) + SHARED + keyspace.u64(number)
+
+
+def _share_kept(context: CommandContext, hub_id: str, number: int, event: _Event) -> int:
+    """Return the `Forward.shared` of a kept event. Subscribers that come together share one copy of its payload."""
+    txn, key = context.txn, _shared_key(hub_id, number)
+    if (earlier := keyspace.number_of(txn.get(key))) and send_queue.share_again(txn, earlier):
+        return earlier
+    shared = send_queue.share_payload(txn, event.payload, 1)
+    if context.supports("bounded_topics"):
+        txn.put(key, keyspace.u64(shared))
+    return shared
 
 
 def _drop_oldest(txn: Transaction, hub_id: str, hub: Hub, oldest: _Event) -> Hub:
     txn.delete(_event_key(hub_id, hub.first))
+    if txn.get(shared := _shared_key(hub_id, hub.first)) is not None:
+        txn.delete(shared)
     return hub._replace(first=hub.first + 1, size=hub.size - len(oldest.payload))
 
 
@@ -147,6 +233,26 @@ def drop_expired(context: CommandContext, hub_id: str, keep: int) -> None:
     while hub.events and (oldest := _event(txn, hub_id, hub.first)).at <= until:
         hub = _drop_oldest(txn, hub_id, hub, oldest)
     _put(txn, hub_id, hub._replace(dropped_at=0) if hub.dropped_at <= until else hub)
+
+
+def note_id(context: CommandContext, hub_id: str, event_id: str, age: int) -> None:
+    """Record the group's ``age`` at which a hub has got the id of an event."""
+    key = keyspace.run_prefix(hub_id) + ID_AGES + keyspace.u64(age) + event_id.encode()
+    context.txn.put(key, b"")
+
+
+def take_expired_ids(context: CommandContext, hub: Run, age: int) -> list[str]:
+    """Return some ids that are older than ``keep`` and the retention together, and forget their ages."""
+    keep, prefix = find(context.txn, hub.id).keep, keyspace.run_prefix(hub.id) + ID_AGES
+    until = age - keep - keep // 8 - hub.retention
+    if not keep or until <= 0:
+        return []
+    end = prefix + keyspace.u64(until)
+    keys = (key for key, _ in islice(context.txn.scan(prefix), IDS_EXPIRED_AT_ONCE))
+    expired = [*takewhile(end.__gt__, keys)]
+    for key in expired:
+        context.txn.delete(key)
+    return [key[len(end) :].decode() for key in expired]
 
 
 def next_expiry(reader: Reader, hub_id: str, hub: Hub) -> int:
@@ -194,20 +300,41 @@ def add_subscriber(context: CommandContext, command: commands.AddSubscriber, tok
         _put(txn, hub_id, hub._replace(subscribers=hub.subscribers + 1))
     subscriber = Subscriber(token, command.encrypted, since=command.since)
     txn.put(_subscriber_key(hub_id, run_id), pack_record(subscriber))
+    if hub.events > FEW_EVENTS and context.supports("bounded_topics"):
+        _take_turn(context, hub_id)
+    needs_dates = not command.is_renewal and command.since in restored_runs.lost_dates(context)
     for number in range(hub.first, hub.end):
         event = _event(txn, hub_id, number)
+        if event.is_undated and needs_dates:
+            raise Refused(
+                "limit_exceeded",
+                f"{hub_id} has an event that was sent again after the restore, and may be older than `since`. Publish "
+                "the events of that key again with their ids and `--published-at`, and then resume the run",
+            )
         if (event.written_at or event.at) >= command.since:
-            _forward(context, hub_id, event, [(run_id, subscriber)])
+            shared = _share_kept(context, hub_id, number, event)
+            _forward(context, hub_id, event, shared, [(run_id, subscriber)])
+
+
+def _take_turn(context: CommandContext, hub_id: str) -> None:
+    """Refuse a subscription for now if it would add to a backlog too soon after the last one; see `BACKLOG_MAX`."""
+    backlog = send_queue.count(context.txn)
+    last = keyspace.number_of(context.txn.get(keyspace.LAST_SUBSCRIPTION))
+    if backlog >= BACKLOG_MAX and context.log_time < last + backlog // BACKLOG_PER_MS:
+        raise Refused("unavailable", f"the group of {hub_id} is sending the events of other keys")
+    context.txn.put(keyspace.LAST_SUBSCRIPTION, keyspace.u64(context.log_time))
 
 
 def _check_room(hub: Hub, hub_id: str, since: int) -> None:
     if hub.subscribers >= SUBSCRIBERS_MAX:
         raise Refused(
             "limit_exceeded",
-            f"{hub_id} has {SUBSCRIBERS_MAX:,} subscribers, which is the limit, so one must end first",
+            f"{hub_id} has {SUBSCRIBERS_MAX:,} subscribers, which is the limit. A run that has failed, or was "
+            "cancelled or terminated, counts until it expires, since it may be retried; `raftoral bulk delete` "
+            "makes room sooner",
         )
     if hub.dropped_at and since <= hub.dropped_at:
-        at = instant_of(hub.dropped_at).isoformat(timespec="milliseconds")
+        at = _text_of(hub.dropped_at)
         raise Refused(
             "limit_exceeded",
             f"{hub_id} has had more events than it can keep, so the run would miss those until {at}. Wait until "

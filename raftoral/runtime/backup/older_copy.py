@@ -1,4 +1,4 @@
-"""Keeps a node from starting on an older copy of its folder, beside a backup that it has written since.
+"""Keeps a node from starting on an older copy of its folder, beside a backup or an outbox that shows later work.
 
 The proof is a log entry that the backup has and the folder lacks. Finding it means reading the backup, so the folder
 names the last one that it is known to cover. That name only saves the reading, and may be missing or outdated.
@@ -13,17 +13,25 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, UsageError
+from raftoral.formats import MIGRATED
+from raftoral.groups.group import split_timestamp
+from raftoral.ids import MANAGEMENT, Index
+from raftoral.machines import group_time
+from raftoral.raft.messages import EntryKind
 from raftoral.runtime.backup.recovery import lacks_entry
 from raftoral.runtime.backup.regular import FolderThread
 from raftoral.runtime.backup.series import LAST_BACKUP
+from raftoral.runtime.transactions.lost_rows import split_receiver
 from raftoral.storage.backup import BackupReader
+from raftoral.values import instant_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from raftoral.runtime.backup.series import BackupSeries, Place
     from raftoral.storage.backup import GroupHeader
     from raftoral.storage.base import NodeStore
+    from raftoral.storage.group import GroupStore
 
 LISTING_S: Final = 5.0
 """How long a start waits for the list of backups. Backups that cannot be read prove nothing, and stop no node."""
@@ -50,6 +58,45 @@ async def refuse_older_copy(store: NodeStore, data: str, series: BackupSeries) -
             "--force-new-cluster`. If a clone of this machine wrote that backup, stop it, and move its backups "
             "elsewhere"
         )
+
+
+def refuse_by_receipts(store: NodeStore, data: str, receipts: Sequence[tuple[str, int]]) -> None:
+    """Raise `UsageError` if the only voter of a cluster lacks the log entry that an outbox has a receipt of.
+
+    A receipt has the time of an applied entry (`raftoral.runtime.transactions.receipts`), so no clock can mislead this.
+    """
+    identity = store.identity()
+    if (
+        identity is None
+        or not receipts
+        or len(store.group(MANAGEMENT).initial_state()[1].voters) != 1
+    ):
+        return  # Other nodes have its later entries, and send them.
+    cluster = identity.cluster.removesuffix(MIGRATED)
+    own = [
+        at
+        for receiver, at in receipts
+        if split_receiver(receiver)[0].removesuffix(MIGRATED) == cluster
+    ]
+    if own and max(own) > max(_last_time(store.group(each)) for each in store.groups()):
+        at = instant_of(max(own)).isoformat(timespec="seconds")
+        raise UsageError(
+            f"{data} is an older copy of this node's data: the application's outbox has a row that the node "
+            f"received at {at}, and the folder ends before that. Starting here would repeat the work since then. Put "
+            "the newest copy of the folder in its place. If there is none, run `raftoral recover --data "
+            f"{shlex.quote(data)} --force-new-cluster`, which treats the folder as a backup"
+        )
+
+
+def _last_time(group: GroupStore) -> int:
+    """Return the latest timestamp among a group's entries, applied or not."""
+    latest, index = group_time.log_time(group.machine), max(group.first_index(), group.applied + 1)
+    while index <= group.last_index():
+        entries = group.entries(Index(index), Index(group.last_index() + 1), 2**24)
+        commands = (each.data for each in entries if each.kind == EntryKind.NORMAL and each.data)
+        latest = max([latest, *(split_timestamp(each)[0] for each in commands)])
+        index += len(entries)
+    return latest
 
 
 def _covered_name(data: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
 from raftoral.codec import pack, unpack, unpack_trusted
 from raftoral.convert import EXACT_VALUES, fast, holds_objects, result_as
@@ -12,7 +12,8 @@ from raftoral.ids import Epoch, RunId
 from raftoral.registry.interceptors import Attempting
 from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.activity.remembered import Memory
-from raftoral.replay.rules import for_language, rules_of
+from raftoral.replay.keys import fit_key
+from raftoral.replay.rules import RELEASE_2_0, for_language, rules_of
 from raftoral.replay.transactional import StepInfo  # noqa: TC001 - the decoder reads the annotation
 from raftoral.values import wire
 
@@ -84,6 +85,17 @@ class JobRequest(NamedTuple):
             context.stored_labels,
             context.run_generation,
         )
+
+    def for_release_2_0(self) -> Self:
+        """Return the request for a worker of 2.0, which knows neither newer rules nor the rows of other tables."""
+        key, info = self.key, self.info
+        built = f"{self.run_id}/{self.key_generation}/{self.path}"
+        # Its attempt must have the same key as one on a newer worker.
+        if not key and rules_of(self.rules).fits_keys and fit_key(built) != built:
+            key = fit_key(built)
+        if info is not None and info.failure and not info.probe:
+            info = info._replace(failure=pack(None))
+        return self._replace(rules=min(self.rules, RELEASE_2_0.number), key=key, info=info)
 
     def labels(self) -> Attempting:
         """Return what identifies the attempt in log records and for interceptors."""

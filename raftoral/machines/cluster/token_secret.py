@@ -1,0 +1,35 @@
+"""The secret from which a cluster derives the tokens of callbacks (`raftoral.owner.tokens`), stored in group 0.
+
+Storage key: ``secret`` the secret and when it was stored. It never changes, and survives a restore.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import SetTokenSecret
+
+KEY: Final = b"secret"
+
+
+class TokenSecret(NamedTuple):
+    """``data`` is empty while a cluster has none, as before format 10."""
+
+    data: bytes = b""
+    since: int = 0
+
+
+def read(reader: Reader) -> TokenSecret:
+    """Return the cluster's secret."""
+    stored = reader.get(KEY)
+    return TokenSecret() if stored is None else TokenSecret(*unpack_record(stored))
+
+
+def store(txn: Transaction, command: SetTokenSecret, now: int) -> None:
+    """Store the first secret that a node proposes."""
+    if txn.get(KEY) is None:
+        txn.put(KEY, pack_record([command.secret, now]))

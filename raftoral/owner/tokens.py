@@ -1,0 +1,127 @@
+"""Derives the token of a callback, and so the id of an approval, from what it answers.
+
+On Tuesday a run mails an approver a link. On Wednesday the cluster is restored from Monday's backup, and the run asks
+again. With a random token, that link would be dead. With a token from the step's position alone, it could approve
+another payment that now has this position. So a token is a keyed digest of its run's lineage, its step and its request.
+
+An approval states its request. A plain callback gets its token before the code builds a request, so there the digest
+covers all the *inputs* that the code has had: its own, and each message and result. Times and random values are left
+out, since a restored run draws them again. Where it cannot know that its inputs are those of the lost cluster, it asks
+a person (`is_tied`).
+"""
+
+from __future__ import annotations
+
+import hmac
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import normalize_packed, pack, pack_record
+from raftoral.ids import Position
+from raftoral.machines.children import lineage
+from raftoral.machines.records import runs
+from raftoral.machines.runs import callbacks, restored_runs
+from raftoral.replay import history
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.kv import Reader
+    from raftoral.machines.cluster.token_secret import TokenSecret
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.interpreter import Replay
+    from raftoral.replay.waits import CallbackWait
+
+_MESSAGES: Final = (
+    history.SignalReceived,
+    history.UpdateAnswered,
+    history.UpdateAccepted,
+    history.CallbackEnded,
+)
+_RESULTS: Final = (history.ActivityEnded, history.AskEnded, history.ChildEnded)
+
+
+def derive(key: bytes, run: Run, path: str, request: bytes) -> str:
+    """Return the token of the callback at ``path``."""
+    subject = pack_record([run.id, lineage.of_run(run), run.generation, path, request])
+    secret = hmac.digest(key, subject, "sha256")[: callbacks.SECRET_BYTES]
+    return callbacks.Token(run.id, run.generation, path, secret).encode()
+
+
+def input_of(reader: Reader, run: Run) -> bytes:
+    """Return the digest of the input of a run's generation."""
+    started: Any = history.decode(runs.event(reader, run, Position(0)))
+    return digest_of("", started.input)
+
+
+def digest_of(path: str, value: object) -> bytes:
+    """Return a digest of a stored value, whatever its classes and the random part of its encryption."""
+    data = normalize_packed(pack([path, value], floats=True, bytes_max=2 * history.EVENT_BYTES_MAX))
+    return blake2b(data, digest_size=32).digest()
+
+
+def _inputs(reader: Reader, run: Run, start: int, stop: int) -> Iterator[tuple[int, Any]]:
+    """Yield the messages and results between two positions of a history, each after its position."""
+    events, _ = runs.page(reader, run, start, stop - start) if start < stop else ([], [])
+    for position, data in enumerate(events, start):
+        if any(history.is_kind(data, kind) for kind in (*_MESSAGES, *_RESULTS)):
+            yield position, history.decode(data)
+
+
+class Inputs:
+    """The digest of a history's inputs. It ignores their order, in which parallel steps may differ."""
+
+    __slots__ = ("_position", "_sum")
+
+    def __init__(self) -> None:
+        self._position = self._sum = 0
+
+    def digest(self, reader: Reader, run: Run) -> bytes:
+        """Return the digest, after reading only the events that are new since the last call."""
+        if not self._position:
+            self._sum = int.from_bytes(input_of(reader, run))
+        for _, event in _inputs(reader, run, self._position, run.length):
+            if event.value is not None:
+                self._sum ^= int.from_bytes(digest_of(event.path, event.value))
+        self._position = run.length
+        return self._sum.to_bytes(32)
+
+
+def is_tied(reader: Reader, run: Run, replay: Replay, path: str, secret: TokenSecret) -> bool:
+    """Return whether a restored run gives a callback the lost cluster's token, if its messages were sent again."""
+    restored_at = restored_runs.lost_until(reader)
+    if not secret.data or secret.since >= restored_at:
+        return False
+    # Only an outbox, a schedule or a parent gives a repeated start its lineage, and a parent may pass another input.
+    has_same_start = lineage.is_inherited(run) and "/" not in run.id and not run.generation
+    if _is_repeated(reader, run, 0) and not has_same_start:
+        return False
+    # A repeated step may have returned something else, and other branches may be ahead of where they were.
+    is_alone = replay.fan_out_of(path) == 1
+    return all(is_alone and isinstance(each, _MESSAGES) for each in _repeated(reader, run, 0))
+
+
+def is_outdated(reader: Reader, run: Run, callback: CallbackWait) -> bool:
+    """Return whether a restored run has had an input since it opened a callback, which the token does not cover."""
+    events = enumerate(runs.live_history(reader, run.id))
+    openings = (
+        position
+        for position, data in events
+        if history.is_kind(data, history.CallbackOpened)
+        and history.decode(data)[0] == callback.path
+    )
+    return any(_repeated(reader, run, next(openings, run.length)))
+
+
+def _repeated(reader: Reader, run: Run, start: int) -> list[Any]:
+    """Return the inputs from a position on that have a value, and that the backup did not have."""
+    return [
+        event
+        for position, event in _inputs(reader, run, start, run.length)
+        if event.value is not None and _is_repeated(reader, run, position)
+    ]
+
+
+def _is_repeated(reader: Reader, run: Run, position: int) -> bool:
+    at = runs.settled_at(reader, run, Position(position)) + run.clock_offset
+    return at >= restored_runs.lost_until(reader)

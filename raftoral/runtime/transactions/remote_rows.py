@@ -1,0 +1,49 @@
+"""Tells a worker which earlier rows of its run a transactional step must find.
+
+A failover loses a debit that a worker has committed. The run's owner may have no access to that database, so it cannot
+look for the row itself, as `raftoral.runtime.transactions.row_guard` does. It sends the newest rows of each table with
+the credit, and the worker looks for those of its own table inside its transaction. A database loses only its newest
+commits, so those rows stand for the older ones.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.runtime.transactions import committed_steps
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader
+    from raftoral.replay.transactional import Committed
+    from raftoral.runtime.execution.driver.driver import CachedRun
+
+ROWS_PER_TABLE: Final = 16
+
+
+@dataclass(slots=True)
+class NewestRows:
+    """The newest committed steps in a generation's first ``position`` events, by the digest of their table."""
+
+    generation: int
+    position: int = 0
+    by_table: dict[str, deque[Committed]] = field(default_factory=dict)
+
+
+def for_attempt(reader: Reader, cached: CachedRun, path: str) -> list[list[Any]]:
+    """Return the `StepInfo.failure` of a remote attempt. As on a node, a skipped compensation excuses its step."""
+    run, replay, rows = cached.core.run, cached.core.replay, cached.newest_rows
+    assert replay is not None, "a step is due only in a replay"
+    if rows is None or rows.generation != run.generation:
+        rows = cached.newest_rows = NewestRows(run.generation)
+    decrypt = cached.core.decrypted.event if cached.core.decrypted else None
+    for each in committed_steps.of_run(reader, run, rows.position, decrypt):
+        rows.by_table.setdefault(each.table, deque(maxlen=ROWS_PER_TABLE)).append(each)
+    rows.position = run.length
+    skipped = replay.compensations.skipped
+    excused = skipped if path.startswith(UNDO) else skipped & replay.compensations.unwound
+    return [
+        [*each] for steps in rows.by_table.values() for each in steps if each.path not in excused
+    ]
