@@ -209,7 +209,7 @@ def _callback_types(unit: Unit) -> dict[str, dict[str, Node]]:
     todo = [unit.body]
     while todo:
         match todo.pop():
-            case ["callback", int(), str(name), list(kind), _, _]:
+            case ["callback" | "approval", int(), str(name), list(kind), _, _]:
                 kinds.setdefault(name, {})[show(kind)] = kind
             case list(parts) if parts[:1] != ["const"]:
                 todo += parts

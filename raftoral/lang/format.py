@@ -67,11 +67,14 @@ _AFTER_DEFAULT: Final = _AFTER_TYPE | {"and", "else", "in", "is", "not", "or", "
 """The names of fields that the parser reads as keywords after a type, and after a default value."""
 
 _OPTIONS: Final = frozenset(
-    {"activity_option", "raises", "search", "compensate", "compensate_send", "compensate_cancel"}
-)
+    {
+        "activity_option", "raises", "search", "retention", "compensate", "compensate_send", "compensate_cancel",
+    }
+)  # fmt: skip
 # For each rule, the keywords and subrules before which a line may break.
 _BREAK_BEFORE: Final[dict[str, set[str]]] = {
     "require_stmt": {"else"},
+    "approval_stmt": {"about"},
     "if_expr": {"then", "else"},
     "comp_arg": {"each"},
     "comprehension item": {"each"},

@@ -16,6 +16,7 @@ from raftoral.lang.words import (
     CAPITALIZED_FIELD,
     CLAUSES,
     CONSTANTS,
+    CONTEXTUAL_CLAUSES,
     CONTEXTUAL_EFFECTS,
     CONTEXTUAL_TESTING,
     CONTEXTUAL_VERDICTS,
@@ -67,6 +68,7 @@ class RwfLexer(RegexLexer):
             (r"[a-z_]\w*" + _NAMED, t.Name.Variable),
             (r"(?:min|max)(?=\()", t.Name.Function),
             (CONTEXTUAL_EFFECTS, t.Keyword.Reserved),
+            (CONTEXTUAL_CLAUSES, t.Keyword),
             (
                 CONTEXTUAL_TESTING,
                 bygroups(  # type: ignore[no-untyped-call]

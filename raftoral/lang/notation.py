@@ -17,6 +17,7 @@ from raftoral.errors import UsageError
 from raftoral.lang import types
 from raftoral.replay.display.describe import last_key
 from raftoral.replay.display.notation import Notation, join_fragments
+from raftoral.replay.keys import without_decision
 from raftoral.values.tagged import flatten
 
 if TYPE_CHECKING:
@@ -113,7 +114,7 @@ class RwfNotation(Notation):
 
     def _types(self, role: Role, name: str) -> list[Type]:
         """Return the types that a value may have. Steps in different blocks can share a name."""
-        workflow, key = self._inspector.workflow, last_key(name)
+        workflow, key = self._inspector.workflow, last_key(without_decision(name))
         variables = [item for item in workflow.scope.variables if item.name.text == key]
         match role:
             case "result":

@@ -221,7 +221,7 @@ class Index:
         match item:
             case ast.WorkflowDef(_, _, _, params, result, raises, search, block):
                 self._body(item, params, block or item.takes)
-                self._walk(result)
+                self._walk((result, item.retention))
                 for name in raises:
                     self._refer(name.text, name.span, "error")
                 if block is not None:
@@ -418,8 +418,8 @@ class Index:
             case ast.QueryDef(_, name_, type_, value):
                 self._declare("query", name_, node, here)
                 self._walk((type_, value))
-            case ast.CallbackStmt(_, name_, type_, clauses):
-                self._walk((type_, clauses))
+            case ast.CallbackStmt(_, name_, type_, clauses, request):
+                self._walk((type_, request, clauses))
                 self._declare("callback", name_, node, here)
             case ast.Await(_, source, name_, answer, timeout, otherwise):
                 self._use(source.text, source.span)
@@ -473,7 +473,9 @@ class Index:
                 self._walk((node.args, answer_))
             case ast.MockReal(_, name_):
                 self._refer(name_.text, name_.span, "workflow")
-            case ast.TestDef(_, _, name_, _, steps):
+            case ast.TestDef(_, _, None, _, steps):
+                self._walk(steps)
+            case ast.TestDef(_, _, ast.Ident() as name_, _, steps):
                 self._refer(name_.text, name_.span, "workflow")
                 self._blocks.append(self._test_scope(name_.text))
                 for step in steps:
@@ -492,6 +494,9 @@ class Index:
             case ast.SendSignal(_, _, name_, args):
                 self._use_message(name_)
                 self._walk((args, node.response))
+            case ast.Publish(_, name_, key, args):
+                self._use_message(name_)
+                self._walk((key, args))
             case ast.CompleteCallback(_, name_, answer_):
                 self._use_message(name_)
                 self._walk(answer_)

@@ -16,9 +16,13 @@ EFFECTS: Final = (
 CONTEXTUAL_EFFECTS: Final = (
     r"\b(?:send(?=[ \t]+[a-z_][\w.]*[ \t]*(?:[(:]|=(?!=)|version\b))"
     r"|(?:un)?subscribe(?=[ \t]+[a-z_]\w*[ \t]*\()"
+    r"|approval(?=[ \t]+[a-z_]\w*[ \t]*:)"
     r"|answer(?=[ \t]+\w+[ \t]+(?:with|fails)\b))"
 )
-"""Matches `send`, `subscribe`, `unsubscribe` and `answer` where they start a statement."""
+"""Matches `send`, `subscribe`, `unsubscribe`, `approval` and `answer` where they start a statement."""
+
+CONTEXTUAL_CLAUSES: Final = r"(?<![\w.])(?:about|(?:id_)?retention|clock|publish)(?=[ \t]+(?!(?:and|else|for|if|in|is|not|or|then)\b)[\w\"])"
+"""Matches `about`, `retention`, `id_retention`, `clock` and `publish` where a value follows them."""
 
 CONTEXTUAL_TESTING: Final = r"\b(mock)([ \t]+)([\w.]+)([ \t]+)(real)\b"
 """Matches the line in which `real` is a keyword."""

@@ -52,6 +52,8 @@ def fault_trial(
     The mock of the failed attempt is used for the next attempt. A callback that the test completes too early is
     completed as soon as it opens. ``coverage`` records the statements and branches that are reached.
     """
+    if not whole.attempts:
+        return
     units = [load(unit.ir).unit for unit in compiled.units]
     failures = _failures_by_activity(units)
     declared = next(

@@ -9,6 +9,7 @@ from raftoral.lang.words import (
     CAPITALIZED_FIELD,
     CLAUSES,
     CONSTANTS,
+    CONTEXTUAL_CLAUSES,
     CONTEXTUAL_EFFECTS,
     CONTEXTUAL_TESTING,
     CONTEXTUAL_VERDICTS,
@@ -69,6 +70,7 @@ def grammar() -> str:
         _match("entity.name.function", r"\b(?:min|max)(?=\()"),
         # What writes events has a scope of its own, so that a theme can let it stand out.
         _match("keyword.control.effect", CONTEXTUAL_EFFECTS),
+        _match("keyword.other.clause", CONTEXTUAL_CLAUSES),
         {
             "match": CONTEXTUAL_TESTING,
             "captures": {group: {"name": "keyword.other.test.rwf"} for group in "15"},

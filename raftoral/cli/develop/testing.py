@@ -19,6 +19,7 @@ from raftoral.cli.shared.sources import expand_folders, read_sources
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from raftoral.lang.check.test_blocks import CheckedTest
     from raftoral.lang.compile import Compiled
     from raftoral.lang.source import Source, Span
     from raftoral.testing import Coverage, Covered, Verdict
@@ -155,12 +156,35 @@ def _default_paths() -> list[str]:
 
 # ------------------------------------------------------------------ running
 def failure_messages(compiled: Compiled) -> Iterator[str]:
-    """Run the tests of a compiled file once, and yield a message for each failure."""
+    """Run the tests of a compiled file once, and those of its imported functions. Yield a message for each failure."""
+    from raftoral.lang.compile import compile_source
+    from raftoral.lang.imports import loader_for
+    from raftoral.lang.render import render_all
+
+    yield from _failures(compiled, compiled.tests)
+    for path, source in compiled.imported.items():
+        if _has_function_tests(source):
+            library = compile_source(source, loader_for(path, compiled.imported))
+            if library.has_errors:
+                yield f"the tests of {path} cannot run\n{render_all(library.diagnostics, source)}"
+            yield from _failures(library, [each for each in library.tests if not each.workflow])
+
+
+def _has_function_tests(source: Source) -> bool:
+    from raftoral.lang import ast
+    from raftoral.lang.diagnostics import Diagnostics
+    from raftoral.lang.parse import parse
+
+    tree = parse(source, Diagnostics())
+    items = tree.items if tree else ()
+    return any(isinstance(each, ast.TestDef) and not each.workflow for each in items)
+
+
+def _failures(compiled: Compiled, trials: Sequence[CheckedTest]) -> Iterator[str]:
     from raftoral.testing import run_trial
 
-    for trial in compiled.tests:
-        verdict = run_trial(trial, compiled)
-        for span, actual in verdict.wrong:
+    for trial in trials:
+        for span, actual in run_trial(trial, compiled).wrong:
             yield f"test {trial.title!r} fails at {_format_location(compiled.source, span)}\n{actual}"
 
 

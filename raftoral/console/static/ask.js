@@ -36,7 +36,7 @@ async function call(url, body) {
     const body = JSON.parse(form.dataset.body ?? "{}"), fields = $$("[data-name]", form);
     function put(path, value, into = body) {
       const [name, ...inner] = path.split(".");
-      if (inner.length && into[name]?.constructor === Object) put(inner.join("."), value, into[name]);
+      if (inner.length && [Object, Array].includes(into[name]?.constructor)) put(inner.join("."), value, into[name]);
       else if (!inner.length || into !== body) into[path] = value;
     }
     for (const field of fields) {

@@ -10,6 +10,7 @@ from raftoral.lang.types import INT, NOTHING, STRING, TIMESTAMP, is_assignable, 
 
 if TYPE_CHECKING:
     from raftoral.lang.check.body import Body
+    from raftoral.lang.check.expressions import Expressions
     from raftoral.lang.check.nodes import Node
 
 
@@ -29,12 +30,18 @@ def subscription(checker: Body, node: ast.Subscribe | ast.Unsubscribe) -> Node:
                 f"the events of a topic arrive as signals with its name: `signal {name.text}(...)`",
             ),
         )
-    kind, key = checker.expr(node.key)
-    if not (is_assignable(kind, STRING) or is_assignable(kind, INT)):
-        checker.error("RWF0210", f"a key is a string or an int, not {show(kind)}", node.key.span)
+    key = check_key(checker, node.key)
     if isinstance(node, ast.Unsubscribe):
         checker.asked["unsubscribe"] = NOTHING
         return ["unsubscribe", name.text, key]
     checker.asked["subscribe"] = NOTHING
     since = None if node.since is None else checker.value(node.since, TIMESTAMP, "`since`")
     return ["subscribe", name.text, key, since]
+
+
+def check_key(checker: Expressions, node: ast.Expr) -> Node:
+    """Return the IR of an event's key."""
+    kind, key = checker.expr(node)
+    if not (is_assignable(kind, STRING) or is_assignable(kind, INT)):
+        checker.error("RWF0210", f"a key is a string or an int, not {show(kind)}", node.span)
+    return key

@@ -27,7 +27,7 @@ DEPTH_MAX: Final = 32
 _COMMA = re.compile(r",? ?([)\]])|(?<=[(\[]) ")
 
 Kind: TypeAlias = Literal[
-    "answer", "await", "call", "callback", "cancel", "checkpoint", "compute", "let", "log", "send",
+    "answer", "approval", "await", "call", "callback", "cancel", "checkpoint", "compute", "let", "log", "send",
     "sleep", "start", "subscribe", "undo", "unsubscribe",
 ]  # fmt: skip
 ExitKind: TypeAlias = Literal["return", "fail", "restart", "give", "break", "continue"]
@@ -270,9 +270,11 @@ class _Reader:
             case ast.ChildStmt():
                 word: Kind = "start" if stmt.detached else "call"
                 return [Step(word, self.text(stmt).removeprefix(f"{word} "))]
-            case ast.CallbackStmt(_, name, type_, clauses):
-                words = f"{name.text}: {self.text(type_)}"
-                return [Step("callback", words, tuple(map(self.text, clauses)))]
+            case ast.CallbackStmt(_, name, type_, clauses, request):
+                words, notes = f"{name.text}: {self.text(type_)}", tuple(map(self.text, clauses))
+                if request is not None:
+                    return [Step("approval", words, (f"about {self.text(request)}", *notes))]
+                return [Step("callback", words, notes)]
             case ast.Sleep(_, value, until):
                 return [Step("sleep", f"until {self.text(value)}" if until else self.text(value))]
             case ast.AnswerStmt(_, update, fails, value):

@@ -40,7 +40,7 @@ _CLASSES: Final = {
 }
 _CLASS_OF: Final = {
     "compute": "compute", "checkpoint": "checkpoint", "await": "wait", "sleep": "wait",
-    "callback": "wait", "call": "child", "start": "child", "log": "quiet", "let": "quiet",
+    "approval": "wait", "callback": "wait", "call": "child", "start": "child", "log": "quiet", "let": "quiet",
     "undo": "bad", "return": "good", "give": "good", "fail": "bad", "restart": "checkpoint",
     "break": "quiet", "continue": "quiet", "send": "child", "cancel": "child", "answer": "wait",
     "subscribe": "child", "unsubscribe": "child",

@@ -30,6 +30,7 @@ _COLOURS: Final = {
     "checkpoint": ("#8250df", "#b88cff"),
     "await": ("#9a6700", "#e3b341"),
     "sleep": ("#9a6700", "#e3b341"),
+    "approval": ("#9a6700", "#e3b341"),
     "callback": ("#9a6700", "#e3b341"),
     "call": ("#0f7b83", "#56c8d0"),
     "start": ("#0f7b83", "#56c8d0"),

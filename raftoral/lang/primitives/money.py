@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from decimal import Decimal
+from decimal import ROUND_HALF_EVEN, Decimal
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import WorkflowFailed
@@ -68,8 +68,10 @@ def _legacy_minor_digits(currency: str) -> int:
     return 3 if currency in _THOUSANDTHS else 2
 
 
-def _round_money(money: Money) -> Money:
-    return Money(round_normalized(money.amount, minor_digits(money.currency)), money.currency)
+def round_money(money: Money, rounding: str = ROUND_HALF_EVEN) -> Money:
+    """Round an amount to the minor unit of its currency."""
+    amount = round_normalized(money.amount, minor_digits(money.currency), rounding)
+    return Money(amount, money.currency)
 
 
 def _legacy_round_money(money: Money) -> Money:
@@ -122,4 +124,4 @@ PRIMITIVES: Final[Table] = {
     "gt.money": (2, _compare_money(operator.gt)),
     "ge.money": (2, _compare_money(operator.ge)),
 }
-NORMALIZING: Final[Table] = {"round.money": (1, _round_money), "split.money": (2, _split_money)}
+NORMALIZING: Final[Table] = {"round.money": (1, round_money), "split.money": (2, _split_money)}

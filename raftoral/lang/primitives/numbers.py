@@ -44,16 +44,16 @@ def _mod_int(a: int, b: int) -> int:
     return a % b
 
 
-def round_to(number: Decimal, places: int) -> Decimal:
-    """Round ``number`` to ``places`` decimals, half to even."""
+def round_to(number: Decimal, places: int, rounding: str = ROUND_HALF_EVEN) -> Decimal:
+    """Round ``number`` to ``places`` decimals."""
     if not 0 <= places <= EXACT.prec:
         raise WorkflowFailed("OutOfRange", f"rounding to {places} places")
-    return exact(EXACT.quantize, number, Decimal((0, (1,), -places)))
+    return exact(Decimal(number).quantize, Decimal((0, (1,), -places)), rounding, EXACT)
 
 
-def round_normalized(number: Decimal, places: int) -> Decimal:
+def round_normalized(number: Decimal, places: int, rounding: str = ROUND_HALF_EVEN) -> Decimal:
     """Round like `round_to`, but never to a negative zero."""
-    rounded = round_to(number, places)
+    rounded = round_to(number, places, rounding)
     return rounded if rounded else rounded.copy_abs()
 
 

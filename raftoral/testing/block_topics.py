@@ -1,0 +1,81 @@
+"""Plays the `publish` lines of a `.rwf` test block through real topics.
+
+A workflow subscribes to its order's id, but the payment provider publishes under its own. A test that sends a `signal`
+passes, and each real run waits forever. So a published event reaches only a run that subscribes to its key, and one
+that nobody receives fails the test.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.registry.app import Registry
+from raftoral.replay import topic_ids
+from raftoral.replay.effects.topics import Topic
+from raftoral.replay.history import RunAsked, SignalReceived
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftoral.lang.check.test_blocks import CheckedTest
+    from raftoral.lang.source import Span
+    from raftoral.replay.history import Event
+    from raftoral.testing.mock_runs import Choose
+    from raftoral.testing.world import World
+
+
+class Publisher:
+    """The topics to which one test publishes. They keep events as long as a `Topic` does by default."""
+
+    def __init__(self, trial: CheckedTest) -> None:
+        self._names = {each.name for each in trial.events if each.what == "publish"}
+        self.registry = Registry(workflows=[Topic(name) for name in sorted(self._names)])
+        self._unreceived: dict[str, tuple[Span, str]] = {}
+        """The line and the hub of each event, by its id in a mailbox."""
+        self._subscribed: dict[str, None] = {}
+        self._leaving_out: set[str] = set()
+        """The hubs of subscriptions with `since`, whose purpose is to leave events out."""
+
+    def delivering(self, choose: Choose) -> Choose:
+        """Return ``choose``, except that no step on one of these topics is mocked."""
+
+        def with_topics(sender: str, request: RunAsked) -> Callable[..., Any] | None:
+            is_real = topic_ids.is_hub_id(request.target) and self._has(request.target)
+            return None if is_real else choose(sender, request)
+
+        return with_topics
+
+    def _has(self, hub: str) -> bool:
+        return topic_ids.topic_of(hub) in self._names
+
+    def publish(self, world: World, line: Span, topic: str, key: Any, payload: object) -> None:
+        """Publish the event of a line."""
+        hub, given = topic_ids.hub_id(topic, key), f"line-{line.start}"
+        self._unreceived[topic_ids.delivered_id(hub, topic_ids.event_id(given))] = line, hub
+        world.publish(topic, key, payload, id=given)
+
+    def on_settled(self, event: Event) -> None:
+        """Track subscriptions, and the events that are received."""
+        if isinstance(event, SignalReceived):
+            self._unreceived.pop(event.signal_id, None)
+        elif isinstance(event, RunAsked) and event.name == topic_ids.SUBSCRIBE:
+            self._subscribed[event.target] = None
+            if event.value is not None:
+                self._leaving_out.add(event.target)
+
+    def problems(self) -> Iterator[tuple[Span, str]]:
+        """Yield the line and a description of each event that no run has received."""
+        hubs = [*filter(topic_ids.is_hub_id, self._subscribed)]
+        keys = ", ".join(map(_shown, hubs[:5])) + (" and more" if hubs[5:] else "")
+        for span, hub in self._unreceived.values():
+            if hub not in self._subscribed:
+                why = f"the run subscribes to {keys or 'nothing'}"
+            elif hub not in self._leaving_out:
+                why = "the run subscribes to it, but not in time, or does not wait for this event"
+            else:
+                continue
+            yield span, f"nothing has received {_shown(hub)}; {why}"
+
+
+def _shown(hub: str) -> str:
+    return f'{topic_ids.topic_of(hub)} "{topic_ids.key_of(hub)}"'
