@@ -25,7 +25,10 @@ RELEASED = {
 }
 """The primitives by format and cost. Only a release moves rows here."""
 
-UNRELEASED = {}
+UNRELEASED = {
+    (10, CONSTANT): "round_up.money round_up.decimal round_down.money round_down.decimal "
+    "round_half_up.money round_half_up.decimal"
+}
 """The same for new ones; see "A built-in" in CONTRIBUTING.md."""
 
 

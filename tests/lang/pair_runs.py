@@ -6,7 +6,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftoral.errors import UsageError
+from raftoral.errors import CallbackOver, UsageError
+from raftoral.replay.keys import without_decision
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.render import render_all
 from raftoral.replay.display.describe import describe
@@ -83,16 +84,19 @@ def answering(made: World) -> None:
     def settled(run: str, event: Event) -> None:
         usual(run, event)
         if isinstance(event, CallbackOpened):
-            after = "1s" if event.path[-1] in "02468" else "5s"
-            made.at(after, partial(complete, made, event.token))
+            after = "1s" if without_decision(event.path)[-1] in "02468" else "5s"
+            made.at(after, partial(complete, made, event))
 
     made.settled = settled
 
 
-def complete(made: World, token: str) -> None:
-    """Complete a callback, unless it is too late."""
-    with suppress(UsageError):
-        made.complete(token, 4)
+def complete(made: World, opened: CallbackOpened) -> None:
+    """Complete a callback or decide an approval, unless it is too late."""
+    with suppress(UsageError, CallbackOver):
+        if opened.approval:
+            made.decide(opened.approval, 4)
+        else:
+            made.complete(opened.token, 4)
 
 
 def mocks(*, timed: bool) -> dict[str, Callable[[int], Any]]:

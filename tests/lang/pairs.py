@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral import (
+    Approval,
     Callback,
     CallWorkflow,
     Checkpoint,
@@ -360,6 +361,9 @@ class Pair:
             '  if too_late.name != "Timeout":',
             "    raise",
         ]
+        if self.effects % 3 == 0:
+            text[1] = f"approval {opened}: int about n timeout 2s"
+            python = [f'v["{name}"] = (yield from Approval("{opened}", v["n"], int).timeout("2s")) or 0']
         return (text, python), name, "variable"
 
     def undo(self, a: Around) -> tuple[Code, str, str]:
@@ -698,7 +702,7 @@ def twin(python: str) -> Workflow[..., Any]:
         "CallWorkflow": CallWorkflow, "Callback": Callback, "Checkpoint": Checkpoint, "Compute": Compute, "ForEach": ForEach, "Log": Log,
         "Parallel": Parallel, "Race": Race, "ReceiveSignal": ReceiveSignal, "ContinueAsNew": ContinueAsNew, "Saga": Saga,
         "Sleep": Sleep, "StartWorkflow": StartWorkflow, "Update": Update, "WorkflowFailed": WorkflowFailed, "bad": bad,
-        "ended": ended, "f": f,
+        "Approval": Approval, "ended": ended, "f": f,
         "given": given, "scope": scope, "timedelta": timedelta, "undo": undo, "undo_now": undo_now,
         "work": work,
     }  # fmt: skip

@@ -42,10 +42,12 @@ FORMS = {
         if <bool> then none else <int>
     """,
     "decimal": """
-        1.5; <decimal> + <int>; <decimal> * 2; round(<decimal>, 1); number(<string>) ?? 0.5; <money> / 2EUR;
+        1.5; <decimal> + <int>; <decimal> * 2; round(<decimal>, 1); round_down(<decimal>, 1);
+        number(<string>) ?? 0.5; <money> / 2EUR;
         sum([<decimal>, 1.0])
     """,
-    "money": "2.50EUR; <money> + <money>; <money> * 2; round(<money>); split(<money> * 2, 2)[0]; sum([<money>])",
+    "money": "2.50EUR; <money> + <money>; <money> * 2; round(<money>); round_up(<money>); round_half_up(<money>); "
+    "split(<money> * 2, 2)[0]; sum([<money>])",
     "span": '1h; <span> + <span>; <span> * 2; <time> - <time>; decode(duration, "90m"); max(<span>, 1s)',
     "time": "2026-03-01T00:00:00Z; <time> + <span>; min(<time>, <time>)",
     "string": """

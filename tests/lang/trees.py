@@ -341,7 +341,7 @@ class Maker:
         return ast.AwaitRun(HERE, self.target(), wait.name, wait.timeout, wait.otherwise)
 
     def callback(self) -> ast.CallbackStmt:
-        return ast.CallbackStmt(HERE, self.name(), self.type(), self.some(self.clause, 0, 2))
+        return ast.CallbackStmt(HERE, self.name(), self.type(), self.some(self.clause, 0, 2), self.maybe(self.expr))
 
     def sleep(self) -> ast.Sleep:
         return ast.Sleep(HERE, self.expr(), bool(self.choose(2)))
@@ -473,11 +473,13 @@ class Maker:
         return ast.WorkflowDef(
             HERE, self.dotted(), self.maybe(lambda: 2), self.some(self.param), self.maybe(self.type),
             self.some(self.tname), self.some(self.name), self.maybe(self.block), edition=self.one([None, 2]),
+            retention=self.some(lambda: ast.Retention(HERE, self.one(["retention", "id_retention"]), self.expr()), 0, 1),
         )  # fmt: skip
 
     def test(self) -> ast.TestDef:
-        version = self.maybe(lambda: 1)
-        return ast.TestDef(HERE, "a title", self.dotted(), version, self.some(self.test_step))
+        workflow = self.maybe(self.dotted)
+        version = workflow and self.maybe(lambda: 1)
+        return ast.TestDef(HERE, "a title", workflow, version, self.some(self.test_step))
 
     def test_step(self) -> Any:
         answer = ast.Answer(HERE, bool(self.choose(2)), self.expr())
@@ -489,11 +491,13 @@ class Maker:
                 ast.Resolve(HERE, "a", "returns", answer.value),
                 ast.SendSignal(HERE, bool(self.choose(2)), self.name(), self.args(), child),
                 ast.CompleteCallback(HERE, self.name(), answer, child),
+                ast.Publish(HERE, self.name(), self.expr(), self.args()),
             ]
         )
         return self.one(
             [
                 ast.Given(HERE, self.args()),
+                ast.Clock(HERE, self.expr()),
                 ast.Mock(HERE, self.dotted(), answer, self.maybe(lambda: 2)),
                 ast.MockTakes(HERE, self.dotted(), self.expr()),
                 ast.MockReal(HERE, self.dotted()),
@@ -664,6 +668,7 @@ def _workflow(node: ast.WorkflowDef) -> str:
     version += " edition 2" * (node.edition == 2)
     raises = f" raises {_list(node.raises)}" if node.raises else ""
     search = f" search {_list(node.search)}" if node.search else ""
+    search += "".join(f" {each.word} {_group(each.value)}" for each in node.retention)
     return f"workflow {write(node.name)}{version} ({_list(node.params)}){_opt('->', node.result)}{raises}{search} {_block(node.block)}"
 
 
@@ -685,7 +690,7 @@ def _send(node: ast.SendSignal) -> str:
 
 def _test(node: ast.TestDef) -> str:
     version = "" if node.version is None else f" version {node.version}"
-    return f'test "{node.title}" for {write(node.workflow)}{version} {{ {_list(node.steps, " ")} }}'
+    return f'test "{node.title}"{_opt("for", node.workflow)}{version} {{ {_list(node.steps, " ")} }}'
 
 
 _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
@@ -746,7 +751,10 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ast.Compensate: lambda n: f"compensate {n.activity.text}{_args(n.args)}{_clauses(n.clauses)}",
     ast.ComputeStmt: _compute,
     ast.ChildStmt: _child,
-    ast.CallbackStmt: lambda n: f"callback {n.name.text}: {write(n.type)}{_clauses(n.clauses)}",
+    ast.CallbackStmt: lambda n: (
+        f"{'approval' if n.request else 'callback'} {n.name.text}: {write(n.type)}"
+        f"{_opt('about', n.request)}{_clauses(n.clauses)}"
+    ),
     ast.Sleep: lambda n: f"sleep {'until ' if n.until else ''}{_group(n.value)}",
     ast.Await: _await,
     ast.AnswerStmt: lambda n: (
@@ -814,6 +822,8 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ast.SendSignal: _send,
     ast.CompleteCallback: lambda n: f"callback {_to(n)}{n.name.text} {write(n.answer)}",
     ast.ChildSelector: lambda n: f"{write(n.workflow)}{_args(n.args)}",
+    ast.Clock: lambda n: f"clock {write(n.value)}",
+    ast.Publish: lambda n: f"publish {n.topic.text}{_group(n.key)}" + f" with {_args(n.args)}" * bool(n.args),
     ast.Happen: lambda n: n.what,
     ast.Resolve: lambda n: f'resolve "{n.path}" {n.word} {write(n.value) if n.value else ""}',
     ast.At: lambda n: f"at {_group(n.when)} {write(n.event)}",

@@ -18,6 +18,7 @@ from raftoral.lang.inspecting import Typed
 from raftoral.replay import history as h
 from raftoral.replay.display.describe import last_key
 from raftoral.replay.effects import Now, Random, RunInfo, ThisRun, Uuid
+from raftoral.replay.keys import DECISION
 from raftoral.replay.waits import ComputeWait, SignalWait, UpdateWait, ValueWait
 from raftoral.values import instant_of, millis_since_epoch
 from raftoral_repl.breakpoints import did_you_mean
@@ -67,6 +68,8 @@ def evaluate_outcome(
     code = trace.code
     if not fails:
         return in_scope(session, lambda s: code.evaluate_result(text, s, wait), old)
+    if wait.path.endswith(DECISION):
+        raise UsageError("an approval cannot fail; give a refusal as its result, or `advance` to its timeout")
     error = in_scope(session, lambda scope: evaluate_error(code, text, scope), old)
     return as_raised(wait, error) if isinstance(wait, ComputeWait) else error
 

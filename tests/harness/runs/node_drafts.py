@@ -54,6 +54,8 @@ OF_QUEUES = (h.AttemptClaimed, h.Paused, h.Resumed)
 """A node adds these events for queued work, even if that does not wait."""
 WITH_VALUES = (h.Logged, h.ValueRecorded, h.UpdateAnswered, h.ChildEnded, h.RunEnded)
 COMMANDS_MAX = 14
+ASKING_SEEDS = range(1_001, 2**64, 5)
+"""The stories with an approval and a topic."""
 FAILURES_MAX = 3
 """The delays of so many retries end before the next command."""
 
@@ -138,7 +140,7 @@ def _comparable(events, *, has_values=True):
             facts.append(event._replace(update_id=""))
         elif isinstance(event, h.AttemptFailed):
             facts.append(("failed", event.path, event.attempt, event.error[0], event.held))
-        elif isinstance(event, h.TimerStarted | h.StepResolved):
+        elif isinstance(event, h.TimerStarted | h.StepResolved | h.CallbackOpened | h.RunAsked | h.AskEnded):
             facts.append((type(event).__name__, event.path))
         elif isinstance(
             event, h.BranchesClosed
@@ -194,6 +196,8 @@ class Story:
         flying = self.flying(tree)
         held = [(v.id, each) for _, v, _ in tree for each in v.holds if not (each.ended or v.ended)]
         none = "None" if self.is_python else "none"
+        if (asked := self.answer_of_a_person(tree[0][2])) is not None:
+            return asked
         if kind in ("answer", "fails") and flying:
             route, path, attempt = key = rng.choice(sorted(flying))
             future, step = flying[key], "/".join((*route, path))
@@ -218,6 +222,19 @@ class Story:
             line = f"signal {name}({n!r})".replace("'", '"')
             return line, lambda: run(calls.signal(self.id, name, payload))
         return ("advance 1s", lambda: None) if kind == "advance" else self.command()
+
+    def answer_of_a_person(self, events):
+        """Return a command that decides the approval, even if it is over, or that publishes its rival; or None."""
+        opened = [each for each in events if isinstance(each, h.CallbackOpened)]
+        if not opened or self.rng.random() < 0.6:
+            return None
+        calls, run, value = self.node.calls, self.node.run, self.rng.choice([3, 3, '"three"', None])
+        self.covered["a decision" if value else "an event"] = 1
+        if value is None:
+            line, event = 'publish paid("k") with (2)', 2 if self.is_python else {"n": 2}
+            return line, lambda: run(calls.publish("paid", "k", event))
+        line = f"answer {opened[-1].path} result = {value}"
+        return line, lambda: run(calls.decide(opened[-1].approval, eval(str(value))))
 
     def perform(self, line, action):
         """Do something on both sides, which must agree on whether it is accepted."""
@@ -443,7 +460,7 @@ def check(seed, folder, *, is_plain=False):
     """Play the story of a seed, and return what it had. A plain one has one language and no edits."""
     rng, is_python = Random(seed), bool(seed & 2)
     is_mixed, has_edits = (not is_plain and rng.random() < 0.5 for _ in range(2))
-    program = valid_program(rng, is_python=is_python, has_values=has_edits)
+    program = valid_program(rng, is_python=is_python, has_values=has_edits, asks=seed in ASKING_SEEDS)
     sources = ("", program.python) if is_python else (program.rwf, "")
     rwf_source, python_source = program.split(is_python=is_python) if is_mixed else sources
     app, rwf = folder / f"noded_{seed}.py", folder / f"noded_{seed}.rwf"

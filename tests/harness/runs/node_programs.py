@@ -29,6 +29,7 @@ class HttpError(Exception):
 class HttpDeclined(HttpError, Declined): ...
 
 {"".join(f"{name} = Queue({name!r}, {limits}){chr(10)}" for name, limits in QUEUES.items())}
+paid = Topic("paid")
 @activity("job.plain", raises=Declined)
 async def plain(n: int) -> int:
     return await attempt()
@@ -45,7 +46,7 @@ async def back(n: int) -> None:
 async def narrow(n: int, extra: int) -> int:
     return await attempt()
 """
-REGISTRY = f"\nregistry = Registry.of(__name__, {', '.join(QUEUES)}, lint=False)\n"
+REGISTRY = f"\nregistry = Registry.of(__name__, {', '.join(QUEUES)}, paid, lint=False)\n"
 TOP_START = (
     """signal first(n: int, m: int)
 update put(n: int) -> int
@@ -61,14 +62,22 @@ f = yield from ReceiveSignal('first', dict[str, int])
 yield from Log(f"{k} {t} {r} {i} {u} {f['n']} {f['m']}")""",
 )
 """With ``has_values``, a workflow logs what it has received from outside. None of that changes its steps."""
+ASKING = (
+    """subscribe paid("k")
+approval ok: int about 5
+race { on ok as d { log "{d}" } on paid as p { log "{p.n}" } after 90700ms {} }""",
+    """yield from Subscribe(paid, 'k')
+yield from Race('r', ok=Approval('ok', 5, int), paid=ReceiveSignal('paid', int), after=Sleep('90700ms'))""",
+)
+"""With ``asks``, the top workflow races an approval, an event and a timer."""
 KID_START = ('log "{k}"', "yield from Log(str(k))")
 
 
 class Program(failing_programs.Program):
     """Two equal versions of a workflow `top`, and a child. ``python`` and ``rwf`` have only the workflows."""
 
-    def __init__(self, rng, *, is_python, has_values=False):
-        self.has_values = has_values
+    def __init__(self, rng, *, is_python, has_values=False, asks=False):
+        self.has_values, self.asks = has_values, asks
         self.queued = rng.choice([0, 0, 0.5])
         self.misfit = (
             rng.choice([0, 0, 0.2]) if is_python else 0
@@ -98,6 +107,8 @@ class Program(failing_programs.Program):
         """Return a workflow that ends with a wait for the signal `go`, and a statement."""
         self.has_child = name == "top"
         rwf, python = self.block(2 if self.has_child else 1, in_saga=False)
+        if self.has_child and self.asks:
+            rwf, python = f"signal paid(n: int)\n{ASKING[0]}\n{rwf}", f"{ASKING[1]}\n{python}"
         if self.has_child:
             rwf += '\nawait go as got\nlog "{got.n}"'
             python += "\ngot = yield from ReceiveSignal('go', int)\nyield from Log(str(got))"
