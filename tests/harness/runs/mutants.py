@@ -33,6 +33,7 @@ from raftoral.machines.runs import deletion, lifecycle, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
 from raftoral.owner import capacity, decisions, endings, stops, updates
+from raftoral.owner.barrier import Barrier, Behind
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
@@ -68,6 +69,7 @@ from tests.harness.runs.generator import (
     COORDINATED,
     ONLY_HOLDS,
     WITH_BUGS,
+    WITH_CONTESTS,
     WITH_HAZARDS,
     WITH_LOOPS,
     WITH_TURNS,
@@ -649,6 +651,14 @@ MUTANTS = (
 
     _bug("liveness/a run stays running at compute", "throttle: release no attempt",
          Throttle, "_end_wait", _returning(None), "throttled"),
+
+    Planted("accounting/a later message passes an earlier one",
+            Mutant("barrier: hold no message", Barrier, "holds", _returning(None)), "contest", WITH_CONTESTS),
+    Planted("accounting/a callback's result is lost silently",
+            Mutant("barrier: name no result", mail, "describe_unread", _returning([])), "contest", WITH_CONTESTS),
+    Planted("liveness/a contest does not end",
+            Mutant("barrier: hold all messages", Barrier, "holds", _returning(Behind.DELIVERY)), "contest outbox",
+            WITH_CONTESTS),
 
     DEFAULTS_AS_INPUT,
     Planted("accounting/a stop repeats work", Mutant("stop: claim no attempt", stops, "is_held_if_cut_off",

@@ -1,0 +1,64 @@
+"""Estimates when the rows of an outbox were committed, which a database does not tell.
+
+An event is written at 9:00:00, and its transaction commits at 9:00:05. A run that subscribes with ``since`` 9:00:02
+must get it. A poll that missed the row proves that it was committed later, so the last such poll dates it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from raftoral.replay.history import DUE_MAX
+from raftoral.transactions import outbox
+from raftoral.transactions.background_calls import BackgroundCaller
+from raftoral.transactions.database import now
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.transactions.background_calls import Source
+
+BLOCKED_S: Final = 0.5
+
+
+class CommitDates:
+    """When one relay last missed each pending row."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._listed_at = 0
+        """When the last poll started that has listed all pending rows."""
+        self._missed_at: dict[int, int] = {}
+        self._seen: set[int] = set()
+
+    def missed_at(self, row: int) -> int:
+        """Return a time before which a row was not committed; 0 if no poll has missed it."""
+        return self._missed_at.get(row, 0)
+
+    def note(self, entries: Iterable[outbox.Entry]) -> None:
+        """Record that a poll has found some rows."""
+        for each in entries:
+            self._missed_at.setdefault(each.id, self._listed_at)
+            self._seen.add(each.id)
+
+    def end_pass(self, started_at: int) -> None:
+        """Record that a pass has listed all rows, and forget those that are no longer pending."""
+        self._listed_at = max(self._listed_at, started_at)
+        self._missed_at, self._seen = {row: self._missed_at[row] for row in self._seen}, set()
+
+    async def poll_while_blocked(self) -> None:
+        """Poll on another connection until cancelled. In SQLite, a long transaction blocks the relay's own update."""
+        await asyncio.sleep(BLOCKED_S)
+        caller = BackgroundCaller(self._source)
+        try:
+            with suppress(Exception):  # The relay's own statement reports the database.
+                while True:
+                    started_at = now()
+                    self.note(entries := await caller.execute(outbox.pending, 0, DUE_MAX))
+                    if len(entries) < outbox.BATCH:
+                        self._listed_at = started_at
+                    await asyncio.sleep(BLOCKED_S)
+        finally:
+            await caller.close()

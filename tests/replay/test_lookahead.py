@@ -1,0 +1,96 @@
+"""The look-ahead finds the waits with which a branch can end, and a built key fits a header."""
+
+import pytest
+
+import raftoral
+from raftoral import Compute, Log, ReceiveSignal, Topic, Update
+from raftoral.replay.activity.context import ActivityContext
+from raftoral.replay.bytecode.lookahead import last_inlets
+from raftoral.replay.rules import CURRENT, RELEASE_2_0
+
+NAME = "global"
+MOVES = Topic("moves", str)
+
+
+def step():
+    """Return the effect at which the branches are suspended."""
+    return Compute("step", "work")
+
+
+def _last():
+    yield from ReceiveSignal(NAME)
+
+
+def _literal():
+    yield from step()
+    yield from raftoral.ReceiveSignal(
+        "literal",
+        bool,
+    )
+    yield from Log("done")
+
+
+def _on_the_way():
+    yield from step()
+    yield from ReceiveSignal("early")
+    yield from step()
+
+
+def _in_a_loop(name="local"):
+    while True:
+        yield from step()
+        if (yield from ReceiveSignal(name)):
+            return
+
+
+def _in_a_helper():
+    yield from step()
+    yield from _last()
+
+
+def _either(is_topic=True):
+    yield step()
+    if is_topic:
+        return (yield from ReceiveSignal(MOVES))
+    return (yield Update("update"))
+
+
+def _followed():
+    yield from _literal()
+    yield from step()
+
+
+@pytest.mark.parametrize(
+    ("branch", "names"),
+    [
+        (_literal, {"literal"}),
+        (_on_the_way, set()),
+        (_in_a_loop, {"local"}),
+        (_in_a_helper, {"global"}),
+        (_either, {"moves", "update"}),
+        (_followed, set()),
+    ],
+)
+def test_only_a_last_wait_is_found(branch, names):
+    """Its name may be a literal, a variable or a topic."""
+    next(generator := branch())
+    assert {each.name for each in last_inlets(generator)} == names
+
+
+def _key(path, rules=CURRENT, **fields):
+    return ActivityContext("r", 0, path, 1, 1, rules=rules, **fields).idempotency_key
+
+
+def test_built_keys_fit_a_header_and_stay_different():
+    """Also those that differ only in their escapes, or beyond the limit."""
+    long = "x" * 300
+    paths = ["Müller", "M%C3%BCller", "a ", "a%20", "a", f"{long}1", f"{long}2", "ü" * 200]
+    keys = [*map(_key, paths), _key("a", part="ü" * 200), _key(_key(f"{long}1")[4:])]
+    assert len({*keys}) == len(keys)
+    assert all(each.isascii() and each == each.strip() and len(each) <= 255 for each in keys)
+    assert _key("pay[Miller & Sons]") == "r/0/pay[Miller & Sons]"
+
+
+def test_explicit_keys_and_those_of_earlier_runs_stay():
+    """A changed key would repeat the work."""
+    assert (_key("Müller", RELEASE_2_0), _key("a", key="Müller")) == ("r/0/Müller", "Müller")
