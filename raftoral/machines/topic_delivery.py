@@ -10,7 +10,7 @@ from raftoral.machines.asks import asks
 from raftoral.machines.base import ok_result
 from raftoral.machines.context import check_sealed, kept_packed, unpack_canonical
 from raftoral.machines.records import runs
-from raftoral.machines.runs import mail, retention
+from raftoral.machines.runs import mail
 from raftoral.machines.topics import hubs, subscriptions
 from raftoral.replay import topic_ids
 
@@ -44,10 +44,9 @@ def receive(
     mail.record_event_id(context.txn, hub.id, command.signal_id)
     if context.supports("bounded_topics"):
         # Only a key that stays in use needs this. Any other is purged with its ids.
-        age = retention.age(context)
-        for expired in hubs.take_expired_ids(context, hub, age):
+        for expired in hubs.take_expired_ids(context, hub):
             context.txn.delete(mail.SIGNAL.seen_key(hub.id, expired))
-        hubs.note_id(context, hub.id, command.signal_id, age)
+        hubs.note_id(context, hub.id, command.signal_id)
     if hubs.add_event(context, command, is_repeated=is_repeated).events == 1:
         asks.wake_hub(context, hub)
 

@@ -40,7 +40,7 @@ millisecond after the last one for every `BACKLOG_PER_MS` messages. Otherwise 15
 IDS_EXPIRED_AT_ONCE: Final = 500
 
 STATE, EVENTS, SUBSCRIBERS = b"E", b"E/", b"S/"
-ID_AGES, SHARED, HAS_UNDATED = b"Ei/", b"Ep/", b"Eu"
+ID_TIMES, SHARED, HAS_UNDATED = b"Ei/", b"Ep/", b"Eu"
 """The sections of a hub's keys."""
 
 
@@ -235,16 +235,18 @@ def drop_expired(context: CommandContext, hub_id: str, keep: int) -> None:
     _put(txn, hub_id, hub._replace(dropped_at=0) if hub.dropped_at <= until else hub)
 
 
-def note_id(context: CommandContext, hub_id: str, event_id: str, age: int) -> None:
-    """Record the group's ``age`` at which a hub has got the id of an event."""
-    key = keyspace.run_prefix(hub_id) + ID_AGES + keyspace.u64(age) + event_id.encode()
+def note_id(context: CommandContext, hub_id: str, event_id: str) -> None:
+    """Record the log time at which a hub has got the id of an event."""
+    key = (
+        keyspace.run_prefix(hub_id) + ID_TIMES + keyspace.u64(context.log_time) + event_id.encode()
+    )
     context.txn.put(key, b"")
 
 
-def take_expired_ids(context: CommandContext, hub: Run, age: int) -> list[str]:
-    """Return some ids that are older than ``keep`` and the retention together, and forget their ages."""
-    keep, prefix = find(context.txn, hub.id).keep, keyspace.run_prefix(hub.id) + ID_AGES
-    until = age - keep - keep // 8 - hub.retention
+def take_expired_ids(context: CommandContext, hub: Run) -> list[str]:
+    """Return some ids that are older than ``keep`` and the retention together, and forget their times."""
+    keep, prefix = find(context.txn, hub.id).keep, keyspace.run_prefix(hub.id) + ID_TIMES
+    until = context.log_time - keep - keep // 8 - hub.retention
     if not keep or until <= 0:
         return []
     end = prefix + keyspace.u64(until)

@@ -187,7 +187,7 @@ class _Graph:
         each = self._all[n]
         if each.opname in _ENDS or each.opname == "RERAISE":
             return []
-        targets = [] if each.jump_target is None else [self._index[each.jump_target]]
+        targets = [self._index[each.argval]] if each.opcode in dis.hasjump else []
         return targets if each.opname in _JUMPS or each.opname == "SEND" else [*targets, n + 1]
 
     def walk(self, starts: list[int], stops: set[int]) -> set[int]:

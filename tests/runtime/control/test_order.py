@@ -121,10 +121,9 @@ def watch():
 
 RWF = """
 activity work(seconds: int) idempotent
-workflow busy_rwf() -> string {
-    version 1
-    signal stop
-    signal withdraw
+workflow busy_rwf version 1 () -> string {
+    signal stop()
+    signal withdraw()
     race {
         branch listen {
             compute work(20) best_effort retry 2
