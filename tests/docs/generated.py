@@ -58,6 +58,7 @@ def limits_page():
     yield "## Limits of a topic"
     topics = "[topics](topics.md#limits)"
     yield _table(header, [
+        ("characters of a key", topic_ids.PUBLISHED_KEY_LENGTH_MAX, topics),
         ("an event", _size(topic_ids.EVENT_BYTES_MAX), topics),
         ("events that a key keeps for later subscribers", hubs.KEPT_EVENTS_MAX, topics),
         ("bytes of those events", _size(hubs.KEPT_BYTES_MAX), topics),
