@@ -73,7 +73,7 @@ def rival_waits(replay: Replay, path: str) -> Iterator[MessageWait]:
 
 def rivals_of(replay: Replay, path: str) -> Rivals | None:
     """Return by which messages a wait can be beaten; None if there are none."""
-    open_now, ahead, is_subscribing = set[Inlet](), set[Inlet](), False
+    open_now, ahead, is_subscribing = set[Inlet](), later_rivals(replay, path), False
     for rival in rival_branches(replay, path):
         waits = [branch.blocked for branch in live_branches(rival)]
         for wait in waits:
@@ -84,6 +84,13 @@ def rivals_of(replay: Replay, path: str) -> Rivals | None:
         if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
             ahead |= _ahead_of(rival)
     return Rivals(open_now, ahead, is_subscribing) if open_now or ahead else None
+
+
+def later_rivals(replay: Replay, path: str) -> set[Inlet]:
+    """Return the rivals that an open approval will have, while its run has yet to reach a wait for it."""
+    wait = replay.waits.get(path)
+    is_ahead = isinstance(wait, CallbackWait) and not replay.callbacks.is_awaited(wait)
+    return {*wait.later_rivals} if isinstance(wait, CallbackWait) and is_ahead else set()
 
 
 def _ahead_of(branch: Branch) -> set[Inlet]:

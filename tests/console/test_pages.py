@@ -18,7 +18,7 @@ from raftoral import Client, InvalidInput, Node, Registry, activity, remember
 from raftoral.api import console
 from raftoral.api.access import Caller
 from raftoral.cli import main
-from raftoral.cli.runs.compatibility import ended_histories
+from raftoral.cli.deploy.plan import _preview
 from raftoral.console import pages, render
 from raftoral.errors import Unauthenticated
 from raftoral.interface.explanations import headline
@@ -334,9 +334,12 @@ def test_the_filter_explains_checkpoints(day: Shop) -> None:
 @pytest.mark.long
 def test_a_deploy_needs_no_values_for_runs_that_have_ended(day: Shop) -> None:
     """They are only replayed for information."""
-    assert [*ended_histories(day.client, "order")]
+    code = day.client.definition(
+        "order", next(each.version for each in day.client.definitions() if each.name == "order")
+    )
+    assert _preview(day.client, code)
     with Client(day.member.url, token=day.client.create_token("read,operate")) as pipeline:
-        assert [*ended_histories(pipeline, "order")] == []
+        assert _preview(pipeline, code) is None
 
 
 @pytest.mark.long

@@ -1,8 +1,10 @@
 """An `approval` shares Python's inbox, and stays in it only while its decision can count."""
 
+# ruff: noqa: D103
+
 import pytest
 
-from raftoral.errors import CallbackOver, InvalidInput
+from raftoral.errors import CallbackOver, InvalidInput, Unavailable
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.differences import differences
 from raftoral.lang.verify import decode, later_features
@@ -42,7 +44,7 @@ def errors(text):
 def test_a_decision_after_an_escalation_counts():
     body = f"{OPEN} race {{ on fire as v {{ return v }} after 10d {{ compute mail.send() await fire as v return v }} }}"
     made, approval = at("12d", body, "-> Verdict")
-    with pytest.raises(InvalidInput, match="one of Approve, Changes.*this approval takes Verdict"):
+    with pytest.raises(InvalidInput, match=r"one of Approve, Changes.*this approval takes Verdict"):
         made.decide(approval, "Aprove")
     made.decide(approval, ["Changes", {"note": "doors"}])
     made.run()
@@ -90,9 +92,12 @@ def test_it_stays_open_while_a_wait_can_follow(body):
 def test_the_earlier_of_a_signal_and_a_decision_wins_a_race_that_opens_later(first):
     body = f'{OPEN} compute mail.send() race {{ on fire {{ return "fire" }} on stop {{ return "stop" }} }}'
     made, approval = at("1m", body, "-> string")
-    sends = [lambda: made.signal("run", "stop", {}), lambda: made.decide(approval, "Approve")]
-    for minutes, send in enumerate(sends if first == "stop" else reversed(sends), 1):
-        made.at(f"{minutes}m", send)
+    if first == "fire":
+        made.decide(approval, "Approve")
+    made.signal("run", "stop", {})
+    if first == "stop":
+        with pytest.raises(Unavailable, match="earlier message"):
+            made.decide(approval, "Approve")
     made.run()
     assert made.events()[-1].value == first
 

@@ -1,5 +1,7 @@
 """A test block can check a function by itself, set its clock, read a call's arguments and publish an event."""
 
+# ruff: noqa: D103
+
 import pytest
 
 from raftoral.cli.develop.testing import failure_messages
@@ -38,7 +40,7 @@ def test_a_function_is_tested_by_itself():
     lines = "expect fee(1) == 0.34EUR expect fee(2) == 1EUR expect fee(0) == 0EUR"
     first, second = wrong(f'{FEES} test "t" {{ {lines} }}')
     assert first == "left is 0.67EUR, right is 1EUR"
-    assert second.startswith("it fails with") and "empty" in second
+    assert second == "it fails with Failed: empty"
 
 
 def test_a_deploy_runs_the_tests_of_imported_functions():
@@ -54,8 +56,8 @@ def test_a_deploy_runs_the_tests_of_imported_functions():
 
 
 def test_the_clock_starts_where_the_test_says():
-    steps = f"clock 2027-03-22T09:00:00Z {GIVEN} mock calendar.add takes 1h * call.days"
-    expected = 'expect result == "late at 2027-03-25T09:00:00Z" expect elapsed == 3d at 2h expect calls(kid) == 0'
+    steps = f"clock 2027-03-22T09:00:00Z {GIVEN} mock calendar.add takes 1s * call.days"
+    expected = 'expect result == "late at 2027-03-25T09:00:00.000Z" expect elapsed == 3d at 2s expect calls(kid) == 0'
     assert wrong(f'{PAY} test "t" for pay {{ {steps} {expected} }}') == []
 
 

@@ -62,6 +62,6 @@ def test_what_is_written_of_a_tree_is_read_as_it(tree: ast.File) -> None:
 
 def test_every_kind_of_node_can_be_written() -> None:
     """No node of the tree is left out of this test."""
-    unwritten = {"Arm", "Backoff", "Catch", "Fan"}  # parts of others
+    unwritten = {"Arm", "Backoff", "Catch", "Fan", "Retention"}  # parts of others
     kinds = {name for name in ast.__all__ if isinstance(getattr(ast, name), type)}
     assert kinds - {kind.__name__ for kind in _WRITERS} == unwritten

@@ -5,6 +5,9 @@ goes on for a month. If the request stayed in the inbox, an officer could refuse
 that the decision counts. So an approval is withdrawn before the first step that no `await` or `on` of it can follow,
 and at the latest when its block ends.
 
+An approval opens before its race, so that a step can send its id. A decision during that step must not pass a
+withdrawal that the race would take first, so the approval names those rivals (`raftoral.replay.rivalry`).
+
 The events are those of `raftoral.replay.effects.approvals.Approval`, so both languages share one inbox.
 """
 
@@ -15,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.lang.boundary import DecisionType
 from raftoral.lang.evaluate import nodes
 from raftoral.lang.evaluate.effects import OpenCallback, require_positive
+from raftoral.replay.bytecode.lookahead import SIGNAL, UPDATE, Inlet
 from raftoral.replay.effects import Approval, Checkpoint
 from raftoral.replay.effects.approvals import DecisionCallback
 from raftoral.replay.effects.scopes import scope
@@ -27,17 +31,25 @@ if TYPE_CHECKING:
     from raftoral.lang.evaluate.program import Compiler
 
 
-def opening(compiler: Compiler, node: nodes.Approval) -> Flow:
-    """Return the flow that opens an approval, and records its request."""
+def opening(compiler: Compiler, node: nodes.Approval, block: nodes.Block) -> Flow:
+    """Return the flow that opens an approval of ``block``, and records its request."""
     timeout, request = compiler.maybe(node.timeout), compiler.expr(node.request)
     kind = DecisionType(compiler.unit, node.result_type)
+    races = (each for each in _parts(block) if isinstance(each, nodes.Race))
+    rivals = {
+        _inlet(arm.source)
+        for race in races
+        if node.slot in _awaited([arm.source for arm in race.arms if isinstance(arm, nodes.OnArm)])
+        for arm in race.arms
+        if isinstance(arm, nodes.OnArm) and not isinstance(arm.source, nodes.CallbackSource)
+    }
 
     def run(frame: Frame) -> Steps:
         approval = Approval(node.name, request(frame), kind)
         approval.within = require_positive(timeout(frame)) if timeout else None
         frame[0].left = frame[0].limit
         with scope(node.name):
-            opened: Any = yield DecisionCallback(approval)
+            opened: Any = yield DecisionCallback(approval, rivals)
             frame[node.slot] = OpenCallback(opened.pending, node.result_type, opened)
             yield Checkpoint(REQUEST, approval.request, object)
         return None
@@ -50,12 +62,20 @@ def last_waits(block: nodes.Block) -> dict[int, int]:
     return {slot: at for at, statement in enumerate(block) for slot in _awaited(statement)}
 
 
-def _awaited(node: object) -> Iterator[int]:
-    if isinstance(node, nodes.CallbackSource):
-        yield node.callback_slot
-    elif isinstance(node, tuple | list):
+def _awaited(node: object) -> set[int]:
+    return {each.callback_slot for each in _parts(node) if isinstance(each, nodes.CallbackSource)}
+
+
+def _parts(node: object) -> Iterator[object]:
+    if isinstance(node, tuple | list):
+        yield node
         for part in node:
-            yield from _awaited(part)
+            yield from _parts(part)
+
+
+def _inlet(source: nodes.SignalSource | nodes.UpdateSource | nodes.AcceptSource) -> Inlet:
+    is_signal = isinstance(source, nodes.SignalSource)
+    return Inlet(SIGNAL if is_signal else UPDATE, source.name, outbox=is_signal)
 
 
 def runs_one_block(statement: nodes.Statement) -> bool:

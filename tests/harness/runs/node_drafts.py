@@ -134,13 +134,15 @@ def _comparable(events, *, has_values=True):
     """Return the facts of some events, without their times and their order."""
     facts = []
     for event in events:
+        if isinstance(event, h.RunAsked):  # The REPL records only the end of a subscription.
+            continue
         if not has_values and isinstance(event, WITH_VALUES):
             facts.append((type(event).__name__, getattr(event, "path", "")))
         elif isinstance(event, h.UpdateAnswered):
             facts.append(event._replace(update_id=""))
         elif isinstance(event, h.AttemptFailed):
             facts.append(("failed", event.path, event.attempt, event.error[0], event.held))
-        elif isinstance(event, h.TimerStarted | h.StepResolved | h.CallbackOpened | h.RunAsked | h.AskEnded):
+        elif isinstance(event, h.TimerStarted | h.StepResolved | h.CallbackOpened | h.AskEnded):
             facts.append((type(event).__name__, event.path))
         elif isinstance(
             event, h.BranchesClosed
@@ -228,7 +230,11 @@ class Story:
         opened = [each for each in events if isinstance(each, h.CallbackOpened)]
         if not opened or self.rng.random() < 0.6:
             return None
-        calls, run, value = self.node.calls, self.node.run, self.rng.choice([3, 3, '"three"', None])
+        calls, run, value = (
+            self.node.calls,
+            self.node.run,
+            self.rng.choice([len(self.lines) + 1] * 2 + ['"three"', None]),
+        )
         self.covered["a decision" if value else "an event"] = 1
         if value is None:
             line, event = 'publish paid("k") with (2)', 2 if self.is_python else {"n": 2}
@@ -460,7 +466,9 @@ def check(seed, folder, *, is_plain=False):
     """Play the story of a seed, and return what it had. A plain one has one language and no edits."""
     rng, is_python = Random(seed), bool(seed & 2)
     is_mixed, has_edits = (not is_plain and rng.random() < 0.5 for _ in range(2))
-    program = valid_program(rng, is_python=is_python, has_values=has_edits, asks=seed in ASKING_SEEDS)
+    program = valid_program(
+        rng, is_python=is_python, has_values=has_edits, asks=seed in ASKING_SEEDS
+    )
     sources = ("", program.python) if is_python else (program.rwf, "")
     rwf_source, python_source = program.split(is_python=is_python) if is_mixed else sources
     app, rwf = folder / f"noded_{seed}.py", folder / f"noded_{seed}.rwf"
