@@ -77,9 +77,9 @@ def subscription_command(
     ).encode()
 
 
-def cancel_command(ask: commands.AskRun, reason: str) -> bytes:
+def cancel_command(ask: commands.AskRun, reason: str) -> commands.Cancel:
     """Return the command that delivers a cancellation."""
-    return commands.Cancel(ask.run_id, reason or f"run {ask.sender} cancelled it", ask.id).encode()
+    return commands.Cancel(ask.run_id, reason or f"run {ask.sender} cancelled it", ask.id)
 
 
 def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Result:

@@ -9,17 +9,20 @@ used id is refused, since a success would claim an effect that it does not have.
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import TYPE_CHECKING, ClassVar, Final, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 from raftoral.codec import normalize_packed, pack_record, unpack_record
 from raftoral.errors import UsageError
+from raftoral.machines import commands
 from raftoral.machines.base import is_refused, refused_result, value_of
 from raftoral.machines.context import Refused
 from raftoral.machines.records.runs import START_DIGEST_LENGTH
+from raftoral.replay import sealed_texts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from raftoral.kv import Reader
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
     from raftoral.values import Value
@@ -82,10 +85,8 @@ def apply_once(
     request = command.request
     if not check_request(request):
         return change()
-    digest = blake2b(request.encode(), digest_size=16).digest()
-    stored = context.txn.get(key)
-    results = [] if stored is None else unpack_record(stored)
-    content = blake2b(pack_record([command.tag, *arguments]), digest_size=8).digest()
+    digest, results = _digest_of(request), _records(context.txn, key)
+    content = _content(command, arguments)
     for seen_digest, seen_result, *seen_content in results:
         if seen_digest == digest:
             earlier: Result = seen_result
@@ -101,6 +102,43 @@ def apply_once(
     record = [digest, result, content] if command.compared else [digest, result]
     context.txn.put(key, pack_record([*results, record][-REQUESTS_KEPT:]))
     return result
+
+
+def arguments_of(command: Request) -> list[Value]:
+    """Return what the caller has chosen in a request that may have a reason."""
+    reason = sealed_texts.comparable(getattr(command, "reason", ""))
+    match command:
+        case commands.ResolveStep():
+            return [command.step, command.verdict, command.digest, reason]
+        case commands.PauseSchedule():
+            return [reason]
+        case _:
+            return [getattr(command, "step", ""), reason]
+
+
+def content_of(command: Request) -> bytes:
+    """Return the digest that `apply_once` stores of a command with its `arguments_of`."""
+    return _content(command, arguments_of(command))
+
+
+def result_of(reader: Reader, key: bytes, request: str, content: bytes) -> Result | None:
+    """Return the stored result of the request with this id and this `content_of`, or None."""
+    wanted = [_digest_of(request), content]
+    records = _records(reader, key)
+    return next((result for seen, result, *rest in records if [seen, *rest] == wanted), None)
+
+
+def _digest_of(request: str) -> bytes:
+    return blake2b(request.encode(), digest_size=16).digest()
+
+
+def _content(command: Request, arguments: Sequence[Value]) -> bytes:
+    return blake2b(pack_record([command.tag, *arguments]), digest_size=8).digest()
+
+
+def _records(reader: Reader, key: bytes) -> list[Any]:
+    stored = reader.get(key)
+    return [] if stored is None else unpack_record(stored)
 
 
 def _is_possible_result(command: Request, result: Result) -> bool:

@@ -182,9 +182,8 @@ class Retracing:
                 fresh = decisions.decide(wait, core)
                 assert isinstance(fresh, decisions.Settle)
                 assert isinstance(fresh.event, CallbackOpened)
-                return decisions.Settle(
-                    decisions.with_token(wait, fresh.event, outcome.token, core)
-                )
+                token = core.decrypted.token(outcome.token) if core.decrypted else outcome.token
+                return decisions.Settle(decisions.with_token(wait, fresh.event, token, core))
             case ChildWait() if children.find(reader, core.run.id, path) is None:
                 self.unstarted[path] = None
                 return decisions.Later()

@@ -31,7 +31,7 @@ from raftoral.replay.display.describe import (
 )
 from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.errors.failures import as_error
-from raftoral.runtime.base.sealing import ENCRYPTED
+from raftoral.replay.sealed_texts import ENCRYPTED
 from raftoral.runtime.execution.driver.step_counts import kind_of
 from raftoral_repl.callees import file_label
 from raftoral_repl.languages.python import as_data

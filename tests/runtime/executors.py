@@ -151,6 +151,10 @@ class Port:
         """Return True: all nodes can read everything."""
         return True
 
+    def encrypts_all(self) -> bool:
+        """Return False: these runs are not encrypted."""
+        return False
+
     def sealer(self) -> Any:
         """Refuse: these runs are not encrypted."""
         raise AssertionError

@@ -178,6 +178,7 @@ WITHOUT_FIELDS = """
     run.not_done check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
     definition.calls check.running run.live_keys run.spent_keys run.blockers run.undone_by_hand approval.owner
     topic.undelivered run.in_saga
+    request.result request.has_update run.input_hash
 """
 """The methods that return nothing, one value, or a list of any length."""
 

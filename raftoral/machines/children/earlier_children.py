@@ -149,6 +149,12 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
     return [record.event for _, data in stored if (record := _decode(data)) and record.event]
 
 
+def requests_of(reader: Reader, run: Run) -> list[bytes]:
+    """Return the `EarlierChild.request` of all records of a run."""
+    stored = reader.scan(keyspace.earlier_child_key(run.id, ""))
+    return [record.request for _, data in stored if (record := _decode(data))]
+
+
 def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut) -> list[str]:
     """Return the children that must still exist for a retry to continue: the awaited ones whose end does not stay."""
     trial = Overlay(reader)  # It is never committed.

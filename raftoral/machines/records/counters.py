@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import group_time, keyspace
 from raftoral.machines.records.held_steps import CHECKED, HELD, IN_DOUBT
+from raftoral.replay import sealed_texts
 from raftoral.replay.display.describe import step_name
 from raftoral.replay.history import StepEnd, decode, decode_lightly
 
@@ -79,7 +80,7 @@ def _cause_of_status(reader: Reader, run: Run) -> Cause:
         return Cause(OVERDUE, run.name, run.version, "", "")
     if run.status == "paused" and run.starts_at and not run.user_paused:
         return Cause(DELAYED, run.name, run.version, "", "")
-    step, detail = "", run.reason[:200]
+    step, detail = "", sealed_texts.comparable(run.reason)[:200]
     if not run.live:
         detail, event = find_failure(reader, run)
         step = "" if event is None else step_name(event)

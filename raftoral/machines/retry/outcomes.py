@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import normalize_packed, pack, pack_record, unpack_record
 from raftoral.machines import keyspace
+from raftoral.machines.records import stored_tokens
 from raftoral.machines.retry.carriers import find_carriers
 from raftoral.machines.retry.steps import is_cancellation, path_of
 from raftoral.replay import child_ids
@@ -85,8 +86,22 @@ def find(reader: Reader, run: Run, path: str, kind: str = "") -> Outcome | None:
 
 def events_of(reader: Reader, run: Run) -> list[bytes]:
     """Return the `Outcome.event` of all records of a run."""
+    return [each.event for each in _all(reader, run) if each.event]
+
+
+def _all(reader: Reader, run: Run) -> list[Outcome]:
     stored = reader.scan(keyspace.outcome_key(run.id, "")) if run.retried else ()
-    return [event for _, data in stored if (event := Outcome(*unpack_record(data)).event)]
+    return [Outcome(*unpack_record(data)) for _, data in stored]
+
+
+def tokens_of(reader: Reader, run: Run) -> list[str]:
+    """Return the `Outcome.token` of all callbacks of a run."""
+    return [each.token for each in _all(reader, run) if each.token]
+
+
+def requests_of(reader: Reader, run: Run) -> list[bytes]:
+    """Return the `Outcome.request` of all children of a run."""
+    return [each.request for each in _all(reader, run) if each.request]
 
 
 def request_digest(request: ChildRequested) -> bytes:
@@ -316,7 +331,9 @@ class _Recorder:
         )
         if end is None or ended_at is None:
             earlier = find(self._txn, self._run, path, CALLBACK)
-            if earlier is not None and earlier.token == opening.token:
+            if earlier is not None and stored_tokens.digest(earlier.token) == stored_tokens.digest(
+                opening.token
+            ):
                 callback = earlier._replace(opened=callback.opened)
             elif not (lasting or opened_at in self._ordinary):
                 return

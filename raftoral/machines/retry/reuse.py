@@ -14,7 +14,7 @@ current one, the run reuses nothing. A *part* is a result that an activity recor
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import (
     Sealed,
@@ -48,10 +48,11 @@ from raftoral.replay.history import (
     encode,
     is_inside,
     parts_to_redo,
+    sealed_in,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
     from raftoral.ids import Millis, RunId
     from raftoral.kv import Reader
@@ -247,13 +248,17 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
 
 def sealed_calls(reader: Reader, run: Run) -> list[Sealed]:
     """Return all encrypted calls that `call_of` can return."""
+    steps = steps_of(reader, run) if run.encrypted and run.retried else ()
+    calls = (unpack_trusted(step.call) for _, step in steps if may_be_sealed(step.call))
+    return [sealed for each in calls if (sealed := sealed_in(each))]
+
+
+def steps_of(reader: Reader, run: Run) -> Iterator[tuple[str, ReusableStep]]:
+    """Yield the path and the record of each dropped step."""
     prefix = keyspace.dropped_step_key(run.id, "")
-    calls = (
-        ReusableStep(*unpack_record(data)).call
-        for key, data in (reader.scan(prefix) if run.encrypted and run.retried else ())
-        if b"\0" not in key[len(prefix) :]
-    )
-    return [cast("Sealed", unpack_trusted(call)) for call in calls if may_be_sealed(call)]
+    for key, data in reader.scan(prefix):
+        if b"\0" not in (path := key[len(prefix) :]):
+            yield path.decode(), ReusableStep(*unpack_record(data))
 
 
 def _parts_prefix(run: Run, path: str) -> bytes:

@@ -29,7 +29,7 @@ from raftoral.machines.context import (
     unpack_outcome,
 )
 from raftoral.machines.events import CallbackMarked
-from raftoral.machines.records import approvals, runs
+from raftoral.machines.records import approvals, runs, stored_tokens
 from raftoral.machines.retry import outcomes
 from raftoral.machines.runs.appends import append_arrival
 from raftoral.replay import history
@@ -97,6 +97,16 @@ def token_of(text: str) -> Token:
     except CorruptionError, Base32Error, ValueError:
         pass
     raise Refused("unknown_callback", "this is not a valid callback token")
+
+
+def hidden_token(text: str) -> str:
+    """Return the hidden form of a token; see `stored_tokens`. `token_of` refuses it, so no caller can present it."""
+    return stored_tokens.hide(text, replace(token_of(text), secret=bytes(SECRET_BYTES)).encode())
+
+
+def _read_stored(stored: str) -> tuple[Token, bytes]:
+    """Parse a token in any stored form, and return it with its SHA-256."""
+    return token_of(stored_tokens.readable_part(stored)), stored_tokens.digest(stored)
 
 
 def _legacy_token(text: str) -> Token:
@@ -191,9 +201,7 @@ def _digest(ok: bool, value: Value) -> bytes:
 
 def record_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Store the record for a `CallbackOpened` event."""
-    record = Open(
-        sha256(event.token.encode()).digest(), event.due, event.beat, context.time_of(run)
-    )
+    record = Open(stored_tokens.digest(event.token), event.due, event.beat, context.time_of(run))
     _put(context.txn, run.id, event.path, record)
 
 
@@ -232,7 +240,7 @@ def restore_marks(txn: Transaction, run: Run, paths: Iterable[str]) -> None:
 # ------------------------------------------------------------------ commands from the owner
 def open_callback(context: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Open a callback, after checking that the token belongs to this step, or did before a retry."""
-    token, digest = token_of(event.token), sha256(event.token.encode()).digest()
+    token, digest = _read_stored(event.token)
     is_new = (token.run_id, token.generation, token.path) == (run.id, run.generation, event.path)
     if not (is_new or _before_retry(context.txn, run, event.path, digest)):
         raise UsageError(f"the token of `{event.path}` belongs to another step")
@@ -244,7 +252,7 @@ def open_callback(context: CommandContext, run: Run, event: CallbackOpened) -> N
 def _before_retry(reader: Reader, run: Run, path: str, token: bytes) -> outcomes.Outcome | None:
     """Return what a retry has recorded about a callback, if its token has the SHA-256 ``token``."""
     outcome = outcomes.find(reader, run, path, outcomes.CALLBACK) if run.retried else None
-    return outcome if outcome and sha256(outcome.token.encode()).digest() == token else None
+    return outcome if outcome and stored_tokens.digest(outcome.token) == token else None
 
 
 def _digest_of(outcome: outcomes.Outcome) -> bytes:
@@ -362,7 +370,7 @@ def heartbeat(context: CommandContext, command: commands.BeatCallback) -> Result
 
 def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
     """Return the run, step path and callback that a token identifies; raise `Refused` if there is none."""
-    token = token_of(text)
+    token, digest = _read_stored(text)
     run = runs.find(context.txn, token.run_id)
     record = None if run is None else find(context.txn, run.id, token.path)
     if run is None:
@@ -370,7 +378,6 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
             "unknown_callback",
             f"run {token.run_id} not found; finished runs are deleted after their retention time",
         )
-    digest = sha256(text.encode()).digest()
     if outcome := _before_retry(context.txn, run, token.path, digest):
         # While a carrier may be executed again, the holder may be responding to that new request.
         is_pending = record is not None and not record.outcome and not outcome.carriers

@@ -43,6 +43,7 @@ from raftoral.machines.context import (
     get_run,
     kept_packed,
     unpack_canonical,
+    unpack_value,
 )
 from raftoral.machines.events import Answered, Signalled, Warned
 from raftoral.machines.records import idle_runs, runs
@@ -425,14 +426,14 @@ def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: i
 # ------------------------------------------------------------------ receiving
 def receive_signal(context: CommandContext, run: Run, event: SignalReceived) -> None:
     """Remove a received signal from its mailbox; refuse unless it is the oldest."""
-    _remove_oldest(context.txn, run.id, SIGNAL, event.signal_id, event.value)
+    _remove_oldest(context.txn, run, SIGNAL, event.signal_id, event.value)
 
 
 def receive_update(
     context: CommandContext, run: Run, event: UpdateAnswered | UpdateAccepted
 ) -> _MessageRecord:
     """Remove a received update from its mailbox and return its record; refuse unless it is the oldest."""
-    return _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
+    return _remove_oldest(context.txn, run, UPDATE, event.update_id, event.value)
 
 
 def respond_to_update(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
@@ -530,22 +531,24 @@ def _move_aside(context: CommandContext, run: Run, name: str, number: int, reaso
 
 
 def _remove_oldest(
-    txn: Transaction, run_id: RunId, kind: _Kind, mail_id: str, value: Value
+    txn: Transaction, run: Run, kind: _Kind, mail_id: str, value: Value
 ) -> _MessageRecord:
     """Remove a message and return its record; raise `Refused` unless it is the oldest and has this ``value``."""
-    seen = kind.find(txn, run_id, mail_id)
+    seen = kind.find(txn, run.id, mail_id)
     if seen is None or not _is_oldest(
-        txn, runs.mailbox_prefix(run_id, seen.name, kind.box), mail_id, value
+        txn, run, runs.mailbox_prefix(run.id, seen.name, kind.box), mail_id, value
     ):
         raise Refused("stale", f"{kind.noun} {mail_id} is not the oldest of its mailbox")
-    txn.delete(kind.mail_key(run_id, seen.name, seen.number))
+    txn.delete(kind.mail_key(run.id, seen.name, seen.number))
     return seen
 
 
-def _is_oldest(reader: Reader, prefix: bytes, mail_id: str, value: Value) -> bool:
+def _is_oldest(reader: Reader, run: Run, prefix: bytes, mail_id: str, value: Value) -> bool:
     """Compare a message with the first of a mailbox by their bytes, because ``True == 1`` in Python."""
     for _, data in reader.scan(prefix):
         oldest_id, payload = unpack_record(data)
+        if run.was_plain and history.sealed_in(unpack_value(payload)) is None:
+            return bool(oldest_id == mail_id)  # The owner has encrypted the payload.
         one = history.pack_pair(oldest_id, Encoded(payload))
         other = history.pack_pair(mail_id, value)
         return one == other or normalize_packed(one) == normalize_packed(other)

@@ -30,12 +30,12 @@ def resolve(context: CommandContext, command: ResolveStep) -> Result:
     run = get_run(context, command.run_id)
     if command.verdict not in get_args(history.Verdict):
         raise UsageError("a verdict is again, done or fail")
-    reason = lifecycle.check_reason(command.reason)
+    lifecycle.check_reason(command.reason)
     result = deduplication.apply_once(
         context,
         keyspace.requests_key(run.id),
         command,
-        (command.step, command.verdict, command.digest, reason),
+        deduplication.arguments_of(command),
         lambda: _resolve(context, run, command),
     )
     if is_refused(result):  # Store nothing, so that the request can be repeated.

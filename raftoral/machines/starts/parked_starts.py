@@ -25,7 +25,7 @@ from raftoral.machines.events import AlarmSet, RunCreated
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs, search, start_requests
 from raftoral.machines.runs import owners
-from raftoral.machines.starts import starting
+from raftoral.machines.starts import starting, transitions
 from raftoral.replay import history
 from raftoral.replay.errors.failures import failure_of
 from raftoral.replay.stored_failures import failure_message
@@ -34,8 +34,10 @@ if TYPE_CHECKING:
     from raftoral.errors import RaftoralError
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
     from raftoral.machines.send_queue import Begin
     from raftoral.replay.rules import Rules
+    from raftoral.values import Value
 
 MESSAGE_LENGTH_MAX: Final = 1_800
 
@@ -86,7 +88,7 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
     first, *others = runs.history(context.txn, old.id)
     if old.live:
         given, started = unpack_value(command.input), history.decode(first)
-        check_sealed(old, given)
+        run = _with_encryption(context, run, given)
         assert isinstance(started, history.RunStarted), "every history starts with RunStarted"
         first = history.encode(started._replace(name=command.name, input=given), floats=True)
         request = replace(
@@ -107,6 +109,14 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
     return ok_result("corrected")
 
 
+def _with_encryption(context: CommandContext, run: Run, given: Value) -> Run:
+    """Return a parked start that takes the input ``given``. It has no code yet, so it can still become encrypted."""
+    is_sealed = history.sealed_in(given) is not None
+    run = run._replace(**transitions.encryption_fields(context, run, encrypts=is_sealed))
+    check_sealed(run, given)
+    return run
+
+
 def start(context: CommandContext, command: commands.StartParked) -> Result:
     """Give a parked start its version and its validated input, or store the new reason for which it waits."""
     accepted = commands.decode(command.start)
@@ -125,10 +135,10 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
         return ok_result("parked")
 
     given = unpack_value(accepted.input)
-    check_sealed(old, given)
+    run = _with_encryption(context, old, given)
     search.check_names(accepted.search)
     start_requests.remove(context.txn, old.id)
-    run = old._replace(
+    run = run._replace(
         version=accepted.version,
         meaning_hash=accepted.meaning_hash,
         input_hash=starting.input_hash(accepted),

@@ -94,7 +94,9 @@ def send(context: CommandContext, command: _Message) -> Result:
     given = unpack_value(start.input)
     # A hub from before the encryption takes encrypted events, and keeps the start that it has.
     keeps_start = is_hub and not run.encrypted and history.sealed_in(given) is not None
-    if not keeps_start:
+    # Any other plain run stores an encrypted start, which encrypts its next generation.
+    may_differ = not run.encrypted and context.supports("whole_encryption")
+    if not (keeps_start or may_differ):
         check_sealed(run, given)
     if not run.restartable:
         runs.put(txn, run._replace(restartable=True), run)
@@ -187,14 +189,16 @@ def _restart_ended(
     mail.refuse_late_signals(context, run)
     by_ask = lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
     given = {"wants_newest": False, "restarted_at": by_ask or context.log_time}
-    if history.sealed_in(unpack_value(start.input)) and not mail.describe_unread(
-        context.txn, run, 1
-    ):
+    is_sealed = history.sealed_in(unpack_value(start.input)) is not None
+    given |= transitions.encryption_fields(context, run, encrypts=is_sealed)
+    if is_sealed and not mail.describe_unread(context.txn, run, 1):
         given["encrypted"] = True  # No plain message is carried over.
     return _restart(context, run, start, **given)
 
 
-def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -> Run:
+def restart_if_signalled(
+    context: CommandContext, run: Run, pause: str | None, *, encrypts: bool = False
+) -> Run:
     """Restart a run that this entry has completed, if it has an unread message with start and has made progress.
 
     Messages and a user's ``pause`` carry over, as if the run had continued as new.
@@ -206,9 +210,11 @@ def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -
     assert stored is not None, "a signal with start is stored with its start"
     start = commands.decode(stored.start)
     assert isinstance(start, commands.StartRun), "checked when it was stored"
+    encrypts = encrypts or history.sealed_in(unpack_value(start.input)) is not None
+    encryption = transitions.encryption_fields(context, run, encrypts=encrypts)
     # The signal may be old, so the owner looks up the version for new runs again.
     restarted = _restart(
-        context, run, replace(start, owner=run.owner), wants_newest=not stored.pinned
+        context, run, replace(start, owner=run.owner), wants_newest=not stored.pinned, **encryption
     )
     if start.defaults:
         txn.put(

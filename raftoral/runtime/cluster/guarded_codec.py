@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 
     from raftoral.codec import Sealed
+    from raftoral.machines.retry.readable_calls import ReadableCalls
     from raftoral.runtime.base.background import TaskRecord
     from raftoral.runtime.execution.replays.guard import Guard
     from raftoral.security.keys import Codec
@@ -43,10 +44,12 @@ class GuardedSealer(Sealer):
         await self._guard.wait_for_turn(KEY)
         return await super().seal(value)
 
-    async def seal_event(self, data: bytes, searched: Collection[str]) -> bytes:
+    async def seal_event(
+        self, data: bytes, searched: Collection[str], calls: ReadableCalls | None = None
+    ) -> bytes:
         """See `Sealer.seal_event`."""
         await self._guard.wait_for_turn(KEY)
-        return await super().seal_event(data, searched)
+        return await super().seal_event(data, searched, calls)
 
 
 class _GuardedCodec:

@@ -547,12 +547,10 @@ class _Lane:
                 command = await self._source.asks.prepare(self._source.group, message)
                 return Delivered(self._source.group, number, low, command)
             case Forward():
-                command = await topic_events.prepare(
-                    self._source.routing, self._source.group, message
-                )
+                command = await topic_events.prepare(self._source.asks, self._source.group, message)
                 return Delivered(self._source.group, number, low, command)
             case Say(command=command):
-                command = queued_runs.as_grant(command)
+                command = await self._source.asks.for_parent(queued_runs.as_grant(command))
                 return Delivered(self._source.group, number, low, command)
             case Begin():
                 return await self._prepare_start(number, message, low)

@@ -4,29 +4,26 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.codec import pack_value, unpack
+from raftoral.codec import unpack
 from raftoral.errors import Unavailable
+from raftoral.ids import RunId
 from raftoral.machines import send_queue
 from raftoral.replay.history import sealed_in
 
 if TYPE_CHECKING:
     from raftoral.ids import GroupId
-    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.control.delivery.asks import Asks
 
 
-async def prepare(routing: Routing, group: GroupId, message: send_queue.Forward) -> bytes:
+async def prepare(asks: Asks, group: GroupId, message: send_queue.Forward) -> bytes:
     """Return the command that delivers an event. It needs no application, and keys only if one run predates them."""
-    payload, encryption = (
-        send_queue.shared_payload(routing.state(group), message),
-        routing.encryption,
-    )
+    encryption = asks.routing.encryption
+    payload = send_queue.shared_payload(asks.routing.state(group), message)
     if payload is None:
         raise Unavailable("another leader has delivered the event meanwhile")
     if encryption.is_on or message.encrypted:
-        value = unpack(payload)
-        is_encrypted = sealed_in(value) is not None
-        if message.encrypted and not is_encrypted:
+        if not message.encrypted:  # It may have become so since it subscribed.
+            payload = await asks.for_run(RunId(message.to), payload)
+        elif sealed_in(unpack(payload)) is None:
             payload = await encryption.seal(payload)
-        elif is_encrypted and not message.encrypted:
-            payload = pack_value(await encryption.open(value))
     return message.command_with(payload)

@@ -29,7 +29,7 @@ from raftoral.errors import (
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import keyspace
 from raftoral.machines.records import park_kinds, runs
-from raftoral.machines.retry import reuse
+from raftoral.machines.retry import readable_calls, reuse
 from raftoral.owner import terminations
 from raftoral.owner.core import RunOwner
 from raftoral.replay import transactional
@@ -226,10 +226,12 @@ class Terminations:
     async def _plain_events(self, job: _Job, cached: CachedRun) -> Sequence[bytes]:
         """Give a run its definition and vault, and return its events before the termination."""
         run, events = job.run, job.events[:-1]
+        reader = self._port.reader if job.dropped is None else job.dropped
         if run.encrypted:
             cached.vault = cached.core.decrypted = Vault(self._port.sealer(), run, lambda: None)
+            cached.vault.readable = readable_calls.of_run(reader, run)
         vault = cached.vault
-        calls = reuse.sealed_calls(self._port.reader if job.dropped is None else job.dropped, run)
+        calls = reuse.sealed_calls(reader, run)
         for delay_s in DELAYS_S:
             if self._fences.is_closed:
                 return []

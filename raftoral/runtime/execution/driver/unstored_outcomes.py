@@ -58,7 +58,7 @@ class UnstoredOutcomes:
                 if event and vault is not None:
                     stored = b""  # Without its codec, the step is held.
                     with suppress(RaftoralError):
-                        stored = await vault.sealer.seal_event(event, run.search)
+                        stored = await vault.sealer.seal_event(event, run.search, vault.readable)
                 own.append(_Row(wait.path, state, stored))
             if own:
                 rows[cached.id] = own

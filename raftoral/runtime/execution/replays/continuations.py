@@ -114,9 +114,9 @@ class Continuation:
             )
         last = ContinuedAsNew(plan.started.input, migrated=True)
         events = [encode(each, floats=True) for each in (last, *first)]
-        if self._sealer is not None:
+        if run.encrypted or self._port.encrypts_all():
             searched = self._trials.loader.search(new)
-            events = [await self._sealer.seal_event(each, searched) for each in events]
+            events = [await self._port.sealer().seal_event(each, searched) for each in events]
         if sum(map(len, events)) > SETTLE_BYTES_MAX:
             return "its input and first checkpoints are too large for one log entry", []
         return "", events

@@ -18,9 +18,9 @@ from raftoral.codec import unpack_trusted
 from raftoral.errors import CodecFailed, Unavailable
 from raftoral.machines.asks import asks
 from raftoral.machines.children import earlier_children
-from raftoral.machines.records import runs
+from raftoral.machines.records import runs, stored_tokens
 from raftoral.machines.records.park_kinds import Kind
-from raftoral.machines.retry import outcomes, reuse
+from raftoral.machines.retry import outcomes, readable_calls, reuse
 from raftoral.owner.protocol import Committed
 from raftoral.replay.history import sealed_in
 from raftoral.replay.waits import AskWait, SignalWait, UpdateWait
@@ -64,6 +64,7 @@ class Decryptor:
             return
         on_decrypted = partial(self._on_decrypted, cached.id)
         core.decrypted = cached.vault = Vault(sealer, core.run, on_decrypted)
+        cached.vault.readable = readable_calls.of_run(self._port.reader, core.run)
         self._replayer.build(cached)
 
     def catch_up(self, cached: CachedRun, vault: Vault) -> bool:
@@ -127,7 +128,8 @@ def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
         *outcomes.events_of(reader, run),
         *earlier_children.events_of(reader, run),
     )
-    calls = reuse.sealed_calls(reader, run)
+    tokens = filter(None, map(stored_tokens.ciphertext, outcomes.tokens_of(reader, run)))
+    calls = [*reuse.sealed_calls(reader, run), *tokens]
     return vault.ensure_decrypted([*runs.live_history(reader, cached.id), *others, *calls])
 
 

@@ -12,18 +12,29 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from copy import deepcopy
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftoral.codec import Sealed, may_be_sealed, pack, unpack_trusted
 from raftoral.errors import CodecFailed, ProposalDropped, RaftoralError
 from raftoral.machines.commands import Settle
-from raftoral.replay.history import VALUE_KINDS, extend_chain, filter_history_events, is_beside
+from raftoral.machines.records import stored_tokens
+from raftoral.replay.history import (
+    VALUE_KINDS,
+    CancelRequested,
+    decode,
+    extend_chain,
+    filter_history_events,
+    is_beside,
+    is_kind,
+)
 from raftoral.system.loggers import OwnLogger
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
 
     from raftoral.machines.records.runs import Run
+    from raftoral.machines.retry.readable_calls import ReadableCalls
     from raftoral.owner.protocol import Committed, Parked
     from raftoral.runtime.base.sealing import Sealer
 
@@ -52,6 +63,8 @@ class Vault:
         self.problem = ""
         """The codec's last error message; empty once it works again."""
         self.sealer = sealer
+        self.readable: ReadableCalls | None = None
+        """The calls that stay plain, if the run was so before its retry."""
         self._run = run
         self._on_decrypted = on_decrypted
         self._plain: dict[bytes | Sealed, Any] = {}
@@ -156,14 +169,31 @@ class Vault:
 
     def payload(self, stored: Any) -> Any:
         """Return a copy of a decrypted payload, since a handler may modify it."""
-        return deepcopy(self._plain[stored])
+        return deepcopy(self._plain[stored]) if type(stored) is Sealed else stored
+
+    def token(self, stored: str) -> str:
+        """Return the plaintext of a callback's token that has been decrypted."""
+        sealed = stored_tokens.ciphertext(stored)
+        return stored if sealed is None else str(self._plain[sealed][1])
+
+    def stored_reason(self, plain: str) -> str:
+        """Return the reason of one of the run's cancellations as its history has it."""
+        for stored, event in self._plain.items():
+            is_cancel = type(stored) is bytes and is_kind(stored, CancelRequested)
+            if is_cancel and decode(event)[0] == plain:
+                return cast("CancelRequested", decode(cast("bytes", stored))).reason
+        return ""
 
     def call(self, plain: bytes) -> bytes:
         """Return the keyed digest by which the group identifies a packed call. `VALUE_KINDS` stay in plaintext."""
-        return plain if plain in map(str.encode, VALUE_KINDS) else self.sealer.bare(plain)
+        if plain in map(str.encode, VALUE_KINDS) or (self.readable and self.readable.has(plain)):
+            return plain
+        return self.sealer.bare(plain)
 
     def plain_call(self, stored: bytes) -> bytes:
-        """Return the plaintext of one of the decrypted `reuse.sealed_calls`; empty for any other bytes."""
+        """Return the plaintext of one of the decrypted `reuse.sealed_calls`, or of a call that is stored plain."""
+        if self.readable and self.readable.has(stored) and not may_be_sealed(stored):
+            return stored
         sealed: Any = unpack_trusted(stored) if may_be_sealed(stored) else None
         return pack(self._plain[sealed], floats=True) if sealed in self._plain else b""
 
@@ -197,7 +227,8 @@ class Vault:
 
     async def _encrypt(self, settle: Settle, sealer: Sealer) -> Settle:
         """Return a settlement with its events encrypted, and its history digest (``chain``) translated to match."""
-        events = [await sealer.seal_event(data, self._run.search) for data in settle.events]
+        search, calls = self._run.search, self.readable
+        events = [await sealer.seal_event(data, search, calls) for data in settle.events]
         if settle.chain not in self._tips:
             self._proposed.clear()  # Leftovers were rejected, or else are decrypted like any other event.
         self._proposed.update(zip(events, settle.events, strict=True))
@@ -215,3 +246,16 @@ class Vault:
             settle.rules,
             empty=settle.empty,
         )
+
+
+async def with_sealed_input(sealer: Sealer, settle: Settle) -> Settle | RaftoralError:
+    """Return the settlement with which a plain run continues as new, with the next generation's input encrypted."""
+    *others, last = settle.events
+    try:
+        return replace(settle, events=[*others, await sealer.seal_event(last, ())])
+    except CodecFailed as error:
+        log.warning("run %s is blocked on this node: %s", settle.run_id, error)
+        await asyncio.sleep(RETRY_DELAY_S)
+        return ProposalDropped(str(error))
+    except RaftoralError as error:
+        return error

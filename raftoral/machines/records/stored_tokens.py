@@ -1,0 +1,42 @@
+"""The forms in which a group stores a callback's token, so that a reader of its disk cannot present it.
+
+The *hidden* form is the token with a zero secret, a dot, and the SHA-256 of the real token. That is all that a group
+needs. In the history of an encrypted run, a sealed text follows it, from which a replay gets the token itself. Other
+runs, and formats before 10, have the plain token.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from raftoral.replay import sealed_texts
+
+if TYPE_CHECKING:
+    from raftoral.codec import Sealed
+
+_HIDDEN: Final = re.compile(r"(rcb9[a-z2-79]+)\.([0-9a-f]{64})")
+
+
+def hide(token: str, without_secret: str) -> str:
+    """Return the hidden form of a token."""
+    return f"{without_secret}.{sha256(token.encode()).hexdigest()}"
+
+
+def digest(stored: str) -> bytes:
+    """Return the SHA-256 of a token, given any of its forms."""
+    found = _HIDDEN.match(stored)
+    return bytes.fromhex(found[2]) if found else sha256(stored.encode()).digest()
+
+
+def readable_part(stored: str) -> str:
+    """Return a token that names the same step, and has a zero secret unless ``stored`` is plain."""
+    found = _HIDDEN.match(stored)
+    return found[1] if found else stored
+
+
+def ciphertext(stored: str) -> Sealed | None:
+    """Return the encrypted token, if this form has it."""
+    found = _HIDDEN.match(stored)
+    return sealed_texts.parse(stored[found.end() :]) if found else None

@@ -1,0 +1,60 @@
+"""The calls that stay readable when a retry encrypts a run that was not.
+
+A charge timed out before the cluster had keys, and its retry follows afterwards. The retry must send the same
+idempotency key, so the group must see that the call is the same. It has no key, and cannot compare an encrypted call
+with a plain one. So a call that is already stored in plain text is stored so again, which reveals nothing new.
+
+That holds for the calls of steps, for their explicit keys, and for the inputs of children.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.machines.children import earlier_children
+from raftoral.machines.records import runs
+from raftoral.machines.retry import explicit_keys, outcomes, reuse
+from raftoral.replay.history import ChildRequested, decode_lightly
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.history import Event
+
+_COMPARED: Final = ("call", "attempted_key")
+"""The `history.CALL_FIELDS` that a group compares."""
+
+
+class ReadableCalls(NamedTuple):
+    """The `explicit_keys.identity` of each stored call, and the `outcomes.request_digest` of each child.
+
+    Those of encrypted ones do no harm, since no plain call has them.
+    """
+
+    calls: frozenset[str]
+    children: frozenset[bytes]
+
+    def has(self, call: bytes) -> bool:
+        """Return whether a plain call is already stored."""
+        return bool(call) and explicit_keys.identity(call) in self.calls
+
+    def fields_of(self, event: Event) -> list[str]:
+        """Return the fields of a plain event that stay readable."""
+        if isinstance(event, ChildRequested):
+            return ["input"] if outcomes.request_digest(event) in self.children else []
+        return [name for name in _COMPARED if self.has(getattr(event, name, b""))]
+
+
+def of_run(reader: Reader, run: Run) -> ReadableCalls | None:
+    """Return the calls in a run's history and in the records of its retries; None unless some may be plain."""
+    if not (run.was_plain and run.retried):
+        return None
+    calls: set[str] = set()
+    children = {*earlier_children.requests_of(reader, run), *outcomes.requests_of(reader, run)}
+    for path, step in reuse.steps_of(reader, run):
+        calls |= {path, step.key, explicit_keys.identity(step.call)}
+    for event in map(decode_lightly, runs.history(reader, run.id)):
+        if isinstance(event, ChildRequested):
+            children.add(outcomes.request_digest(event))
+        calls.update(explicit_keys.identity(getattr(event, name, b"")) for name in _COMPARED)
+    return ReadableCalls(frozenset(calls), frozenset(children))

@@ -1,0 +1,56 @@
+"""The encrypted form of a text that a state machine stores and passes on, such as the reason for a pause.
+
+An operator pauses a run "until Ann is out of hospital". The group copies that reason into the run's record, its history
+and its next generation, and has no key. So a *sealed text* is a string too, and fits wherever the plain one does.
+
+Its ciphertext holds a whole failure, ``[name, text, {}]``. So a group can end a run with it, as `terminate` does.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode, b64encode
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import DIGEST_BYTES, Sealed
+from raftoral.replay.history import SEALED_FAILURE
+
+if TYPE_CHECKING:
+    from raftoral.replay.history import Failure
+
+ENCRYPTED: Final = "encrypted"
+"""Displayed in place of a value that cannot be decrypted."""
+
+PREFIX: Final = "\0sealed:"
+LENGTH_MAX: Final = 64 * 1024
+
+_FORM: Final = re.compile(
+    rf"{PREFIX}([0-9a-f]{{{2 * DIGEST_BYTES}}}):((?:[\w+]{{4}})*(?:[\w+]{{2}}==|[\w+]{{3}}=)?)",
+    re.ASCII,
+)
+
+
+def as_text(sealed: Sealed) -> str:
+    """Return the text for an encrypted failure."""
+    return f"{PREFIX}{sealed.digest.hex()}:{b64encode(sealed.data, b'+_').decode()}"
+
+
+def parse(text: object) -> Sealed | None:
+    """Reverse `as_text`. Return None for anything else."""
+    if type(text) is not str or not (found := _FORM.fullmatch(text)):
+        return None
+    return Sealed(bytes.fromhex(found[1]), b64decode(found[2], b"+_"))
+
+
+def comparable(text: str) -> str:
+    """Return what identifies a text. Two encryptions of one text differ, but have the same digest."""
+    sealed = parse(text)
+    return text if sealed is None else PREFIX + sealed.digest.hex()
+
+
+def failure(name: str, reason: str) -> Failure:
+    """Return the failure with this message, which is encrypted if the reason is."""
+    if (sealed := parse(reason)) is None:
+        return [name, reason, {}]
+    details: Any = {SEALED_FAILURE: sealed}
+    return [name, ENCRYPTED, details]

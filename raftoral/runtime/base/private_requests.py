@@ -1,0 +1,135 @@
+"""Proposes the requests that have a reason, and recognizes those that were first sent in plain text.
+
+An operator cancels a run "because Ann has died". That reason is encrypted like a value, as a sealed text
+(`raftoral.replay.sealed_texts`).
+
+A caller may repeat a request after its run has become encrypted. The group then holds a digest of the plain request,
+and gets one that is keyed, so it refuses the id as reused. Only a node can tell that both are the same. It asks a
+member, since the plain digest would let a reader of the log test guesses.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
+
+from raftoral.errors import CodecFailed, InvalidInput, RunConflict
+from raftoral.ids import GroupId, RunId
+from raftoral.machines import commands, deduplication, keyspace
+from raftoral.machines.base import is_refused
+from raftoral.machines.records import runs
+from raftoral.machines.runs import lifecycle, mail
+from raftoral.replay import sealed_texts
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from raftoral.kv import Reader
+    from raftoral.machines.base import Result
+    from raftoral.runtime.base.routing import Routing
+
+RunRequest: TypeAlias = (
+    commands.Cancel | commands.Terminate | commands.Pause | commands.SkipStep | commands.ResolveStep
+)
+
+_FAILURES = {commands.Cancel.tag: "Cancelled", commands.Terminate.tag: "Terminated"}
+"""The failure with which each of these commands may end a run."""
+
+
+class PrivateRequests:
+    """The service of one node. All methods must be called on the node's loop."""
+
+    def __init__(self, routing: Routing, error_of: Callable[[Result], Exception]) -> None:
+        self._routing, self._error_of = routing, error_of
+        self._result_method = routing.serve("request.result", self._serve_result)
+        self._update_method = routing.serve("request.has_update", self._serve_has_update)
+        self._input_method = routing.serve_plain("run.input_hash", self._serve_input_hash)
+
+    # -------------------------------------------------------------- reasons
+    async def propose_for_run(
+        self, command: RunRequest, by: str, is_plain: Callable[[RunId], Awaitable[bool]]
+    ) -> Result:
+        """Propose a request, with its reason encrypted unless its run ``is_plain``."""
+        routing, run_id = self._routing, command.run_id
+        stored = await self.sealed_for_run(command, is_plain)
+        try:
+            return await routing.propose_for_run(run_id, stored.encode(), by)
+        except RunConflict:
+            group, key = await routing.find_group(run_id), keyspace.requests_key(run_id)
+            if stored is command or not (result := await self._earlier(group, key, command)):
+                raise
+            return result
+
+    async def propose_for_schedule(self, command: commands.PauseSchedule) -> Result:
+        """Propose a request to a schedule, with its reason encrypted."""
+        group, stored = self._routing.founding_group(command.schedule), command
+        if self._must_seal(command.reason):
+            stored = replace(command, reason=await self._seal(command))
+        try:
+            return await self._routing.propose(group, stored.encode())
+        except RunConflict:
+            key = keyspace.schedule_requests_key(command.schedule)
+            if stored is command or not (result := await self._earlier(group, key, command)):
+                raise
+            return result
+
+    async def sealed_for_run(
+        self, command: RunRequest, is_plain: Callable[[RunId], Awaitable[bool]]
+    ) -> RunRequest:
+        """Return a request as its run stores it."""
+        # The owner of a plain run has no codec, and its code may read the reason.
+        if not self._must_seal(command.reason) or await is_plain(command.run_id):
+            return command
+        return replace(command, reason=await self._seal(command))
+
+    def _must_seal(self, reason: str) -> bool:
+        if sealed_texts.parse(reason) is not None:
+            raise InvalidInput(
+                "this reason has the form of an encrypted one; remove its first character"
+            )
+        return bool(reason) and self._routing.encryption.covers_all
+
+    async def _seal(self, command: RunRequest | commands.PauseSchedule) -> str:
+        reason = lifecycle.check_plain_reason(command.reason)
+        try:
+            sealer = await self._routing.encryption.register_sealer()
+        except CodecFailed as error:
+            raise CodecFailed(f"{error}. Without a reason, this request needs no keys") from None
+        return await sealer.seal_text(reason, _FAILURES.get(command.tag, ""))
+
+    async def _earlier(
+        self, group: GroupId, key: bytes, command: RunRequest | commands.PauseSchedule
+    ) -> Result | None:
+        """Return the result that a plain request has got, or raise its refusal. Return None if it is new."""
+        content = deduplication.content_of(command)
+        found = await self._result_method.on_any_member(group, group, key, command.request, content)
+        if found is not None and is_refused(result := cast("Result", found)):
+            raise self._error_of(result)
+        return cast("Result | None", found)
+
+    async def _serve_result(self, group: int, key: bytes, request: str, content: bytes) -> Any:
+        return deduplication.result_of(await self._latest(group), key, request, content)
+
+    # -------------------------------------------------------------- starts and updates
+    async def input_hash(self, run_id: RunId) -> bytes:
+        """Return `Run.input_hash`, which stays that of a plain input if the run is encrypted later; or no bytes."""
+        group = await self._routing.find_group(run_id)
+        return await self._input_method.on_any_member(group, group, run_id)
+
+    async def _serve_input_hash(self, group: int, run_id: str) -> bytes:
+        run = runs.find(await self._latest(group), RunId(run_id))
+        return b"" if run is None else run.input_hash
+
+    async def has_update(self, run_id: RunId, update_id: str, sent: bytes) -> bool:
+        """Return whether a run has the update with this id, and with the digest ``sent`` of a plain payload."""
+        group = await self._routing.find_group(run_id)
+        return await self._update_method.on_any_member(group, group, run_id, update_id, sent)
+
+    async def _serve_has_update(self, group: int, run_id: str, update_id: str, sent: bytes) -> bool:
+        seen = mail.UPDATE.find(await self._latest(group), RunId(run_id), update_id)
+        return seen is not None and sent in seen.digests
+
+    async def _latest(self, group: int) -> Reader:
+        await self._routing.barrier(GroupId(group))
+        self._routing.check_here([GroupId(group)])
+        return self._routing.state(GroupId(group))
