@@ -22,13 +22,17 @@ from raftoral.api.endpoints import path_param
 from raftoral.api.failures import error_response, problem_of, status_of
 from raftoral.api.guard import host_of
 from raftoral.api.privacy import route
-from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
-from raftoral.interface.operations import arguments
+from raftoral.errors import Forbidden, LimitExceeded, RaftoralError, Unauthenticated, Unavailable
+from raftoral.interface.operations import arguments, grants
+from raftoral.interface.operations.approvals import ShowApproval
+from raftoral.interface.operations.base import BY_NAME, Need
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.tokens import digest_of
 from raftoral.transport.addresses import is_loopback
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from starlette.requests import Request
     from starlette.routing import Route
 
@@ -52,6 +56,22 @@ PAGES: Final = {
     "/schedules": "schedules",
     "/cluster": "cluster",
 }
+_MAIN_OPERATIONS: Final = {
+    "runs": "list",
+    "run": "show",
+    "events": "history",
+    "workflows": "definitions",
+    "approvals": "list_approvals",
+    "schedules": "list_schedules",
+    "cluster": "status",
+}
+"""What a caller must be allowed to open each page. Each further read is checked too."""
+_OPERATIONS: Final = {
+    "approvals": "list_approvals",
+    "approval": "show_approval",
+    "schedules": "list_schedules",
+}
+"""The operations whose methods have another name."""
 KNOWN: Final = "x-raftoral-known"
 """The header with the digest of an update. It is no ETag, which proxies change when they compress."""
 CACHE_SIZE: Final = 256
@@ -117,7 +137,7 @@ class Console:
         run_id = typed.strip()
         if run_id and run_id != typed:
             with suppress(RaftoralError):
-                (await access.caller_of(self._node, request)).require("read")
+                (await access.caller_of(self._node, request)).require(_need("show"))
                 run_id = (await self._node.show(typed)).id
         path = f"runs/{quote(run_id, safe='')}" if run_id else ""
         return RedirectResponse(f"{_base_path(request)}/{path}", 303)
@@ -127,15 +147,19 @@ class Console:
 
         With ``live``, the page is an update, and templates may omit static parts.
         """
-        request.state.caller = await access.caller_of(self._node, request)
-        request.state.caller.require("read")
+        caller = request.state.caller = await access.caller_of(self._node, request)
+        query = _query_for(caller, name, request.query_params)
+        main = BY_NAME[_MAIN_OPERATIONS.get(name, "status")].spec
+        caller.require(main.need(query.get("workflow", "") if main.target else ""))
         render, read = await self._load_renderer(), partial(self._read, request)
         variables = _common_variables(request, live=live)
-        variables["clock"] = clock = await read("show_clock")
+        variables["query"] = {key: text for key, text in query.items() if key != "top"}
+        # Every page shows its times by this clock, whatever else the caller may see.
+        variables["clock"] = clock = await self._node.show_clock()
         variables["now"] += clock.offset_ms
         subject = path_param(request) if request.path_params else ""
-        variables |= await getattr(render.pages, name)(read, subject, request.query_params)
-        with suppress(Unavailable, TimeoutError):
+        variables |= await getattr(render.pages, name)(read, subject, query)
+        with suppress(Unavailable, TimeoutError, Forbidden):
             async with asyncio.timeout(0.5):  # A node that hangs must not delay every page.
                 variables["nodes"] = (await read("status", max_age_s=5)).nodes
         return str(await render.render_page(name, variables))
@@ -155,6 +179,7 @@ class Console:
         This implements `raftoral.console.pages.Read`.
         """
         caller: access.Caller = request.state.caller
+        await self._authorize(caller, method, args, kwargs)
         caller.check_filter(kwargs.get("where", ""))
         key, now = (method, args, *kwargs.items(), cache_key), time.monotonic()
         started, task = self._cache.pop(key, (now, None))
@@ -174,6 +199,18 @@ class Console:
             return caller.redacted((await (asyncio.shield(task) if max_age_s else task))[0])
         except RaftoralError as error:
             raise caller.redacted_error(error) from None
+
+    async def _authorize(
+        self, caller: access.Caller, method: Method, args: Any, kwargs: Any
+    ) -> None:
+        """Raise `Forbidden` unless the caller may make the request that one of the node's methods stands for."""
+        name = _OPERATIONS.get(method, method) if isinstance(method, str) else "history"
+        if name not in BY_NAME:
+            caller.require(Need("read"))
+        elif name == "show_approval":
+            await caller.require_for(ShowApproval(*args), self._node._perform)  # noqa: SLF001
+        else:
+            caller.require(_need(name, _target_of(name, args, kwargs)))
 
     async def _timed_call(self, method: Method, args: Any, kwargs: Any) -> tuple[object, float]:
         """Call the node's ``method``, and return its result and duration in seconds."""
@@ -198,7 +235,7 @@ class Console:
     async def export(self, request: Request) -> Response:
         """Return a history as a file for the debugger."""
         try:
-            (await access.caller_of(self._node, request)).require("read values")
+            (await access.caller_of(self._node, request)).require(_need("history"), access.VALUES)
             data = write_rhx(await self._node.history(path_param(request)))
         except Exception as error:
             return error_response(error, "export")
@@ -215,6 +252,27 @@ class Console:
         response = Response(b"{}", 200, HEADERS, "application/json")
         _set_cookie(request, response, token)
         return response
+
+
+def _need(operation: str, target: str = "") -> Need:
+    return BY_NAME[operation].spec.need(target)
+
+
+def _target_of(operation: str, args: Any, kwargs: Any) -> str:
+    """Return the target among the arguments of the node's method for an operation; empty if there is none."""
+    spec = BY_NAME[operation].spec
+    # The arguments up to the target are in the order of the operation's fields.
+    given = dict(zip((each.name for each in spec.fields), args, strict=False)) | kwargs
+    return str(given.get(spec.target) or "")
+
+
+def _query_for(caller: access.Caller, page: str, query: Mapping[str, str]) -> Mapping[str, str]:
+    """Return the query of a page. A caller who may list only some workflows starts with the first of those."""
+    operation = _MAIN_OPERATIONS.get(page, "status")
+    workflows = grants.targets_of(operation, caller.scopes)
+    if query.get("workflow") or not workflows or caller.has(_need(operation)):
+        return query
+    return {**query, "workflow": workflows[0]}
 
 
 def _is_stale(

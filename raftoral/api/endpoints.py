@@ -7,7 +7,6 @@ placeholder so that routing does not split there, and `path_param` restores it.
 from __future__ import annotations
 
 import inspect
-import re
 from dataclasses import dataclass, field, make_dataclass
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
@@ -87,7 +86,7 @@ def _dataclass_field(argument: Field) -> tuple[Any, ...]:
 
 def _build_endpoint(operation: type[Call]) -> Endpoint:
     """Describe an operation. Its class name becomes the endpoint's name, and its docstring the summary."""
-    spec, name = operation.spec, re.sub(r"(?<=.)([A-Z])", r"_\1", operation.__name__).lower()
+    spec, name = operation.spec, operation.spec.name
     summary, _, rest = inspect.cleandoc(operation.__doc__ or "").partition("\n\n")
     description = rest.replace("\n", " ")
     return Endpoint(

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import traceback
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
@@ -14,6 +15,9 @@ from raftoral.django import writes
 from raftoral.errors import UsageError
 from raftoral.replay.slips.reporting import refuse_at
 
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
 _OUTBOX_FORMS: Final = {
     "start": "start_in_transaction",
     "start_run": "start_in_transaction",
@@ -21,10 +25,32 @@ _OUTBOX_FORMS: Final = {
     "publish": "publish_in_transaction",
 }
 
+_CHANGING_A_RUN: Final = frozenset(
+    {
+        "start", "start_run", "run", "signal", "update", "complete_callback", "fail_callback", "cancel", "terminate",
+        "skip", "resolve", "pause", "resume", "retry", "fork", "migrate", "delete", "trigger_schedule",
+        "backfill_schedule", "put_schedule", "drop_schedule", "pause_schedule", "resume_schedule", "decide",
+        "publish",
+    }
+)  # fmt: skip
+"""The methods of nodes and handles whose effect a rollback cannot take back."""
+
 is_checked: ContextVar[bool] = ContextVar("is_checked", default=False)
 """Set while `start_on_commit` calls the node. A transaction on another database may still be open then."""
 
 writes.watch()
+
+
+def check_work(work: Coroutine[Any, Any, Any]) -> None:
+    """Like `check_call`, for a call of any blocking node or client that has not started yet."""
+    if (method := getattr(work, "__name__", "")) in _CHANGING_A_RUN and _changes_a_run(work):
+        check_call(method)
+
+
+def _changes_a_run(work: Coroutine[Any, Any, Any]) -> bool:
+    """Return False for a dry run, and for the start of the node itself."""
+    arguments = inspect.getcoroutinelocals(work)
+    return not arguments.get("dry_run") and arguments.get("workflow", "") is not None
 
 
 def check_call(method: str) -> None:

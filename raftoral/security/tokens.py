@@ -7,13 +7,11 @@ import secrets
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from raftoral.errors import UsageError
-
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 SCOPES: Final = ("read", "values", "act", "operate", "admin", "work")
-"""The permissions that a token can grant. No scope includes another one."""
+"""The broad permissions. No scope includes another one; `raftoral.interface.operations.grants` has the narrow ones."""
 
 
 def new_token() -> str:
@@ -26,14 +24,18 @@ def digest_of(token: str) -> str:
     return sha256(token.encode()).hexdigest()
 
 
-def checked_scopes(given: str | Iterable[str]) -> list[str]:
-    """Parse scopes from a list, or a string like ``read,act`` or ``all``. Raises `UsageError` if empty or unknown."""
-    names = {each.strip() for each in (given.split(",") if isinstance(given, str) else given)}
-    if not names or names - {*SCOPES, "all"}:
-        raise UsageError(
-            f"name some of the scopes {', '.join(SCOPES)}, or all; not {','.join(sorted(names))!r:.60}"
-        )
-    return [each for each in SCOPES if each in names or "all" in names]
+def unit_of(grant: str) -> str:
+    """Return the organizational unit by which a certificate has a grant.
+
+    That of an operation has a colon, since another issuer's unit may be a team that is called ``deploy`` or ``backup``.
+    """
+    return grant if grant in SCOPES or ":" in grant else f"{grant}:"
+
+
+def grants_in(units: Iterable[str]) -> tuple[str, ...]:
+    """Reverse `unit_of`. Other units grant nothing."""
+    known = (each for each in units if each in SCOPES or ":" in each)
+    return tuple(each.removesuffix(":") if each.count(":") == 1 else each for each in known)
 
 
 def without_tokens(text: str) -> str:

@@ -38,6 +38,12 @@ _RESPONSE: Final = struct.Struct("=BBBB48xIIII")
 """Family, state, two timers; the socket's endpoints; then expiry, two queues, and the user id."""
 
 
+UNKNOWN_USER: Final = (
+    "this system does not report which user connects, so any of them could join the node and read its runs; "
+    "use --tls, or --insecure if you trust every user of the machine"
+)
+
+
 def user_rejection(sock: socket.socket) -> str | None:
     """Return the reason to reject an accepted connection because of its user, or None.
 
@@ -73,8 +79,8 @@ def is_supported() -> bool:
         if user_of(client.getsockname(), client.getpeername()) == os.geteuid():
             return True
     log.warning(
-        "this system does not report which user owns a connection, so all users of this machine can "
-        "use the node"
+        "this system does not report which user owns a connection, so the node cannot tell "
+        "the users of this machine apart"
     )
     return False
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import shutil
 import socket
 import time
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 import grpc
@@ -28,11 +27,10 @@ from raftoral.cli import main
 from raftoral.errors import Unavailable, UsageError
 from raftoral.runtime.cluster import access
 from raftoral.security import certificates
-from raftoral.security.tls import client_context
 from raftoral.security.tokens import SCOPES, digest_of
 from raftoral.system.assets import asset
 from tests.harness.bench.processes import free_port
-from tests.security.access import call
+from tests.security.access import Secured, call
 from tests.security.sites import Site, on, total, whole
 
 if TYPE_CHECKING:
@@ -56,61 +54,12 @@ def leak(text: str) -> None:
     raise ValueError(text)
 
 
-class Secured:
-    """A node with certificates, and the ways to call it."""
-
-    def __init__(self, folder: Path) -> None:
-        for name in ("own", "foreign"):
-            certificates.create_authority(folder / name, name, datetime.now(UTC))
-        self.folder, registry = folder, Registry()
-        registry.activity("leak")(leak)
-        (folder / "public").mkdir()
-        shutil.copy(folder / "own" / "ca.crt", folder / "public")
-        anywhere = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
-        self.node = BlockingNode(
-            registry,
-            data=folder / "data",
-            groups=1,
-            tls=self.issue("n1"),
-            https=True,
-            origins=["https://ops.example"],
-            **anywhere,
-        )
-
-    def issue(self, name: str, *scopes: str, by: str = "own") -> Path:
-        """Return the folder of a new certificate, which trusts the node."""
-        made = certificates.issue(
-            self.folder / by, name, (), datetime.now(UTC), force=True, scopes=scopes
-        )
-        shutil.copy(self.folder / "public" / "ca.crt", made)
-        return made
-
-    def http(self, token: str = "", tls: Path | None = None) -> httpx.Client:
-        """Return a client of HTTPS."""
-        headers = {"authorization": f"Bearer {token}"} if token else {}
-        return httpx.Client(
-            base_url=self.node.node.url,
-            headers=headers,
-            verify=client_context(tls or self.folder / "public"),
-            trust_env=False,
-            timeout=90,
-        )
-
-    def channel(self, tls: Path | None = None) -> Any:
-        """Return a channel of gRPC."""
-        own = [(tls / name).read_bytes() for name in ("node.key", "node.crt")] if tls else []
-        credentials = grpc.ssl_channel_credentials(
-            (self.folder / "public" / "ca.crt").read_bytes(), *own
-        )
-        return grpc.secure_channel(
-            self.node.node.grpc_address, credentials, [("grpc.enable_http_proxy", 0)]
-        )
-
-
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     """A node that has the examples."""
-    made = Secured(tmp_path_factory.mktemp("secured"))
+    registry = Registry()
+    registry.activity("leak")(leak)
+    made = Secured(tmp_path_factory.mktemp("secured"), registry)
     with made.node:
         made.node.deploy(asset("workflows") / "ping_pong.rwf")
         made.node.deploy(LEAKY)
@@ -389,7 +338,7 @@ def test_connections_that_never_shake_hands_are_bounded(
     monkeypatch.setattr(server, "connections_max", lambda: 1)
     monkeypatch.setattr("raftoral.api.connections.RESERVE", 0)
     monkeypatch.setattr("raftoral.api.connections.IDLE_AFTER_SECONDS", 60.0)
-    with Secured(tmp_path).node as node:
+    with Secured(tmp_path, Registry()).node as node:
         address = "127.0.0.1", int(node.node.url.rpartition(":")[2])
         with socket.create_connection(address), socket.create_connection(address, 10) as second:
             assert second.recv(1) == b""

@@ -6,11 +6,10 @@ import asyncio
 import logging
 import re
 import shutil
-import socket
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -29,11 +28,7 @@ from raftoral.testing.histories import find_divergence, load
 from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
 from tests.security import secrets_app as app
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raftoral.interface.views import RunView
+from tests.security.traces import stored, tap, until
 
 pytestmark = pytest.mark.processes
 
@@ -59,13 +54,6 @@ def _node(data: Path, codec: Any, **more: Any) -> Node:
     return Node(app.registry, data=data, groups=1, encryption=codec, stop_grace=0, **more)
 
 
-async def _until(node: Node, run: str, holds: Callable[[RunView], object]) -> RunView:
-    async with asyncio.timeout(20):
-        while not holds(view := await node.show(run)):  # noqa: ASYNC110 - it has no event
-            await asyncio.sleep(0.03)
-    return view
-
-
 async def _story(folder: Path, keys: Path | None) -> dict[str, bytes]:
     """Use everything on three members, through a fourth node; return exports and a backup."""
     at = [f"127.0.0.1:{free_port()}" for _ in range(4)]
@@ -79,8 +67,8 @@ async def _story(folder: Path, keys: Path | None) -> dict[str, bytes]:
         await stack.enter_async_context(node)
         run = await node.start(app.everything, SECRET, id="all")
         moved = await node.start("secrets.waiting", SECRET, id="moved", version=1)
-        view = await _until(node, "all", lambda v: v.attempts and v.attempts[0].heartbeat)
-        await _until(node, "moved", lambda v: v.events == 2)
+        view = await until(node, "all", lambda v: v.attempts and v.attempts[0].heartbeat)
+        await until(node, "moved", lambda v: v.events == 2)
         assert await run.query("who") == f"{SECRET}-cell-query"
         if keys:
             rotate_ring(keys)
@@ -116,7 +104,7 @@ async def _story(folder: Path, keys: Path | None) -> dict[str, bytes]:
         )
         with pytest.raises(RunParked):
             await node.run(app.buggy, SECRET, id="buggy", timeout=20)
-        await _until(node, "buggy", lambda v: f"{SECRET}-parked" in v.reason)
+        await until(node, "buggy", lambda v: f"{SECRET}-parked" in v.reason)
 
         await node.fork("moved", 2, new_id="fork")
         await node.migrate("moved", 2)
@@ -136,25 +124,10 @@ async def _story(folder: Path, keys: Path | None) -> dict[str, bytes]:
         kind = executor.Executor
         with patch.object(kind, "reload", autospec=True, side_effect=kind.reload) as snapshot:
             await node.remove_node(view.owner)
-            await _until(node, "all", lambda _view: snapshot.called)
+            await until(node, "all", lambda _view: snapshot.called)
         assert (await run.history()).events == history.events
         backup = b"".join([piece async for piece in node.backup()])
         return {"export": write_rhx(history), "backup": backup}
-
-
-def _stored(folder: Path) -> bytes:
-    """Return all files, and all that RocksDB holds, which compresses its files."""
-    found = [each.read_bytes() for each in folder.rglob("*") if each.is_file()]
-    for current in folder.rglob("CURRENT"):
-        from rocksdict import AccessType, Options, Rdict
-
-        options = Options(raw_mode=True)
-        database: Any = Rdict(str(current.parent), options, access_type=AccessType.read_only())
-        pairs = [key + value for key, value in database.items()]
-        database.close()
-        assert pairs
-        found += pairs
-    return b"".join(found)
 
 
 @pytest.mark.long
@@ -167,20 +140,7 @@ def test_a_known_payload_is_found_nowhere_and_without_keys_everywhere(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The same story and the same search, with and without encryption."""
-    traffic: list[bytes] = []
-    recv, recv_into = socket.socket.recv, socket.socket.recv_into
-
-    def tapped(self: socket.socket, *args: Any) -> bytes:
-        traffic.append(data := recv(self, *args))
-        return data
-
-    def tapped_into(self: socket.socket, buffer: Any, *args: Any) -> int:
-        count = recv_into(self, buffer, *args)
-        traffic.append(bytes(buffer[:count]))
-        return count
-
-    monkeypatch.setattr(socket.socket, "recv", tapped)
-    monkeypatch.setattr(socket.socket, "recv_into", tapped_into)
+    traffic = tap(monkeypatch)
     short_logs = partial(HostConfig, log_entries_max=10, log_entries_margin=5)
     monkeypatch.setattr(engine, "HostConfig", short_logs)
     caplog.set_level(logging.DEBUG, "raftoral")
@@ -189,7 +149,7 @@ def test_a_known_payload_is_found_nowhere_and_without_keys_everywhere(
     places |= {
         "traffic": b"".join(traffic),
         "log": caplog.text.encode(),
-        "data": _stored(tmp_path / "data"),
+        "data": stored(tmp_path / "data"),
     }
     found = [name for name, data in places.items() if SECRET.encode() in data]
     assert found == ([] if encrypted else [*places])
@@ -252,15 +212,15 @@ def test_without_its_keys_a_run_waits_and_nothing_plain_is_written(
                         await call
                 assert (await node.show("done")).result == "encrypted"
                 assert "encrypted" in decode((await node.history("done")).events[-1])
-                await _until(node, "live", lambda v: v.status == "parked" and "keys" in v.reason)
+                await until(node, "live", lambda v: v.status == "parked" and "keys" in v.reason)
         async with _node(data, old) as node:
             await node.signal("live", "go", "!")
-            await _until(node, "live", lambda v: "raftoral keys merge" in v.reason)
+            await until(node, "live", lambda v: "raftoral keys merge" in v.reason)
             shutil.copy(keys, old)
             assert (await node.wait("live", 10)).result == f"{SECRET}!"
 
     asyncio.run(story())
-    assert SECRET.encode() not in _stored(data)
+    assert SECRET.encode() not in stored(data)
 
 
 @pytest.mark.long
@@ -325,7 +285,7 @@ def test_the_codec_of_the_documents_moves_large_values(keys: Path, tmp_path: Pat
             runs = await asyncio.gather(*(node.start(app.child, large) for _ in range(5)))
             store.shaky = True
             for run in runs:
-                await _until(node, run.id, lambda v: v.ended)
+                await until(node, run.id, lambda v: v.ended)
             store.shaky = False
             for run in runs:
                 assert await run.result() == f"{large}-anew"

@@ -106,7 +106,8 @@ def client_(
     scope: Annotated[
         str,
         typer.Option(
-            "--scope", help="Comma-separated: read, values, act, operate, admin, work; or all."
+            "--scope",
+            help="Comma-separated: read, values, act, operate, admin, work, all; or OPERATION[:TARGET].",
         ),
     ],
     folder: Dir = Path("certs"),
@@ -115,10 +116,11 @@ def client_(
     """Create a certificate that a client presents instead of a token."""
     from datetime import UTC, datetime
 
-    from raftoral.security import certificates, tokens
+    from raftoral.interface.operations.grants import checked_grants
+    from raftoral.security import certificates
 
     client_folder = certificates.issue(
-        folder, name, (), datetime.now(UTC), force=force, scopes=tokens.checked_scopes(scope)
+        folder, name, (), datetime.now(UTC), force=force, scopes=checked_grants(scope)
     )
     print(
         f"certificate of {name}: {client_folder}; use it with RAFTORAL_CLIENT_TLS={client_folder}"

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from raftoral.cli.shared.options import refuse
+from raftoral.cli.shared.options import keep_out_of_git, refuse
 from raftoral.errors import UsageError
 from raftoral.security.keys import create_ring, merge_rings, rotate_ring
 
@@ -23,6 +23,7 @@ def create(file: File) -> None:
         create_ring(file)
     except UsageError as error:
         refuse(str(error))
+    keep_out_of_git(file)
     print(f"created {file}; keep a copy, separate from the data folders and backups")
     print(f"next, on each node: raftoral start --encryption {file}")
 

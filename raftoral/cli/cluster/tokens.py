@@ -41,7 +41,8 @@ def create(
     scope: Annotated[
         str,
         typer.Option(
-            "--scope", help="Comma-separated: read, values, act, operate, admin, work; or all."
+            "--scope",
+            help="Comma-separated: read, values, act, operate, admin, work, all; or OPERATION[:TARGET].",
         ),
     ],
     expires: Annotated[
@@ -55,6 +56,9 @@ def create(
     read: names and states. values: inputs, results and messages. act: start, signal, update, retry, resume, resolve.
     operate: pause, cancel, terminate, fork, delete, deploy, schedules, queues. admin: nodes, tokens and, with values,
     backups. work: take steps as a worker. No scope includes another.
+
+    For one job, name its operation, and the workflow, topic, schedule or queue: `--scope publish_event:payments`.
+    A refused request names the scope that it needs.
     """
     with client(node) as http:
         print(http.create_token(scope, name=name, expires=expires))

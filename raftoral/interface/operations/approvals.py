@@ -1,9 +1,15 @@
 """The operations on approvals."""
 
 from raftoral.interface import views
-from raftoral.interface.operations import responses
+from raftoral.interface.operations import responses, runs
 from raftoral.interface.operations.arguments import Actor, Limit, Name, Payload
-from raftoral.interface.operations.base import Operation
+from raftoral.interface.operations.base import Operation, Perform
+
+
+async def _workflow_of(approval_id: str, perform: Perform) -> list[str]:
+    """Return the workflow of an approval's run. Another run under that id would not have the approval."""
+    run_id = approval_id.rpartition(":")[0]
+    return [(await perform(runs.Show(run_id))).name] if run_id else []
 
 
 class ListApprovals(
@@ -11,6 +17,7 @@ class ListApprovals(
     route="GET /v1/approvals",
     scope="read",
     response=responses.Approvals,
+    target="workflow",
 ):
     """List the open approvals of all runs, oldest first. `after` is the `cursor` of the previous page's last one."""
 
@@ -20,15 +27,29 @@ class ListApprovals(
     after: str | None = None
 
 
-class ShowApproval(Operation[views.ApprovalView], route="GET /v1/approvals/show", scope="read"):
+class ShowApproval(
+    Operation[views.ApprovalView], route="GET /v1/approvals/show", scope="read", target="id"
+):
     """Show an open approval, with the JSON schema of its decision."""
 
     id: str
 
+    def targets(self) -> list[str]:
+        return []
 
-class Decide(Operation[None], route="POST /v1/approvals/decide", scope="act"):
+    async def find_targets(self, perform: Perform) -> list[str]:
+        return await _workflow_of(self.id, perform)
+
+
+class Decide(Operation[None], route="POST /v1/approvals/decide", scope="act", target="id"):
     """Decide the approval with this `id`. Repeating the same decision succeeds, and another one is refused."""
 
     id: str
     decision: Payload = None
     by: Actor = ""
+
+    def targets(self) -> list[str]:
+        return []
+
+    async def find_targets(self, perform: Perform) -> list[str]:
+        return await _workflow_of(self.id, perform)

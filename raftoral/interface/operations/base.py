@@ -57,6 +57,26 @@ SENDER: Final = "raftoral-sender"
 """The request header that sets `Call.is_command`, with the value ``command``."""
 
 
+BY_NAME: Final[dict[str, type[Call]]] = {}
+"""The declared operations, by `Spec.name`."""
+
+
+class Need(NamedTuple):
+    """A permission that a request needs: all of its ``scopes``, or else a grant of the operation ``name``.
+
+    A grant with a target counts only for that ``target``; see `raftoral.interface.operations.grants`.
+    """
+
+    scopes: str
+    name: str = ""
+    target: str = ""
+
+    @property
+    def grant(self) -> str:
+        """The narrowest grant for it."""
+        return f"{self.name}:{self.target}" if self.target else self.name
+
+
 class Field(NamedTuple):
     """One argument of an operation. Its ``place`` is path, query, body or header; empty if it is not sent."""
 
@@ -99,7 +119,7 @@ class Request(NamedTuple):
 
 @dataclass
 class Spec:
-    """The declaration of an operation class. A caller needs all of its ``scopes``."""
+    """The declaration of an operation class. A caller needs all of its ``scopes``, or a grant of its `name`."""
 
     kind: type[Call]
     method: str
@@ -108,6 +128,20 @@ class Spec:
     response: Any
     body: str
     """The name of the body's schema."""
+    target: str = ""
+    """The field that has what a narrow grant may name: a workflow, a topic, a schedule or a queue.
+
+    It holds a name, or an object with a ``name``, or a list of those. Otherwise the class has `Call.find_targets`.
+    """
+
+    @cached_property
+    def name(self) -> str:
+        """The operation's name in grants and in OpenAPI, such as ``put_schedule``."""
+        return re.sub(r"(?<=.)([A-Z])", r"_\1", self.kind.__name__).lower()
+
+    def need(self, target: str = "") -> Need:
+        """Return what a request for one target needs."""
+        return Need(self.scopes, self.name, target)
 
     @cached_property
     def fields(self) -> tuple[Field, ...]:
@@ -184,7 +218,13 @@ class Call:
     """Whether a request other than GET is written to the audit log."""
 
     def __init_subclass__(
-        cls, *, route: str = "", scope: str = "", response: Any = None, body: str = ""
+        cls,
+        *,
+        route: str = "",
+        scope: str = "",
+        response: Any = None,
+        body: str = "",
+        target: str = "",
     ) -> None:
         super().__init_subclass__()
         if route:
@@ -192,7 +232,10 @@ class Call:
             (result,) = get_args(cast("Any", cls).__orig_bases__[0])
             response = response or (responses.Accepted if result is NoneType else result)
             method, path = route.split()
-            cls.spec = Spec(cls, method, path, scope, response, body or f"{cls.__name__}Request")
+            cls.spec = Spec(
+                cls, method, path, scope, response, body or f"{cls.__name__}Request", target
+            )
+            BY_NAME.setdefault(cls.spec.name, cls)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         values = vars(self)
@@ -225,9 +268,19 @@ class Call:
             vars(other).pop("packed_payload", None)
         return other
 
-    def further_scopes(self) -> str:
-        """Return the scopes that these arguments need besides those of the operation."""
-        return ""
+    def targets(self) -> Sequence[str]:
+        """Return the targets of this call. If there is none, a grant with a target does not allow it."""
+        given = self.spec.target and vars(self)[self.spec.target]
+        items = given if isinstance(given, list | tuple) else [given]
+        return [each if isinstance(each, str) else each.name for each in items if each]
+
+    async def find_targets(self, perform: Perform) -> Sequence[str]:
+        """Like `targets`, for an operation whose arguments do not show them."""
+        return self.targets()
+
+    def further_needs(self) -> Sequence[Need]:
+        """Return what these arguments need besides the operation itself, since they do the work of another."""
+        return ()
 
     def is_routine(self) -> bool:
         """Return whether this call is too frequent for the audit log, unless it is refused as invalid."""

@@ -12,6 +12,7 @@ from typing import Annotated, Any, get_args
 from raftoral.interface.operations import arguments, responses
 from raftoral.interface.operations.arguments import Duration, Kind, Name, NewId, RequestId, RunId
 from raftoral.interface.operations.base import Operation, Stream
+from raftoral.interface.operations.grants import checked_grants
 from raftoral.interface.views import (
     AdvanceView,
     ClockView,
@@ -20,7 +21,7 @@ from raftoral.interface.views import (
     QueueView,
     TokenView,
 )
-from raftoral.security.tokens import SCOPES, checked_scopes, digest_of
+from raftoral.security.tokens import SCOPES, digest_of
 
 _DURATION: Kind = get_args(Duration)[1]
 
@@ -32,7 +33,7 @@ def _check_node(value: object) -> str:
 def _check_scopes(value: object) -> list[str]:
     many = isinstance(value, Iterable) and not isinstance(value, str)
     check = arguments.list_of(arguments.TEXT).check if many else arguments.text
-    return checked_scopes(check(value))
+    return checked_grants(check(value))
 
 
 def _write_scopes(scopes: list[str]) -> list[str]:
@@ -145,7 +146,7 @@ class UndeliveredTasks(
     """Count the tasks of Django that are still in the outbox which this node delivers. They have no run yet."""
 
 
-class PutQueue(Operation[None], route="PUT /v1/queues/{queue}", scope="operate"):
+class PutQueue(Operation[None], route="PUT /v1/queues/{queue}", scope="operate", target="queue"):
     """Set the limits of a queue, immediately and on all nodes.
 
     null means no limit. `per` is the period of the rate, such as `1m`. With `fair`, the keys take turns. Requests

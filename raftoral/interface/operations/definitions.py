@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated, Any
 
-from raftoral.errors import CorruptionError
+from raftoral.errors import CorruptionError, DefinitionRefused
 from raftoral.interface.call_views import CallerView, CallWarningView
 from raftoral.interface.canary_views import ComparisonView
 from raftoral.interface.operations import arguments, responses
@@ -22,7 +22,7 @@ from raftoral.interface.operations.arguments import (
     Wire,
     list_of,
 )
-from raftoral.interface.operations.base import Operation
+from raftoral.interface.operations.base import Operation, Perform
 from raftoral.interface.views import DefinitionView, HistoryBatch, WorkflowView
 from raftoral.interface.worker_views import WorkerCheckView
 
@@ -93,7 +93,11 @@ class _Deployment(Operation[list[DefinitionView]]):
 
 
 class Deploy(
-    _Deployment, route="POST /v1/definitions", scope="operate", response=responses.Definitions
+    _Deployment,
+    route="POST /v1/definitions",
+    scope="operate",
+    response=responses.Definitions,
+    target="what",
 ):
     """Deploy every workflow in a `.rwf` source. Error messages show `path` as its file name.
 
@@ -108,9 +112,29 @@ class Deploy(
     max_failed: MaxFailed = None
     min_runs: MinRuns = None
 
+    def targets(self) -> list[str]:
+        return []
+
+    async def find_targets(self, perform: Perform) -> list[str]:
+        import asyncio  # Lazy imports: clients do not need them.
+
+        from raftoral.lang.compile import compile_source
+        from raftoral.lang.render import render_all
+        from raftoral.lang.source import Source
+
+        source = Source(self.path, self.what)
+        compiled = await asyncio.to_thread(compile_source, source)
+        if compiled.has_errors:
+            raise DefinitionRefused(render_all(compiled.diagnostics, source))
+        return [each.name for each in compiled.units]
+
 
 class Amend(
-    _Deployment, route="POST /v1/definitions/amend", scope="operate", response=responses.Definitions
+    _Deployment,
+    route="POST /v1/definitions/amend",
+    scope="operate",
+    response=responses.Definitions,
+    target="definition",
 ):
     """Replace the code of a deployed version. Check the new code against the histories of its runs first.
 
@@ -124,7 +148,11 @@ class Amend(
 
 
 class DeployAll(
-    _Deployment, route="POST /v1/definitions/all", scope="operate", response=responses.Definitions
+    _Deployment,
+    route="POST /v1/definitions/all",
+    scope="operate",
+    response=responses.Definitions,
+    target="definitions",
 ):
     """Deploy several workflows (in base64) atomically.
 
@@ -150,6 +178,7 @@ class Missing(
     route="POST /v1/definitions/missing",
     scope="operate",
     response=responses.Missing,
+    target="definitions",
 ):
     """Check on every node whether it could run the given workflows (in base64), before deploying them."""
 
@@ -169,6 +198,7 @@ class CheckWorkers(
     route="POST /v1/workers/check",
     scope="operate",
     response=responses.WorkerChecks,
+    target="definitions",
 ):
     """Compare the given workflows (in base64) with the functions of the workers, before deploying them."""
 
@@ -180,6 +210,7 @@ class CheckCalls(
     route="POST /v1/calls/check",
     scope="read",
     response=responses.CallWarnings,
+    target="definitions",
 ):
     """Compare the given workflows (in base64) with those that they call and that call them, before deploying them."""
 
@@ -206,6 +237,7 @@ class Definition(
     route="GET /v1/definitions/{name}/{version}",
     scope="read",
     response=responses.StoredDefinition,
+    target="name",
 ):
     """Show a version with its source. `newest` selects the version that new runs use."""
 
@@ -222,7 +254,10 @@ class Definition(
 
 
 class Describe(
-    Operation[WorkflowView], route="GET /v1/definitions/{name}/{version}/description", scope="read"
+    Operation[WorkflowView],
+    route="GET /v1/definitions/{name}/{version}/description",
+    scope="read",
+    target="name",
 ):
     """Describe a version: its source, errors, JSON schemas and diagram."""
 
@@ -237,6 +272,7 @@ class SetVersion(
     route="POST /v1/definitions/{name}/{version}",
     scope="operate",
     body="VersionRequest",
+    target="name",
 ):
     """Make a version `active`, `retiring` or `removed`. An active version receives `percent` of new runs.
 
@@ -254,7 +290,10 @@ class SetVersion(
 
 
 class CompareVersions(
-    Operation[ComparisonView], route="GET /v1/definitions/{name}/{version}/comparison", scope="read"
+    Operation[ComparisonView],
+    route="GET /v1/definitions/{name}/{version}/comparison",
+    scope="read",
+    target="name",
 ):
     """Compare a version with the previous one, over the runs started since its share was set.
 
@@ -273,6 +312,7 @@ class LiveHistories(
     route="GET /v1/live-histories/{name}",
     scope="read values",
     response=responses.LiveHistories,
+    target="name",
 ):
     """Return a batch of a workflow's live runs, for `raftoral replay-check` and `raftoral deploy`.
 

@@ -23,14 +23,16 @@ from raftoral.interface.operations.arguments import (
     Wire,
     one_of,
 )
-from raftoral.interface.operations.base import Operation, Perform
+from raftoral.interface.operations.base import Need, Operation, Perform
 from raftoral.interface.operations.runs import Parameters, Reason
 from raftoral.interface.operations.start_times import TimeLimit
 from raftoral.interface.views import Overlap, ScheduleView
 from raftoral.values import instant_of, millis_since_epoch
 
 
-class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope="operate"):
+class PutSchedule(
+    Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope="operate", target="id"
+):
     """Create or replace a schedule.
 
     Times and durations are strings; see `raftoral.Node.put_schedule`. `catch_up` is `7d` by default. Without a
@@ -52,8 +54,13 @@ class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope
     cancel_after: TimeLimit | None = None
     parameters: Parameters = ""
 
+    def further_needs(self) -> list[Need]:
+        return [Need("operate", "start", self.workflow)]
 
-class ShowSchedule(Operation[ScheduleView], route="GET /v1/schedules/{id}", scope="read"):
+
+class ShowSchedule(
+    Operation[ScheduleView], route="GET /v1/schedules/{id}", scope="read", target="id"
+):
     """Show a schedule."""
 
     id: NewId
@@ -68,7 +75,9 @@ class ListSchedules(
     """List the schedules, sorted by id."""
 
 
-class DropSchedule(Operation[None], route="DELETE /v1/schedules/{id}", scope="operate"):
+class DropSchedule(
+    Operation[None], route="DELETE /v1/schedules/{id}", scope="operate", target="id"
+):
     """Delete a schedule; with `revision`, only if it still has that revision. Its runs continue."""
 
     id: NewId
@@ -86,7 +95,11 @@ class DropSchedule(Operation[None], route="DELETE /v1/schedules/{id}", scope="op
 
 
 class PauseSchedule(
-    Operation[None], route="POST /v1/schedules/{id}/pause", scope="operate", body="ReasonRequest"
+    Operation[None],
+    route="POST /v1/schedules/{id}/pause",
+    scope="operate",
+    body="ReasonRequest",
+    target="id",
 ):
     """Pause a schedule: it starts no runs."""
 
@@ -97,7 +110,11 @@ class PauseSchedule(
 
 
 class ResumeSchedule(
-    Operation[None], route="POST /v1/schedules/{id}/resume", scope="operate", body="ResumeRequest"
+    Operation[None],
+    route="POST /v1/schedules/{id}/resume",
+    scope="operate",
+    body="ResumeRequest",
+    target="id",
 ):
     """Resume a paused schedule from the current time."""
 
@@ -132,6 +149,7 @@ class TriggerSchedule(
     scope="operate",
     response=responses.StartedRuns,
     body="TriggerRequest",
+    target="id",
 ):
     """Start a run of a schedule now. `at` is the time in the run's id; the same time starts only one run."""
 
@@ -155,6 +173,7 @@ class BackfillSchedule(
     scope="operate",
     response=responses.StartedRuns,
     body="BackfillRequest",
+    target="id",
 ):
     """Start the runs that a schedule would have started from `start` to `end`, inclusive; at most 1,000."""
 

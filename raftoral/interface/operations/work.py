@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 from raftoral.interface.operations import arguments, responses
 from raftoral.interface.operations.arguments import Kind, Name, Timeout
-from raftoral.interface.operations.base import Operation
+from raftoral.interface.operations.base import Need, Operation
 from raftoral.interface.worker_views import WorkersView
 
 _ROUTINE: Final = ("nodes", "cluster", "declare", "wait", "exchange", "outbox")
@@ -42,8 +42,8 @@ class Work(
     timeout: Timeout = 0
     caller: Annotated[str, arguments.CREDENTIAL] = ""
 
-    def further_scopes(self) -> str:
-        return "read values act" if self.kind == "outbox" else ""
+    def further_needs(self) -> list[Need]:
+        return [Need("read values act")] if self.kind == "outbox" else []
 
     def is_routine(self) -> bool:
         return self.kind in _ROUTINE

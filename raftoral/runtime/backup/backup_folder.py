@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.runtime.backup.series import BackupSeries, check, files_in, sizes_of, time_of
 from raftoral.storage.disk_space import GIB, MIB
+from raftoral.system.git_ignore import ignore_in_repository
 from raftoral.system.platforms import sync_file, sync_folder
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ class BackupFolder(BackupSeries):
         for each in [*backups][:-1]:
             if self._room() < 2 * last:
                 self._delete_now(each)
+        ignore_in_repository(self.path, "*.backup", "*.partial")
         path = self.path / self._new_name(".partial")
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         self._partial = path, os.fdopen(descriptor, "wb")

@@ -98,6 +98,7 @@ class Player:
         self.archive = Archive(self)
         self.emits = '"emits"' in dumps(story)
         self._crashes = 0
+        self._has_stopped = False
         self._payloads = 0
         self._tasks = []
         self._over = False
@@ -368,13 +369,15 @@ class Player:
             settings["retention"] = timedelta(seconds=self.story["retention"])
             if "id_retention" in self.story:
                 settings["id_retention"] = timedelta(seconds=self.story["id_retention"])
-        if self.story.get("encrypted"):
+        has_keys_later = self.story.get("encrypted") == "later"
+        if self.story.get("encrypted") and (self._has_stopped or not has_keys_later):
             settings |= {"encryption": _key_ring(), "plain_cells": ["tag"]}
         await self.stage.start(registry, **settings)
 
     async def restart(self, *, crash=False, down=0):
         """Stop or crash the node, and start it again after ``down`` seconds."""
         started = self.stage.now()
+        self._has_stopped = True
         self._crashes += crash
         self.services.unreachable = crash
         await self.stage.stop(crash=crash)

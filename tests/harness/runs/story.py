@@ -18,7 +18,7 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
     The options of the schedule ``s``, which starts the workflow of ``r0`` every three seconds, or
     every minute if it has a ``zone``.
 ``retention``, ``id_retention``, ``encrypted``
-    Settings of the node.
+    Settings of the node. If the last is ``"later"``, the node gets its keys at its first restart.
 ``failures_recorded``
     How many failed attempts a history records, in place of the hundreds that no story reaches.
 ``long_after``

@@ -43,7 +43,7 @@ def logged(report):
 
 def check_disk(player):
     """An encrypting node stores no payload in plain text."""
-    is_judged = player.story.get("encrypted") and player.record.tally.judges()
+    is_judged = player.story.get("encrypted") is True and player.record.tally.judges()
     if is_judged and SECRET.encode() in (stored := player.stage.stored()):
         at = stored.index(SECRET.encode())
         player.report("errors/a payload is stored in plain text", stored[max(at - 99, 0) : at + 99])

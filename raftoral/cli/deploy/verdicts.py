@@ -1,0 +1,80 @@
+"""`replay-check --fetch --verdict`: checks a release against the live runs, and lets none of their values out.
+
+A replay needs the values, so no scope can keep them from the process that checks. But that process can run beside the
+cluster, as the chart's job does. The pipeline then gets only its output: the ids of runs, and an exit code.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftoral.cli.deploy import release_check
+from raftoral.cli.deploy.candidates import functions_in
+from raftoral.cli.runs.compatibility import live_histories, replay_by_shape
+from raftoral.cli.shared.options import refuse
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.cli.deploy.candidates import Candidate
+    from raftoral.cli.runs.compatibility import Shape
+    from raftoral.client.clients import Client
+    from raftoral.runtime.definitions.checking.reports import Report
+
+_WITHHELD: Final = "the reason may quote values, and is shown without --verdict"
+
+
+def check_live_runs(
+    http: Client, candidates: Sequence[Candidate]
+) -> tuple[dict[str, list[Shape]], list[Report]]:
+    """Return the results of the fixed versions and of the Python functions, without their reasons."""
+    editable, arriving = functions_in(candidates), [each.definition for each in candidates]
+    fixed = [each for each in candidates if each.definition.name not in editable]
+    for each in fixed:
+        if each.code is None:
+            refuse(
+                f"{each.definition} cannot be checked, because a bundle has no Python code; give its registry"
+            )
+    with _silenced():
+        results = {str(each.definition): _shapes(http, each, fixed) for each in fixed}
+        reports = [release_check.check_cluster(http, each, arriving) for each in editable.values()]
+    for report in reports:
+        report.incompatible = [each._replace(reason=_WITHHELD) for each in report.incompatible]
+    return results, reports
+
+
+def _shapes(http: Client, candidate: Candidate, fixed: Sequence[Candidate]) -> list[Shape]:
+    """Replay the live runs on a version, except those of a newer version that is among the ``fixed`` ones."""
+    name, version = candidate.key
+    newer = {
+        number
+        for other, number in (each.key for each in fixed)
+        if other == name and number > version
+    }
+    samples = (each for each in live_histories(http, name) if each.history.version not in newer)
+    assert candidate.code is not None
+    shapes = replay_by_shape(samples, candidate.code)
+    return [each._replace(divergence=[_WITHHELD]) if each.divergence else each for each in shapes]
+
+
+@contextmanager
+def _silenced() -> Iterator[None]:
+    """Discard what workflow code prints or logs. A handler may have kept a stream, or write to a service."""
+    with ExitStack() as stack:
+        nowhere = stack.enter_context(Path(os.devnull).open("w", errors="replace"))
+        stack.callback(logging.disable, logging.root.manager.disable)
+        logging.disable()
+        for descriptor, stream in (1, sys.stdout), (2, sys.stderr):
+            stream.flush()
+            stack.callback(os.close, saved := os.dup(descriptor))
+            stack.callback(os.dup2, saved, descriptor)
+            stack.callback(stream.flush)
+            os.dup2(nowhere.fileno(), descriptor)
+        stack.enter_context(redirect_stdout(nowhere))
+        stack.enter_context(redirect_stderr(nowhere))
+        yield

@@ -1,0 +1,77 @@
+"""What a token or a certificate may list, and whether that allows a request.
+
+A payment provider's gateway only publishes events. With the scope ``act`` it could also start a payout. So a *grant* is
+a scope, or the name of one operation, or that name with one target, as in ``publish_event:payments``.
+
+An operation without a target takes none. So no list is filtered, and no check races with a reused run id.
+"""
+
+from __future__ import annotations
+
+from difflib import get_close_matches
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import UsageError
+from raftoral.interface.operations import arguments
+from raftoral.interface.operations.base import BY_NAME
+from raftoral.security.tokens import SCOPES
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from raftoral.interface.operations.base import Need
+
+GRANTS_MAX: Final = 200
+
+
+def checked_grants(given: str | Iterable[str]) -> list[str]:
+    """Parse a list of grants, or a string like ``read,decide:refund`` or ``all``. Raises `UsageError`."""
+    names = {each.strip() for each in (given.split(",") if isinstance(given, str) else given)}
+    narrow = sorted(names - {*SCOPES, "all"})
+    if not 0 < len(names) <= GRANTS_MAX:
+        raise UsageError(f"name 1 to {GRANTS_MAX} scopes, such as {', '.join(SCOPES)}, or all")
+    for each in narrow:
+        _check_narrow(each)
+    return [*SCOPES] if "all" in names else [*(each for each in SCOPES if each in names), *narrow]
+
+
+def _check_narrow(grant: str) -> None:
+    name, colon, target = grant.partition(":")
+    if name in BY_NAME and not colon:
+        return
+    if name in BY_NAME and BY_NAME[name].spec.target:
+        try:
+            arguments.name(target)
+        except ValueError as error:
+            raise UsageError(f"the target of the scope {name} {error}") from None
+        if "*" in target or target != target.strip():
+            raise UsageError(
+                f"the target of a scope is one exact name, not {target!r:.60}; `{name}` alone allows every target"
+            )
+    elif name in BY_NAME or name in SCOPES:
+        targeted = ", ".join(each for each, kind in BY_NAME.items() if kind.spec.target)
+        raise UsageError(f"the scope {name} takes no target; these do: {targeted}")
+    else:
+        similar = get_close_matches(name, [*SCOPES, *BY_NAME], 1)
+        raise UsageError(
+            f"name some of the scopes {', '.join(SCOPES)}, or all, or operations such as publish_event:TOPIC; "
+            f"not {grant!r:.60}" + "".join(f". Did you mean {each}?" for each in similar)
+        )
+
+
+def missing_scopes(need: Need, grants: Collection[str]) -> list[str]:
+    """Return the scopes of a need that ``grants`` lack. The operation's name replaces all of them but ``values``."""
+    is_named = bool(need.name) and (need.name in grants or need.grant in grants)
+    lacking = [each for each in need.scopes.split() if each not in grants]
+    return [each for each in lacking if each == "values" or not is_named]
+
+
+def smallest_grants(need: Need, grants: Collection[str]) -> list[str]:
+    """Return the least that ``grants`` must gain for a need."""
+    missing = missing_scopes(need, grants)
+    return [each if each == "values" or not need.name else need.grant for each in missing]
+
+
+def targets_of(name: str, grants: Iterable[str]) -> list[str]:
+    """Return the targets with which ``grants`` name an operation."""
+    return [each.removeprefix(f"{name}:") for each in grants if each.startswith(f"{name}:")]
