@@ -25,6 +25,7 @@ from django.test import override_settings
 import raftoral.django as app
 from raftoral import (
     BlockingNode,
+    Client,
     Compute,
     Flow,
     InvalidInput,
@@ -341,6 +342,16 @@ def test_the_outbox_needs_the_alias_of_the_open_transaction(other_database, monk
     monkeypatch.setattr(project, "outbox_aliases", lambda: ["default"])
     with transaction.atomic("other"), pytest.raises(UsageError, match='using="other"'):
         app.signal_in_transaction("a", "go")
+
+
+def test_a_client_is_refused_inside_a_transaction():
+    """It would start the run even if the block is rolled back."""
+    with (
+        Client(f"http://127.0.0.1:{free_port()}") as client,
+        transaction.atomic(),
+        pytest.raises(UsageError, match="start_in_transaction"),
+    ):
+        client.start("order")
 
 
 def test_a_sync_signal_is_a_row_of_its_transaction(monkeypatch):

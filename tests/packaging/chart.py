@@ -273,6 +273,19 @@ def test_workers_are_clients_without_the_nodes_secrets():
     assert by_name(render(VALUES["least"]))["Deployment", "orders-workers"]["spec"]["replicas"] == 0
 
 
+def test_the_release_check_has_a_token_and_none_of_the_nodes_secrets():
+    """It runs before an upgrade, and only if it has that token."""
+    assert ("Job", "orders-check") not in by_name(render(EVERYTHING))
+    values = {**EVERYTHING, "releaseCheck": {"tokenSecretName": "check"}}
+    job = by_name(render(values))["Job", "orders-check"]
+    assert job["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade"
+    pod = job["spec"]["template"]["spec"]
+    assert {"--verdict", "--node=https://orders-api:7480"} <= {*pod["containers"][0]["args"]}
+    mounted = [each["secret"]["items"] for each in pod["volumes"] if "secret" in each]
+    assert mounted == [[{"key": "ca.crt", "path": "ca.crt"}]]
+    create("v1", "Pod", {"name": "check", "namespace": new_namespace()}, spec=pod)
+
+
 @pytest.mark.parametrize("options", [[], ["--server-side"]])
 def test_the_manifest_applies_over_that_of_the_last_release(options):
     """The result equals a new installation."""

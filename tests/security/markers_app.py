@@ -148,10 +148,10 @@ def compensating() -> Flow[None]:
     """Fail with a compensation that never succeeds."""
 
     def body() -> Flow[None]:
-        yield from Compute("book", produce, "step_result").undo(stuck)
+        yield from Compute("book", produce, "step_result").compensate(stuck, "x")
         raise WorkflowFailed(mark("error_name"), mark("error_message"), {"a": mark("error_field")})
 
-    yield from Saga(body)
+    yield from Saga(body())
 
 
 @durable

@@ -120,7 +120,8 @@ def test_retries_keep_their_keys_and_their_completed_work(first: str, play: Any)
         BROKEN.update(broken)
         await node.start(tree, id="t")
         await node.signal("t", "work")
-        await until(node, "t", lambda view: any(each.kind == "callback" for each in view.standing))
+        await until(node, "t", lambda _: "sibling" in dict(CALLS))
+        await until(node, "t", lambda view: "working" not in str(view.standing))
         await node.signal("t", "fail")
         assert (await node.wait("t", 20)).status == "failed"
 

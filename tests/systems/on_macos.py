@@ -3,6 +3,8 @@
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.systems import imitate
 
 
@@ -10,7 +12,7 @@ def main():
     """Fail on the first thing that does not work."""
     imitate.macos()
 
-    from raftoral import BlockingNode, Client, Registry, cli
+    from raftoral import BlockingNode, Client, Registry, UsageError, cli
     from raftoral.storage.engine import stored_engine
     from raftoral.storage.folder import Folder
     from raftoral.system import platforms
@@ -39,7 +41,9 @@ def main():
         assert "--insecure" in node.node._engine.transport.user_rejection(None)
     with BlockingNode(Registry(workflows=[keep]), insecure=True, **options) as node:
         seed = node.status().nodes[0].address
-        BlockingNode(listen="127.0.0.1:0", join=seed).start().stop()
+        with pytest.raises(UsageError, match="--tls, or --insecure"):
+            BlockingNode(listen="127.0.0.1:0", join=seed).start()
+        BlockingNode(listen="127.0.0.1:0", join=seed, insecure=True).start().stop()
     assert stored_engine("data") == "sqlite"
     assert cli.main(["restore", "backup.rbk", "--data", "restored"]) == 0
 
