@@ -1,5 +1,6 @@
 """Workflows that put a marker into each field that they can fill. ``tag`` tells the markers of one run apart."""
 
+import asyncio
 from typing import Any
 
 from raftoral import (
@@ -50,6 +51,7 @@ async def produce(field: str) -> str:
 async def busy(_argument: str) -> str:
     """Fill what an attempt can fill."""
     current_attempt().heartbeat(mark("heartbeat"))
+    await asyncio.sleep(1.1)  # A heartbeat is stored only while its attempt runs.
     emit(mark("stream_item"))
     await remember(mark("part_name"), produce, "part_value")
     return mark("step_result")

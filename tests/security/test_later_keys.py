@@ -36,6 +36,8 @@ from raftoral.runtime.base.sealing import has_sealed
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.keys import KeyRing, create_ring, rotate_ring
 from raftoral.testing.histories import load
+from tests.harness.runs import player
+from tests.harness.runs.generator import generate
 from tests.security.markers_app import BROKEN, CALLS, TOKENS, hand_out, service, waiting
 from tests.security.traces import until
 
@@ -194,6 +196,17 @@ def test_requests_are_recognized_after_the_run_is_encrypted(play: Any, tmp_path:
         assert load(file, KeyRing(tmp_path / "keys")).events == first.events
 
     play(before, after, after, finally_)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(40))
+def test_a_story_keeps_its_laws_if_keys_arrive_before_its_first_retry(seed: int) -> None:
+    """Or before its first fork, or else early."""
+    story = generate(seed)
+    actions = story.get("actions", [])
+    later = (n for n, each in enumerate(actions) if each["do"] in ("retry", "fork"))
+    actions.insert(next(later, len(actions) // 3), {"do": "restart"})
+    assert player.play({**story, "actions": actions, "encrypted": "later"}).violations == []
 
 
 def test_the_stored_form_of_a_token_completes_nothing(play: Any) -> None:

@@ -24,17 +24,17 @@ HEADERS = """
 
 @pytest.mark.parametrize("trust", ["user", "all"])
 def test_a_forwarded_request_needs_a_token(trust: str, tmp_path: Path) -> None:
-    """On the port and on the folder's socket, unless the node trusts everyone."""
+    """On the folder's socket, and on the port unless that trusts everyone."""
     options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "groups": 1, "trust": trust}
     refused = 401 if trust == "user" else 200
     with BlockingNode(Registry(), data=tmp_path, **options) as node:
         bearer = {"authorization": f"Bearer {node.create_token('read')}"}
         (path,) = (each for each in tmp_path.iterdir() if each.is_socket())
-        for transport in (None, httpx.HTTPTransport(uds=str(path))):
+        for transport, status in ((None, refused), (httpx.HTTPTransport(uds=str(path)), 401)):
             with httpx.Client(base_url=node.url, transport=transport, trust_env=False) as http:
                 assert http.get("/v1/runs").status_code == 200
                 for header in ({name: "x"} for name in HEADERS):
-                    assert http.get("/v1/runs", headers=header).status_code == refused, header
+                    assert http.get("/v1/runs", headers=header).status_code == status, header
                     assert http.get("/v1/runs", headers=header | bearer).status_code == 200
                 assert http.get("/readyz", headers={"via": "x"}).status_code == 200
         url = httpx.URL(node.url)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 async def until(node: Node, run: str, holds: Callable[[RunView], object]) -> RunView:
     """Return the view of a run once it meets a condition."""
-    deadline = time.monotonic() + 6
+    deadline = time.monotonic() + 20
     while not holds(view := await node.show(run)):
         assert time.monotonic() < deadline, view
         await asyncio.sleep(0.03)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 
     from raftoral.codec import Sealed
-    from raftoral.machines.retry.readable_calls import ReadableCalls
+    from raftoral.machines.children.readable_calls import ReadableCalls
     from raftoral.runtime.base.background import TaskRecord
     from raftoral.runtime.execution.replays.guard import Guard
     from raftoral.security.keys import Codec

@@ -28,8 +28,9 @@ from raftoral.errors import (
 )
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import keyspace
+from raftoral.machines.children import readable_calls
 from raftoral.machines.records import park_kinds, runs
-from raftoral.machines.retry import readable_calls, reuse
+from raftoral.machines.retry import reuse
 from raftoral.owner import terminations
 from raftoral.owner.core import RunOwner
 from raftoral.replay import transactional

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import unpack_trusted
 from raftoral.errors import CodecFailed, Unavailable
 from raftoral.machines.asks import asks
-from raftoral.machines.children import earlier_children
+from raftoral.machines.children import earlier_children, readable_calls
 from raftoral.machines.records import runs, stored_tokens
 from raftoral.machines.records.park_kinds import Kind
-from raftoral.machines.retry import outcomes, readable_calls, reuse
+from raftoral.machines.retry import outcomes, reuse
 from raftoral.owner.protocol import Committed
 from raftoral.replay.history import sealed_in
 from raftoral.replay.waits import AskWait, SignalWait, UpdateWait

@@ -33,8 +33,8 @@ from raftoral.system.loggers import OwnLogger
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
 
+    from raftoral.machines.children.readable_calls import ReadableCalls
     from raftoral.machines.records.runs import Run
-    from raftoral.machines.retry.readable_calls import ReadableCalls
     from raftoral.owner.protocol import Committed, Parked
     from raftoral.runtime.base.sealing import Sealer
 
@@ -180,7 +180,7 @@ class Vault:
         """Return the reason of one of the run's cancellations as its history has it."""
         for stored, event in self._plain.items():
             is_cancel = type(stored) is bytes and is_kind(stored, CancelRequested)
-            if is_cancel and decode(event)[0] == plain:
+            if is_cancel and cast("CancelRequested", decode(event)).reason == plain:
                 return cast("CancelRequested", decode(cast("bytes", stored))).reason
         return ""
 
