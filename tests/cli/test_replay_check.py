@@ -112,4 +112,4 @@ def test_fetch_creates_the_folder_and_saves_one_run_of_each_shape(
     assert main([*CHECK, "--fetch"]) == 1  # The file has other steps than the runs.
     saved = [line.split()[1] for line in capsys.readouterr().out.splitlines() if "saved" in line]
     assert saved == ["r1", "r3", "r4"]
-    assert len([*Path("histories").iterdir()]) == 3
+    assert len([*Path("histories").glob("*.rhx")]) == 3

@@ -181,7 +181,7 @@ def test_no_token_is_logged_and_no_stranger_is_parsed(
     token = site.node.create_token("act")
     with caplog.at_level(logging.INFO, "raftoral.audit"), site.http(token) as http:
         assert http.delete(f"/v1/tokens/{token}").status_code == 403
-    assert "/v1/tokens/rft_...'" in caplog.text
+    assert "/v1/tokens/rft_... (needs revoke_token)'" in caplog.text
     for caller, code in (("", "UNAUTHENTICATED"), (token, "INVALID_ARGUMENT")):
         with site.channel() as channel, pytest.raises(grpc.RpcError, match=code):
             call(channel, caller, "Start", name="ping_pong", input_json="1e" + "9" * 30)
