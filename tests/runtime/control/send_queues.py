@@ -84,6 +84,10 @@ class World:
     def serve_plain(self, _method: str, _handler: object) -> None:
         """No groups are added here, so no peer method is called."""
 
+    async def for_parent(self, command: bytes) -> bytes:
+        """Nothing is encrypted here."""
+        return command
+
     def _leader(self, group: GroupId) -> SendQueues:
         leader = SendQueues(self, self, self, self, self, self)
         leader.on_leadership(group, is_leader=True)
