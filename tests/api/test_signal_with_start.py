@@ -107,8 +107,8 @@ def test_the_command_line_refuses_options_without_a_start(capsys):
 
 
 @pytest.mark.long
-def test_a_plain_run_is_encrypted_from_its_first_restart_without_plain_mail(tmp_path):
-    """Until then it gets plain values, since a run never mixes the two."""
+def test_a_plain_run_is_encrypted_from_its_first_restart(tmp_path):
+    """Also if that restart takes over plain mail."""
 
     def is_encrypted(node, generation):
         view = node.history("r", generation=generation)
@@ -127,4 +127,4 @@ def test_a_plain_run_is_encrypted_from_its_first_restart_without_plain_mail(tmp_
         node.wait("r", 60)
         node.signal("r", "text", "2", start=note, input=Parcel("secret"))
         node.wait("r", 60)
-        assert [is_encrypted(node, n) for n in range(3)] == [False, False, True]
+        assert [is_encrypted(node, n) for n in range(3)] == [False, True, True]
