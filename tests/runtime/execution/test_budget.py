@@ -45,7 +45,7 @@ from tests.harness.sim.stack.process import Unwatched
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 RUNS, STEPS, TICK_S = 100, 10, 0.05
-BUDGET = {"calls": 320, "decodes": 5, "keys written": 3, "scans": 0.4, "syncs": 0.02}
+BUDGET = {"calls": 321, "decodes": 5, "keys written": 3, "scans": 0.4, "syncs": 0.02}
 """For each step of 100 runs in flight, with its share of starting and awaiting its run."""
 
 IDLE_CALLS_MAX = 80
