@@ -226,7 +226,7 @@ class ForkBuilder:
         times = [
             getattr(each, "at", None) or getattr(each, "until", None) for *_, each in decisions
         ]
-        arrivals = (each.read_at for run in self._top.tree() for each in run.messages)
+        arrivals = (each.arrives_at for run in self._top.tree() for each in run.messages)
         times += [at for at in arrivals if at > self._shared.clock]
         return [at for at in (*times, self._top.newest.next_alarm()) if at and at != NEVER]
 
