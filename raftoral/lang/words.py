@@ -21,7 +21,10 @@ CONTEXTUAL_EFFECTS: Final = (
 )
 """Matches `send`, `subscribe`, `unsubscribe`, `approval` and `answer` where they start a statement."""
 
-CONTEXTUAL_CLAUSES: Final = r"(?<![\w.])(?:about|(?:id_)?retention|clock|publish)(?=[ \t]+(?!(?:and|else|for|if|in|is|not|or|then)\b)[\w\"])"
+CONTEXTUAL_CLAUSES: Final = (
+    r"(?<![\w.])(?:about|(?:id_)?retention|clock|publish)"
+    r"(?=[ \t]+(?!(?:and|else|for|if|in|is|not|or|then)\b)[\w\"])"
+)
 """Matches `about`, `retention`, `id_retention`, `clock` and `publish` where a value follows them."""
 
 CONTEXTUAL_TESTING: Final = r"\b(mock)([ \t]+)([\w.]+)([ \t]+)(real)\b"

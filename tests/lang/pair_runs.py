@@ -7,11 +7,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import CallbackOver, UsageError
-from raftoral.replay.keys import without_decision
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.render import render_all
 from raftoral.replay.display.describe import describe
 from raftoral.replay.history import CallbackOpened, RunStarted
+from raftoral.replay.keys import without_decision
 from raftoral.testing import Takes, World
 from raftoral.testing.crashing import strip_lost_attempts
 from tests.lang.pairs import bad

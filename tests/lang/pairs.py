@@ -363,7 +363,9 @@ class Pair:
         ]
         if self.effects % 3 == 0:
             text[1] = f"approval {opened}: int about n timeout 2s"
-            python = [f'v["{name}"] = (yield from Approval("{opened}", v["n"], int).timeout("2s")) or 0']
+            python = [
+                f'v["{name}"] = (yield from Approval("{opened}", v["n"], int).timeout("2s")) or 0'
+            ]
         return (text, python), name, "variable"
 
     def undo(self, a: Around) -> tuple[Code, str, str]:

@@ -341,7 +341,9 @@ class Maker:
         return ast.AwaitRun(HERE, self.target(), wait.name, wait.timeout, wait.otherwise)
 
     def callback(self) -> ast.CallbackStmt:
-        return ast.CallbackStmt(HERE, self.name(), self.type(), self.some(self.clause, 0, 2), self.maybe(self.expr))
+        return ast.CallbackStmt(
+            HERE, self.name(), self.type(), self.some(self.clause, 0, 2), self.maybe(self.expr)
+        )
 
     def sleep(self) -> ast.Sleep:
         return ast.Sleep(HERE, self.expr(), bool(self.choose(2)))
@@ -690,7 +692,9 @@ def _send(node: ast.SendSignal) -> str:
 
 def _test(node: ast.TestDef) -> str:
     version = "" if node.version is None else f" version {node.version}"
-    return f'test "{node.title}"{_opt("for", node.workflow)}{version} {{ {_list(node.steps, " ")} }}'
+    return (
+        f'test "{node.title}"{_opt("for", node.workflow)}{version} {{ {_list(node.steps, " ")} }}'
+    )
 
 
 _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
@@ -823,7 +827,9 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ast.CompleteCallback: lambda n: f"callback {_to(n)}{n.name.text} {write(n.answer)}",
     ast.ChildSelector: lambda n: f"{write(n.workflow)}{_args(n.args)}",
     ast.Clock: lambda n: f"clock {write(n.value)}",
-    ast.Publish: lambda n: f"publish {n.topic.text}{_group(n.key)}" + f" with {_args(n.args)}" * bool(n.args),
+    ast.Publish: lambda n: (
+        f"publish {n.topic.text}{_group(n.key)}" + f" with {_args(n.args)}" * bool(n.args)
+    ),
     ast.Happen: lambda n: n.what,
     ast.Resolve: lambda n: f'resolve "{n.path}" {n.word} {write(n.value) if n.value else ""}',
     ast.At: lambda n: f"at {_group(n.when)} {write(n.event)}",

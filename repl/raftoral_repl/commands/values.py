@@ -69,7 +69,9 @@ def evaluate_outcome(
     if not fails:
         return in_scope(session, lambda s: code.evaluate_result(text, s, wait), old)
     if wait.path.endswith(DECISION):
-        raise UsageError("an approval cannot fail; give a refusal as its result, or `advance` to its timeout")
+        raise UsageError(
+            "an approval cannot fail; give a refusal as its result, or `advance` to its timeout"
+        )
     error = in_scope(session, lambda scope: evaluate_error(code, text, scope), old)
     return as_raised(wait, error) if isinstance(wait, ComputeWait) else error
 
