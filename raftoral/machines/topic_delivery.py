@@ -10,7 +10,7 @@ from raftoral.machines.asks import asks
 from raftoral.machines.base import ok_result
 from raftoral.machines.context import check_sealed, kept_packed, unpack_canonical
 from raftoral.machines.records import runs
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import mail, restored_runs
 from raftoral.machines.topics import hubs, subscriptions
 from raftoral.replay import topic_ids
 
@@ -27,12 +27,12 @@ def receive(
     *,
     is_repeated: bool,
 ) -> None:
-    """Give a live hub a new event or a subscriber. See `hubs.add_event` for ``is_repeated``."""
+    """Give a live hub a new event or a subscriber. An event ``is_repeated`` if the cluster is closed."""
     if isinstance(command, commands.AddSubscriber):
         if context.origin is None:
             raise UsageError("a subscription comes from a send queue")
         runs.check_known_id(command.subscriber)
-        hubs.add_subscriber(context, command, token=context.origin[1])
+        hubs.add_subscriber(context, command, context.origin[1], restored_runs.lost_dates(context))
         return
     if not isinstance(command, commands.SignalWithStart) or command.name != topic_ids.EVENT:
         raise mail.hub_error(hub.id)
@@ -47,7 +47,8 @@ def receive(
         for expired in hubs.take_expired_ids(context, hub):
             context.txn.delete(mail.SIGNAL.seen_key(hub.id, expired))
         hubs.note_id(context, hub.id, command.signal_id)
-    if hubs.add_event(context, command, is_repeated=is_repeated).events == 1:
+    lost = restored_runs.lost_dates(context) if is_repeated else None
+    if hubs.add_event(context, command, lost).events == 1:
         asks.wake_hub(context, hub)
 
 

@@ -119,6 +119,7 @@ EVERY: list[Command] = [
     commands.Closed(GroupId(1), NodeId(1), Index(9)),
     commands.SetZone(NodeId(1), "rack-2"),
     commands.UseFormat(2, "0.3", [NodeId(1), NodeId(3)]),
+    commands.SetTokenSecret(b"secret"),
     commands.ForgetNode(NodeId(2)),
     commands.DeployVersion(b"definition"),
     commands.AmendVersion(b"new", "ab"),

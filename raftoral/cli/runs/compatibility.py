@@ -217,7 +217,7 @@ def _changed_unread_signal(http: Client, history: HistoryView, code: Code) -> st
             if any(
                 each.startswith(f"signal {name} (") for each in http.show(history.run_id).unread
             ):
-                return f"its unread signal `{name}` may be set aside, because the new code changes its type"
+                return f"its unread signal `{name}` may be unreadable, because the new code changes its type"
     return ""
 
 

@@ -15,7 +15,6 @@ from raftoral.errors import UsageError
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.context import Refused
-from raftoral.machines.runs import restored_runs
 from raftoral.replay import topic_ids
 from raftoral.values import instant_of
 
@@ -116,17 +115,17 @@ def _event(reader: Reader, hub_id: str, number: int) -> _Event:
 
 
 def add_event(
-    context: CommandContext, command: commands.SignalWithStart, *, is_repeated: bool
+    context: CommandContext, command: commands.SignalWithStart, lost: range | None
 ) -> Hub:
     """Keep an event and post it to all subscribers. Return the new totals.
 
-    It ``is_repeated`` if the cluster is closed after a restore.
+    While the cluster is closed after a restore, ``lost`` has the dates since the backup.
     """
     txn, hub_id, payload = context.txn, command.run_id, command.payload
     hub, delivered_id = find(txn, hub_id), topic_ids.delivered_id(hub_id, command.signal_id)
     event = _Event(context.now, delivered_id, payload, command.written_at, command.is_resent)
-    if is_repeated and not command.written_at and context.supports("bounded_topics"):
-        _check_needs_no_date(context, hub_id)
+    if lost is not None and not command.written_at and context.supports("bounded_topics"):
+        _check_needs_no_date(context, hub_id, lost)
         event = event._replace(is_undated=True)
         txn.put(keyspace.run_prefix(hub_id) + HAS_UNDATED, b"")
     # An outbox that lags brings events from before a subscriber's `since`.
@@ -148,9 +147,8 @@ def add_event(
     return hub
 
 
-def _check_needs_no_date(context: CommandContext, hub_id: str) -> None:
+def _check_needs_no_date(context: CommandContext, hub_id: str, lost: range) -> None:
     """Refuse an undated event if only its first time could tell whether a subscriber gets it."""
-    lost = restored_runs.lost_dates(context)
     for run_id, each in subscribers(context.txn, hub_id):
         if each.since in lost:
             raise UsageError(
@@ -292,8 +290,13 @@ def first_subscribers(reader: Reader, hub_id: str, limit: int) -> list[str]:
     return [run_id for run_id, _ in islice(subscribers(reader, hub_id), limit)]
 
 
-def add_subscriber(context: CommandContext, command: commands.AddSubscriber, token: int) -> None:
-    """Store a subscriber in place of any with its id, and post it the kept events."""
+def add_subscriber(
+    context: CommandContext, command: commands.AddSubscriber, token: int, lost: range
+) -> None:
+    """Store a subscriber in place of any with its id, and post it the kept events.
+
+    ``lost`` has the dates that a restore has lost.
+    """
     txn, hub_id, run_id = context.txn, command.run_id, command.subscriber
     hub = find(txn, hub_id)
     if _subscriber(txn, hub_id, run_id) is None:
@@ -304,7 +307,7 @@ def add_subscriber(context: CommandContext, command: commands.AddSubscriber, tok
     txn.put(_subscriber_key(hub_id, run_id), pack_record(subscriber))
     if hub.events > FEW_EVENTS and context.supports("bounded_topics"):
         _take_turn(context, hub_id)
-    needs_dates = not command.is_renewal and command.since in restored_runs.lost_dates(context)
+    needs_dates = not command.is_renewal and command.since in lost
     for number in range(hub.first, hub.end):
         event = _event(txn, hub_id, number)
         if event.is_undated and needs_dates:

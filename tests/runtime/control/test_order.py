@@ -23,8 +23,9 @@ from raftoral import (
     activity,
     durable,
 )
+from raftoral.codec import pack
 from raftoral.ids import GroupId
-from raftoral.machines import send_queue
+from raftoral.machines import commands, send_queue
 from raftoral.machines.runs import mail
 from raftoral.machines.topics import hubs
 from raftoral.replay import topic_ids
@@ -363,3 +364,18 @@ async def test_subscribers_of_a_full_key_take_turns(monkeypatch):
         await asyncio.sleep(5)
         assert [len((await node.show(f"w{number}")).unread) for number in range(8)] == [20] * 8
         assert max(backlogs) < 80
+
+
+@virtual
+async def test_rwf_parks_at_a_signal_that_it_cannot_read():
+    """One that no node has checked stays in the mailbox."""
+    source = "workflow typed version 1 () { signal ok(n: int)\n await ok }"
+    async with virtual_node(registry()) as node:
+        await node.deploy(source)
+        await started(node, "typed")
+        unchecked = commands.Signal("r", "ok", "s", pack({"n": "one"}), ordered=True)
+        await node.engine.services.routing.propose_for_run("r", unchecked.encode())
+        view = await node.reaches("r", "parked")
+        assert (view.unread, view.set_aside) == (["signal ok (s)"], [])
+        await node.cancel("r")
+        await node.reaches("r", "cancelled")
