@@ -108,7 +108,7 @@ def is_outdated(reader: Reader, run: Run, callback: CallbackWait) -> bool:
         position
         for position, data in events
         if history.is_kind(data, history.CallbackOpened)
-        and history.decode(data)[0] == callback.path
+        and getattr(history.decode(data), "path", "") == callback.path
     )
     return any(_repeated(reader, run, next(openings, run.length)))
 

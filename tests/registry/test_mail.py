@@ -112,7 +112,6 @@ def checked(place: str, payload: object) -> object:
         ("plain signal pause", "1m30s", timedelta(seconds=90)),
         ("plain signal many", (1, None), [1, None]),
         ("computed signal approve-1", ANN, ANN),
-        ("formatted signal other", "whatever", "whatever"),
         ("formatted signal a-1-b", 1, 1),
         ("formatted signal a-1-note", "1", "1"),
         ("formatted signal a-1-note", 1, 1),
@@ -122,8 +121,14 @@ def checked(place: str, payload: object) -> object:
     ],
 )
 def test_what_fits_is_stored_plain(place: str, payload: object, stored: object) -> None:
-    """Where the code computes a name or is handed its steps, any name is accepted."""
+    """Where the code is handed its steps, any name is accepted."""
     assert checked(place, payload) == stored
+
+
+def test_a_name_that_no_computed_one_can_be_is_refused() -> None:
+    """The message lists what the source shows of those names."""
+    with pytest.raises(InvalidInput, match=r"takes no signal other; it takes \*-b, "):
+        checked("formatted signal other", "whatever")
 
 
 @pytest.mark.sampled

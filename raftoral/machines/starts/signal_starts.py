@@ -79,11 +79,8 @@ def send(context: CommandContext, command: _Message) -> Result:
                 f"run {run.id} belongs to workflow {run.name}, not {start.name}; use another id",
             )
         stored = _next_start(txn, run.id)
-        if isinstance(command, commands.SignalWithStart) and not is_hub:
-            command = replace(command, signal_id=mail.known_id(context, run.id, command.signal_id))
+        command = _meet_earlier(context, command, is_hub=is_hub)
         if _is_duplicate(context, run, command):
-            if is_hub and isinstance(command, commands.SignalWithStart):
-                hubs.date_event(context, command)
             return ok_result(
                 *results.SentWithStart("seen", 0 if stored is None else stored.marked_at)
             )
@@ -117,6 +114,16 @@ def send(context: CommandContext, command: _Message) -> Result:
     else:
         mail.deliver_update_with_start(context, run, command, bounded=outcome == "delivered")
     return ok_result(*results.SentWithStart(outcome, marked_at))
+
+
+def _meet_earlier(context: CommandContext, command: _Message, *, is_hub: bool) -> _Message:
+    """Give a signal the id under which its run has had it, and an event's first time to its earlier copy."""
+    if not isinstance(command, commands.SignalWithStart):
+        return command
+    if is_hub:
+        hubs.date_event(context, command)
+        return command
+    return replace(command, signal_id=mail.known_id(context, command.run_id, command.signal_id))
 
 
 def _mark_restored(context: CommandContext, run: Run) -> Run:

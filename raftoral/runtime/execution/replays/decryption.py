@@ -28,11 +28,12 @@ from raftoral.replay.waits import AskWait, CallbackWait, SignalWait, UpdateWait
 from raftoral.runtime.execution.replays.vault import Vault
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from raftoral.codec import Sealed
     from raftoral.ids import RunId
     from raftoral.kv import Reader
+    from raftoral.replay.waits import Wait
     from raftoral.runtime.execution.driver.driver import CachedRun
     from raftoral.runtime.execution.driver.port import Port
     from raftoral.runtime.execution.replays.replayer import Replayer
@@ -87,21 +88,8 @@ class Decryptor:
             if replay.unfed or cached.is_aborted:
                 self._on_decrypted(cached.id)
                 return False
-        sealed: list[bytes | Sealed] = []
-        for wait in () if core.replay is None else core.replay.waits.values():
-            if isinstance(wait, (SignalWait, UpdateWait)):
-                oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
-                mail = oldest(reader, cached.id, wait.effect.name)
-                if mail and (payload := sealed_in(mail[1])):
-                    sealed.append(payload)
-            elif type(wait) is CallbackWait:
-                if result := callback_results.event_of(reader, cached.id, wait.path):
-                    sealed.append(result)
-            elif type(wait) is AskWait:
-                ask = asks.find(reader, cached.id, wait.path)
-                if ask and ask.value and (payload := sealed_in(unpack_trusted(ask.value))):
-                    sealed.append(payload)
-        return vault.ensure_decrypted(sealed)
+        waits = () if core.replay is None else core.replay.waits.values()
+        return vault.ensure_decrypted(_sealed_for(reader, cached.id, waits))
 
     def _feed_backlog(self, cached: CachedRun, vault: Vault) -> bool:
         """Feed a run its backlog. Return False if the backlog is not fully decrypted yet."""
@@ -121,6 +109,25 @@ class Decryptor:
                 core.step(item)
         vault.release(fed)
         return True
+
+
+def _sealed_for(reader: Reader, run_id: RunId, waits: Iterable[Wait]) -> list[bytes | Sealed]:
+    """Return the messages, results and replies that a run's waits may read next."""
+    sealed: list[bytes | Sealed] = []
+    for wait in waits:
+        if isinstance(wait, (SignalWait, UpdateWait)):
+            oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
+            mail = oldest(reader, run_id, wait.effect.name)
+            if mail and (payload := sealed_in(mail[1])):
+                sealed.append(payload)
+        elif type(wait) is CallbackWait:
+            if result := callback_results.event_of(reader, run_id, wait.path):
+                sealed.append(result)
+        elif type(wait) is AskWait:
+            ask = asks.find(reader, run_id, wait.path)
+            if ask and ask.value and (payload := sealed_in(unpack_trusted(ask.value))):
+                sealed.append(payload)
+    return sealed
 
 
 def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
