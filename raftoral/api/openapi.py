@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.convert import json_schema
 from raftoral.interface.operations import responses
 from raftoral.replay import topic_ids
+from raftoral.replay.effects.definitions import ALERTS_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -94,7 +95,7 @@ def _name_schema(workflow: Schemas) -> dict[str, Any]:
 def _body_variants(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
     """Map each body type to its variants: (name, field schemas) for each workflow, signal, update or topic."""
     topics = [w for w in workflows if w.name.startswith(topic_ids.PREFIX)]
-    workflows = [w for w in workflows if not w.name.startswith(topic_ids.PREFIX)]
+    workflows = [w for w in workflows if not w.name.startswith((topic_ids.PREFIX, ALERTS_PREFIX))]
     starts = [(w.name, _name_schema(w) | {"input": w.input}) for w in workflows]
     # The result is null until the run completes, and without the scope `values`.
     results = [

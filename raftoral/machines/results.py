@@ -106,7 +106,7 @@ class ScheduleStored(NamedTuple):
     """The result of storing a schedule."""
 
     outcome: str
-    """``stored``, or ``known`` if nothing has changed."""
+    """``stored``; ``known`` if it had these settings; ``kept`` if it keeps others, which have precedence."""
     revision: int
 
 

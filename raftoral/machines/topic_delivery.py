@@ -11,7 +11,7 @@ from raftoral.machines.base import ok_result
 from raftoral.machines.context import check_sealed, kept_packed, unpack_canonical
 from raftoral.machines.records import runs
 from raftoral.machines.runs import mail
-from raftoral.machines.topics import hubs, subscriptions
+from raftoral.machines.topics import hubs, receipts, subscriptions
 from raftoral.replay import topic_ids
 
 if TYPE_CHECKING:
@@ -63,3 +63,11 @@ def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Re
         return ok_result("seen")
     mail.deliver_event(context, run, command)
     return ok_result("delivered")
+
+
+def on_event_read(context: CommandContext, command: commands.EventRead) -> Result:
+    """Take a subscriber's receipt for an event, unless its hub is gone."""
+    txn, hub_id = context.txn, command.run_id
+    if topic_ids.is_delivered_id(command.event_id) and runs.find(txn, hub_id) is not None:
+        receipts.on_read(txn, hub_id, command.event_id, is_early=not hubs.find(txn, hub_id).keep)
+    return ok_result("told")

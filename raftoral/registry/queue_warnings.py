@@ -16,7 +16,7 @@ Queued: TypeAlias = Literal["start", "step", "child"]
 _WHERE_KEYS_GO = {
     "start": "pass `key` with the queue",
     "child": "write `.queue(..., key=...)`",
-    "step": "write `.queue(..., key=...)`; for a task, move `queue=` from the decorator to `start_run`, beside `key=`",
+    "step": 'write `.queue(..., key=...)`, or name the argument in `@activity(..., key="customer")`',
 }
 
 
@@ -53,7 +53,15 @@ def in_queue(
         return
     known = [each for each in (stated, registered and registered.limits, current) if each]
     has_per_key = any(each.per_key != NO_LIMIT for each in known)
+    has_key_rate = any(each.has_key_rate for each in known)
     if has_per_key and not has_key:
         yield f"`per_key` of queue {name} does not limit a {what} without a key; {_WHERE_KEYS_GO[what]}"
-    elif has_key and known and not (has_per_key or any(each.fair for each in known)):
-        yield f"the key of a {what} has no effect in queue {name}; give the queue `per_key` or `fair`"
+    elif has_key_rate and not has_key:
+        yield f"each {what} without a key shares one `rate_per_key` of queue {name}; {_WHERE_KEYS_GO[what]}"
+    elif (
+        has_key and known and not (has_per_key or has_key_rate or any(each.fair for each in known))
+    ):
+        advice = "give the queue `per_key`, `rate_per_key` or `fair`"
+        if any(each.rate != NO_LIMIT for each in known):
+            advice = "its `rate` covers all keys together. For a rate of each key, give it `rate_per_key`"
+        yield f"the key of a {what} has no effect in queue {name}; {advice}"

@@ -22,6 +22,8 @@ SUBSCRIBE, UNSUBSCRIBE = "subscribe", "unsubscribe"
 """The names of a subscriber's steps on a hub."""
 EXPIRE: Final = "expire"
 """The name of a hub's own step. Its target is `PREFIX`, and ``keep`` follows the name, in milliseconds."""
+MUST_READ: Final = " must_read"
+"""Follows ``keep`` in that name, if the topic has this option."""
 
 DELIVERED: Final = "topic:"
 """The start of an event's id in the mailbox of a subscriber."""
@@ -129,7 +131,7 @@ def origin_of(hub: str) -> str:
 
 def keep_in(step: str) -> int:
     """Return the ``keep`` in the name of a hub's own step; 0 for any other name."""
-    found = re.fullmatch(f"{EXPIRE} ([0-9]{{1,17}})", step)
+    found = re.fullmatch(f"{EXPIRE} ([0-9]{{1,17}})(?:{MUST_READ})?", step)
     return int(found[1]) if found else 0
 
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.ids import NO_NODE, RunId
+from raftoral.ids import NO_NODE, Millis, RunId
 from raftoral.machines.children import children
-from raftoral.machines.commands import AskPermits, PutQueue, TendQueues
-from raftoral.machines.queues import queues
-from raftoral.machines.queues.queue_declarations import CALLER
+from raftoral.machines.commands import AskPermits, TendQueues
+from raftoral.machines.declarations import CALLER
+from raftoral.machines.queues import key_rates, queues
 from raftoral.machines.records import runs
 from raftoral.registry import queue_warnings
 from raftoral.replay.effects.queues import Limits
@@ -19,7 +19,6 @@ from raftoral.replay.effects.queues import Limits
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from raftoral.ids import Millis
     from raftoral.kv import Reader
     from raftoral.machines.command_codec import Command
     from raftoral.machines.commands import StartRun
@@ -66,6 +65,7 @@ class WorldQueues:
         self._granted: deque[int] = deque()
         self._admitted: dict[int, QueuedAttempt] = {}
         self._releases: list[int] = []
+        self._delays: list[tuple[Place, int]] = []
 
     @property
     def is_used(self) -> bool:
@@ -93,8 +93,7 @@ class WorldQueues:
             return
         self._declared.add((name, limits, source))
         defers = run is not None and run.version != self._newest(run.name)
-        command = PutQueue(name, *limits[:4], declared=True, fair=limits.fair)
-        self._propose(replace(command, source=source, defers=defers))
+        self._propose(queues.command_for(name, limits, declared=True, source=source, defers=defers))
 
     # -------------------------------------------------------------- whole runs
     def run_in_queue(self, start: StartRun, place: Place) -> StartRun:
@@ -139,6 +138,12 @@ class WorldQueues:
         self._waiting_steps.add(id(queued.wait))
         self._unsent.append(number)
 
+    def waiting_runs(self) -> set[RunId]:
+        """Return the runs that wait in a queue, or whose attempts do."""
+        names = [each.name for each in queues.waiting_queues(self._reader)]
+        whole = {run_id for name in names for run_id in queues.waiting_runs(self._reader, name)}
+        return whole | {each.run_id for each in self._waiting.values()}
+
     def is_waiting(self, wait: ComputeWait) -> bool:
         """Return whether the attempt of a step has yet to be admitted."""
         return id(wait) in self._waiting_steps
@@ -150,6 +155,10 @@ class WorldQueues:
                 del self._waiting[number]
                 self._waiting_steps.discard(id(each.wait))
                 self._releases.append(number)
+
+    def delay_key(self, place: Place, delay: int) -> None:
+        """Report that the service of a failed attempt has asked for a delay."""
+        self._delays.append((place, delay))
 
     def on_granted(self, number: int) -> None:
         """Handle the state machine's notification that an attempt has its permit."""
@@ -163,12 +172,13 @@ class WorldQueues:
                 self._releases.append(number)
         asks, self._unsent = [each for each in self._unsent if each in self._waiting], []
         releases, self._releases = self._releases, []
-        if not (asks or releases):
+        delays, self._delays = self._delays, []
+        if not (asks or releases or delays):
             if is_due := bool(self._declared) and queues.may_grant(self._reader, now):
                 self._propose(TendQueues([], []))
             return is_due
         places = [self._waiting[each].place for each in asks]
-        for ask, (queue, _, _, declared) in zip(asks, places, strict=True):
+        for ask, (queue, _, _, declared, _) in zip(asks, places, strict=True):
             limits = None if declared is None else declared.limits
             self._declare(queue, limits, self._waiting[ask].run_id)
         renewal = AskPermits(
@@ -181,6 +191,9 @@ class WorldQueues:
             [each.key for each in places],
             [each.priority for each in places],
             [now] * len(asks),
+            delayed_queues=[place.queue for place, _ in delays],
+            delayed_keys=[place.key for place, _ in delays],
+            delays=[delay for _, delay in delays],
         )
         self._propose(renewal)
         return True
@@ -196,6 +209,8 @@ class WorldQueues:
 
     def wake_times(self, now: Millis) -> list[Millis]:
         """Return the future timestamps at which a rate allows a waiting attempt or run to start."""
-        known = queues.queues(self._reader) if self._declared else ()
-        times = (queues.rate_allows_at(self._reader, each) for each in known if each.waiting)
+        waiting = queues.waiting_queues(self._reader) if self._declared else []
+        times = [queues.rate_allows_at(self._reader, each) for each in waiting]
+        if any(each.limits and each.limits.has_key_rate for each in waiting):
+            times.append(Millis(key_rates.next_due(self._reader)))
         return [at for at in times if at > now]

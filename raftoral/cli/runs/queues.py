@@ -44,7 +44,7 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
         render.json(views)
         return
     render.table(
-        ("queue", "running", "waiting", "concurrency", "rate", "per key", "fair"),
+        ("queue", "running", "waiting", "concurrency", "rate", "per key", "rate per key", "fair"),
         [
             (
                 view.name,
@@ -53,8 +53,9 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
                 _format_limit(view.concurrency)
                 if view.declared
                 else "not declared: nothing starts",
-                "" if view.rate is None else f"{view.rate} in {_format_period(view.per_ms)}",
+                _format_rate(view.rate, view.per_ms),
                 _format_limit(view.per_key),
+                _format_rate(view.rate_per_key, view.per_ms),
                 "yes" if view.fair else "",
             )
             for view in views
@@ -90,6 +91,14 @@ def set_(
             help="The maximum number of concurrent calls per key, or none.",
         ),
     ] = "",
+    rate_per_key: Annotated[
+        str,
+        typer.Option(
+            "--rate-per-key",
+            metavar="N",
+            help="The maximum number of calls of each key that start per period, or none.",
+        ),
+    ] = "",
     fair: Annotated[
         bool | None,
         typer.Option(
@@ -112,6 +121,7 @@ def set_(
             ("--concurrency", "concurrency", concurrency),
             ("--rate", "rate", rate),
             ("--per-key", "per_key", per_key),
+            ("--rate-per-key", "rate_per_key", rate_per_key),
         )
         if text
     }
@@ -120,7 +130,9 @@ def set_(
     if fair is not None:
         changes["fair"] = fair
     if not changes:
-        refuse("give a limit to change: --concurrency, --rate, --per, --per-key or --fair")
+        refuse(
+            "give a limit to change: --concurrency, --rate, --per, --per-key, --rate-per-key or --fair"
+        )
     with client(node) as http:
         names = [view.name for view in http.queues()]
         http.set_queue(name, **changes, request=request)
@@ -142,7 +154,7 @@ def _format_limit(number: int | None) -> str:
     return "" if number is None else str(number)
 
 
-def _format_period(millis: int) -> str:
+def _format_rate(rate: int | None, millis: int) -> str:
     from raftoral.values import format_span, span_of
 
-    return format_span(span_of(millis))
+    return "" if rate is None else f"{rate} in {format_span(span_of(millis))}"

@@ -132,7 +132,13 @@ def _cause_tables(report: AttentionView, limit: int, now: int) -> Iterator[Table
     rows: dict[bool, list[tuple[str, ...]]] = {False: [], True: []}
     for c in report.causes[:limit]:
         age = duration_text(now - c.since)
-        row = f"{c.runs:,}", f"{c.workflow} v{c.version}", c.examples[0], age, cause_line(c)
+        row = (
+            f"{c.runs:,}",
+            f"{c.workflow} v{c.version}" if c.version else c.workflow,
+            c.examples[0],
+            age,
+            cause_line(c),
+        )
         rows[c.kind == "waits"].append(row)
     columns = "runs", "workflow", "first", "since", "cause"
     yield headline(report), columns, rows[False]

@@ -176,6 +176,8 @@ class Call:
     """The checks of the caller's values. This is no field: a server sets it, with `replace`."""
     is_command = False
     """Whether an operator sends this, by a command or the console. This is no field either."""
+    is_whole = False
+    """Whether a client of release 2.0 sends this, which omits the defaults that it states. This is no field."""
     is_large = False
     """Whether an argument is a large value. This is no field."""
     packed_payload = b""
@@ -318,6 +320,48 @@ class Operation(Call, Generic[R]):
         elif type(response).__module__ == responses.__name__:
             response = getattr(response, fields(response)[0].name)
         return cast("R", response)
+
+
+class Put(Operation[R]):
+    """An operation that tells the ``SETTINGS`` that its caller omits from those that it returns to their defaults.
+
+    Its field ``unset`` lists the latter. In JSON they may also have their default values, or null, which gRPC lacks.
+    """
+
+    SETTINGS = cast("tuple[str, ...]", ())
+
+    @property
+    def omitted(self) -> list[str]:
+        """The settings that the caller has not named."""
+        values = vars(self)
+        return [
+            each.name
+            for each in ([] if self.is_whole else self.spec.fields)
+            if each.name in self.SETTINGS
+            and values[each.name] == each.default
+            and each.name not in (values["unset"] or ())
+        ]
+
+    def to_request(self) -> Request:
+        """Convert to a request that has the named defaults as values, since a node of 2.0 knows no ``unset``."""
+        request = super().to_request()
+        unset = request.body.pop("unset", ())
+        for each in self.spec.fields:
+            if each.name in unset:
+                request.body.setdefault(each.wire, each.default)
+        return request
+
+    @classmethod
+    def from_request(cls, request: Request) -> Self:
+        """Build the operation from a request, each of whose fields is named."""
+        op = super().from_request(request)
+        named = {*(vars(op)["unset"] or ()), *request.body}
+        return op.replace(unset=[each for each in cls.SETTINGS if each in named])
+
+
+def lacks_field(error: InvalidInput, name: str) -> bool:
+    """Return whether a node of release 2.0 has refused a request for its field ``name``."""
+    return str(error).startswith(f"unknown field {name!r}")
 
 
 class Stream(Call, Generic[R]):

@@ -11,7 +11,7 @@ from typing import Annotated, Any, get_args
 
 from raftoral.interface.operations import arguments, responses
 from raftoral.interface.operations.arguments import Duration, Kind, Name, NewId, RequestId, RunId
-from raftoral.interface.operations.base import Operation, Stream
+from raftoral.interface.operations.base import Operation, Put, Request, Stream
 from raftoral.interface.views import (
     AdvanceView,
     ClockView,
@@ -145,12 +145,17 @@ class UndeliveredTasks(
     """Count the tasks of Django that are still in the outbox which this node delivers. They have no run yet."""
 
 
-class PutQueue(Operation[None], route="PUT /v1/queues/{queue}", scope="operate"):
-    """Set the limits of a queue, immediately and on all nodes.
+_LIMITS = ("concurrency", "rate", "per", "per_key", "fair", "rate_per_key")
 
-    null means no limit. `per` is the period of the rate, such as `1m`. With `fair`, the keys take turns. Requests
-    with the same `request` id take effect only once.
+
+class PutQueue(Put[None], route="PUT /v1/queues/{queue}", scope="operate"):
+    """Change the limits of a queue, immediately and on all nodes. Those that the request omits stay.
+
+    null removes a limit, and so does its name in `unset`. `per` is the period of `rate` and `rate_per_key`, such as
+    `1m`. With `fair`, the keys take turns. Requests with the same `request` id take effect only once.
     """
+
+    SETTINGS = _LIMITS
 
     queue: NewId
     concurrency: int | None = None
@@ -159,6 +164,15 @@ class PutQueue(Operation[None], route="PUT /v1/queues/{queue}", scope="operate")
     per_key: int | None = None
     request: RequestId = None
     fair: bool = False
+    rate_per_key: int | None = None
+    unset: Annotated[list[str] | None, arguments.list_of(arguments.one_of(*_LIMITS))] = None
+
+    def to_request(self) -> Request:
+        """Convert to a request. A node of 2.0 refuses ``unset``, instead of removing the limits that are omitted."""
+        request = super().to_request()
+        if {*self.omitted} - {"rate_per_key"}:
+            request.body["unset"] = []
+        return request
 
 
 class FinishUpgrade(Operation[None], route="POST /v1/upgrade/finish", scope="admin"):

@@ -5,9 +5,10 @@ fields. Its docstring is the call's description in OpenAPI. A client calls ``mak
 the values that a resent request must repeat.
 """
 
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from itertools import count
-from typing import Annotated, Final, Self, get_args
+from typing import Annotated, Any, Final, Self, get_args
 
 from raftoral.errors import Forbidden, UnknownSchedule
 from raftoral.interface.operations import responses
@@ -21,22 +22,36 @@ from raftoral.interface.operations.arguments import (
     RequestId,
     Time,
     Wire,
+    arguments_of,
+    list_of,
     one_of,
 )
-from raftoral.interface.operations.base import Operation, Perform
+from raftoral.interface.operations.base import Operation, Perform, Put
 from raftoral.interface.operations.runs import Parameters, Reason
 from raftoral.interface.operations.start_times import TimeLimit
 from raftoral.interface.views import Overlap, ScheduleView
+from raftoral.registry.positions import caller_parameters
+from raftoral.replay.effects import Workflow
+from raftoral.replay.effects.tasks import check_workflow, name_and_version
 from raftoral.values import instant_of, millis_since_epoch
 
+_SETTINGS: Final = (
+    "input", "version", "zone", "overlap", "start", "end", "catch_up", "labels", "cancel_after"
+)  # fmt: skip
 
-class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope="operate"):
-    """Create or replace a schedule.
+
+class PutSchedule(Put[ScheduleView], route="PUT /v1/schedules/{id}", scope="operate"):
+    """Create or change a schedule.
 
     Times and durations are strings; see `raftoral.Node.put_schedule`. `catch_up` is `7d` by default. Without a
     `version` each run takes the one on which new runs start. Each run gets the `labels` and the time limit
     `cancel_after`.
+
+    The request is refused if it omits a setting that is not at its default; state it, or list it in `unset`. With
+    `edit`, omitted settings stay, and the change lasts until the application declares other settings than before.
     """
+
+    SETTINGS = _SETTINGS
 
     id: NewId
     workflow: Annotated[Name, Wire("name")]
@@ -51,6 +66,27 @@ class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope
     labels: Labels = {}
     cancel_after: TimeLimit | None = None
     parameters: Parameters = ""
+    edit: bool = False
+    unset: Annotated[list[str] | None, list_of(one_of(*_SETTINGS))] = None
+
+    @classmethod
+    def of(
+        cls,
+        id: str,
+        workflow: str | Workflow[Any, Any],
+        when: str,
+        named: Mapping[str, Any],
+        *,
+        edit: bool = False,
+    ) -> Self:
+        """Return the operation for the arguments of `raftoral.Node.put_schedule`. ``named`` has the optional ones."""
+        check_workflow(workflow)
+        settings, given = {**named}, named.get("input")
+        name, settings["version"] = name_and_version(workflow, named.get("version"))
+        settings["input"] = arguments_of(given)
+        if isinstance(workflow, Workflow):
+            settings["parameters"] = caller_parameters(workflow, given)
+        return cls(id, name, when, **settings, edit=edit, unset=[*named])
 
 
 class ShowSchedule(Operation[ScheduleView], route="GET /v1/schedules/{id}", scope="read"):

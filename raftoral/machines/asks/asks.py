@@ -124,6 +124,7 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
     txn, step = context.txn, subscriptions.step_name(event)
     unsent = OpenAsk(event.verb, event.target, event.id, 0)
     if event.target == topic_ids.PREFIX and (keep := topic_ids.keep_in(event.name)):
+        hubs.set_must_read(txn, run.id, must_read=event.name.endswith(topic_ids.MUST_READ))
         hubs.drop_expired(context, run.id, keep)
         _put(txn, run, event.path, unsent)
         _reply_to_hub(context, run, event.path, unsent)

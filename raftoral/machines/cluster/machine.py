@@ -22,6 +22,7 @@ from raftoral.machines.cluster import (
     offers,
     outbox_claims,
     reopening,
+    schedule_votes,
     tokens,
     worker_outboxes,
 )
@@ -132,6 +133,11 @@ class Management:
                 case commands.SetOffers() as offered:
                     if management.node(txn, offered.node) is not None:
                         offers.set_for_node(txn, offered)
+                        schedule_votes.decide(txn)
+                    return ok_result(), (TopologyChanged(),)
+                case commands.DeclareSchedules() as declared:
+                    if management.node(txn, declared.node) is not None:
+                        schedule_votes.record(txn, declared)
                     return ok_result(), (TopologyChanged(),)
                 case commands.AddOffers() as added:
                     offers.add_for_workers(txn, added)

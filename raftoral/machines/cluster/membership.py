@@ -27,6 +27,7 @@ from raftoral.machines.cluster import (
     dev_clock,
     management,
     offers,
+    schedule_votes,
 )
 from raftoral.machines.cluster.management import (
     NAME_LENGTH_MAX,
@@ -380,4 +381,5 @@ def forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Eve
         _forget_member(txn, group, node_id)
     accepted.forget_node(txn, node_id)
     offers.forget_node(txn, node_id)
+    schedule_votes.forget_node(txn, node_id)
     return ok_result(), (TopologyChanged(), NodeForgotten(node_id))

@@ -35,6 +35,16 @@ def of_nodes(reader: Reader) -> dict[NodeId, NodeOffers]:
     return found
 
 
+def workflows_of_nodes(reader: Reader) -> dict[NodeId, list[str] | None]:
+    """Return the Python workflows of each node that has recorded its offers; None if it has no application."""
+    found: dict[NodeId, list[str] | None] = {}
+    for key, data in reader.scan(_NODES):
+        offers, workflows = unpack_record(data)
+        node = NodeId(int.from_bytes(key[len(_NODES) :], "big"))
+        found[node] = workflows if offers or workflows else None
+    return found
+
+
 def of_workers(reader: Reader) -> list[Offer]:
     """Return the workers' offers, by activity and then newest first."""
     return [

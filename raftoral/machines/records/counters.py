@@ -33,7 +33,10 @@ _CAUSE_OF_RUN: Final = keyspace.count_key("run/")
 _OF_HOLD: Final = b"\0"
 """Follows the id in the key of a run's second cause: a step that needs a verdict."""
 
-OVERDUE, DELAYED = "overdue", "delayed"
+_OF_UNREAD: Final = b"\1"
+"""Likewise for a hub that has lost an unread event; see `raftoral.machines.topics.receipts`."""
+
+OVERDUE, DELAYED, UNREAD = "overdue", "delayed", "unread"
 
 EVENTS_SEARCHED: Final = 200
 """How many events before the end of a history are searched for the failed step."""
@@ -65,13 +68,13 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
         if delta > 0:
             _add_cause(txn, run, _cause_of_status(txn, run))
         else:
-            _remove_cause(txn, run)
+            _remove_cause(txn, run.id)
     if run.first_hold and run.first_hold[0] != CHECKED:
         kind, step, error = run.first_hold
         if delta > 0:
             _add_cause(txn, run, Cause(kind, run.name, run.version, step, error), _OF_HOLD)
         else:
-            _remove_cause(txn, run, _OF_HOLD)
+            _remove_cause(txn, run.id, _OF_HOLD)
 
 
 def _cause_of_status(reader: Reader, run: Run) -> Cause:
@@ -96,17 +99,29 @@ def _add_cause(txn: Transaction, run: Run, why: Cause, suffix: bytes = b"") -> N
     txn.put(_CAUSES + cause, keyspace.u64(keyspace.number_of(txn.get(_CAUSES + cause)) + 1))
 
 
-def _remove_cause(txn: Transaction, run: Run, suffix: bytes = b"") -> None:
+def _remove_cause(txn: Transaction, run_id: str, suffix: bytes = b"") -> None:
     """Undo `_add_cause`, using the cause that it stored for the run."""
-    entry = txn.get(_CAUSE_OF_RUN + run.id.encode() + suffix)
+    entry = txn.get(_CAUSE_OF_RUN + run_id.encode() + suffix)
     assert entry is not None, "a counted run has no stored cause"
-    txn.delete(_CAUSE_OF_RUN + run.id.encode() + suffix)
-    txn.delete(_RUNS_OF_CAUSE + entry + run.id.encode())
+    txn.delete(_CAUSE_OF_RUN + run_id.encode() + suffix)
+    txn.delete(_RUNS_OF_CAUSE + entry + run_id.encode())
     key = _CAUSES + entry[:-8]
     if remaining := keyspace.number_of(txn.get(key)) - 1:
         txn.put(key, keyspace.u64(remaining))
     else:
         txn.delete(key)
+
+
+def add_unread(txn: Transaction, hub: Run) -> None:
+    """Count a hub as having lost an unread event, unless it is counted."""
+    if txn.get(_CAUSE_OF_RUN + hub.id.encode() + _OF_UNREAD) is None:
+        _add_cause(txn, hub, Cause(UNREAD, hub.name, hub.version, "", ""), _OF_UNREAD)
+
+
+def remove_unread(txn: Transaction, hub_id: str) -> None:
+    """Undo `add_unread`, if that was called."""
+    if txn.get(_CAUSE_OF_RUN + hub_id.encode() + _OF_UNREAD) is not None:
+        _remove_cause(txn, hub_id, _OF_UNREAD)
 
 
 def find_failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:

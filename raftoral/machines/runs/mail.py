@@ -33,9 +33,11 @@ from raftoral.codec import (
     unpack_unless_long,
 )
 from raftoral.errors import UsageError
-from raftoral.machines import keyspace, results
+from raftoral.ids import RunId
+from raftoral.machines import keyspace, results, send_queue
 from raftoral.machines.asks import waiters
 from raftoral.machines.base import ok_result, refusal_message, refused_result
+from raftoral.machines.commands import EventRead
 from raftoral.machines.context import (
     Refused,
     check_sealed,
@@ -54,7 +56,7 @@ from raftoral.values.limits import VALUE_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftoral.ids import Millis, RunId
+    from raftoral.ids import Millis
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
@@ -100,6 +102,8 @@ class _MessageRecord(NamedTuple):
     """Why an accepted update gets no response."""
     sent_at: int = 0
     """See `commands.Signal`."""
+    receipt_to: str = ""
+    """The hub that wants to know when the run has received this event."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,6 +237,8 @@ def deliver_event(context: CommandContext, run: Run, command: commands.DeliverEv
     """Add a topic's event to a mailbox, beyond its limit, and also after the run's end: a retry receives it."""
     name, event_id, payload = topic_ids.topic_of(command.hub), command.event_id, command.payload
     seen = _MessageRecord(name, 0, log_index=context.index, sent_at=command.sent_at)
+    if command.wants_receipt:
+        seen = seen._replace(receipt_to=command.hub)
     if run.generation:  # See `set_aside_events`.
         context.txn.delete(_aside_prefix(run.id) + event_id.encode())
     _deliver(context, run, SIGNAL, seen, event_id, payload, bounded=False, needs_live=False)
@@ -425,7 +431,10 @@ def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: i
 # ------------------------------------------------------------------ receiving
 def receive_signal(context: CommandContext, run: Run, event: SignalReceived) -> None:
     """Remove a received signal from its mailbox; refuse unless it is the oldest."""
-    _remove_oldest(context.txn, run.id, SIGNAL, event.signal_id, event.value)
+    seen = _remove_oldest(context.txn, run.id, SIGNAL, event.signal_id, event.value)
+    if seen.receipt_to:
+        receipt = EventRead(RunId(seen.receipt_to), event.signal_id)
+        send_queue.post(context, send_queue.Say(seen.receipt_to, receipt.encode()))
 
 
 def receive_update(

@@ -14,6 +14,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.context import Refused
+from raftoral.machines.topics import receipts
 from raftoral.replay import topic_ids
 from raftoral.values import instant_of
 
@@ -109,6 +110,8 @@ def add_event(context: CommandContext, command: commands.SignalWithStart) -> Hub
         send_queue.check_capacity(txn)
         _forward(context, hub_id, event, receivers)
     txn.put(_event_key(hub_id, hub.end), pack_record(event))
+    if receipts.must_read(txn, hub_id):
+        receipts.mark(txn, hub_id, delivered_id)
     hub = hub._replace(end=hub.end + 1, size=hub.size + len(payload))
     while hub.events > 1 and (hub.events > KEPT_EVENTS_MAX or hub.size > KEPT_BYTES_MAX):
         oldest = _event(txn, hub_id, hub.first)
@@ -122,9 +125,12 @@ def _forward(
 ) -> None:
     shared = send_queue.share_payload(context.txn, event.payload, len(receivers))
     sent_at = event.written_at if event.is_resent else 0
+    wants_receipt = context.supports("alerts") and (
+        receipts.must_read(context.txn, hub_id) or not find(context.txn, hub_id).keep
+    )
     for run_id, each in receivers:
         command = commands.DeliverEvent(
-            run_id, RunId(hub_id), each.token, event.delivered_id, sent_at=sent_at
+            run_id, RunId(hub_id), each.token, event.delivered_id, b"", sent_at, wants_receipt
         )
         message = send_queue.Forward(
             run_id, command.encode(), "", shared, len(event.payload), each.encrypted
@@ -135,7 +141,20 @@ def _forward(
 
 def _drop_oldest(txn: Transaction, hub_id: str, hub: Hub, oldest: _Event) -> Hub:
     txn.delete(_event_key(hub_id, hub.first))
+    receipts.on_dropped(txn, hub_id, oldest.delivered_id)
     return hub._replace(first=hub.first + 1, size=hub.size - len(oldest.payload))
+
+
+def set_must_read(txn: Transaction, hub_id: str, *, must_read: bool) -> None:
+    """Take the topic's ``must_read`` from a step of the hub's code, before `drop_expired` takes its ``keep``."""
+    if must_read == receipts.must_read(txn, hub_id):
+        return
+    if not must_read:
+        receipts.stop(txn, hub_id)
+        return
+    hub = find(txn, hub_id)
+    asked = () if hub.keep else range(hub.first, hub.end)
+    receipts.start(txn, hub_id, [_event(txn, hub_id, each).delivered_id for each in asked])
 
 
 def drop_expired(context: CommandContext, hub_id: str, keep: int) -> None:

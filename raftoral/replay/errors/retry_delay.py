@@ -5,9 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftoral.values import parse_span
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 RETRY_AFTER: Final = "raftoral.retry_after"
 """A temporary key in a failure's details, for the owner: the requested delay in milliseconds."""
@@ -31,3 +34,10 @@ def requested_delay(error: BaseException) -> int:
         if isinstance(delay, int | float | Decimal) and not isinstance(delay, bool) and delay > 0:
             return round(min(delay, DELAY_MAX_S) * 1000)
     return 0
+
+
+def delay_in(failure: Sequence[object]) -> int:
+    """Return the `requested_delay` in the stored form of an attempt's failure."""
+    details = failure[2]
+    delay = details.get(RETRY_AFTER, 0) if isinstance(details, dict) else 0
+    return delay if isinstance(delay, int) else 0

@@ -34,6 +34,8 @@ _JOBS: Final = {
     background.DNS: "look up the seed",
     background.BACKUP: "write a backup to",
     background.BACKUP_DELETION: "delete old backups from",
+    background.SCHEDULE: "store the declaration of schedule",
+    background.ALERTS: "look for alerts for",
 }
 
 

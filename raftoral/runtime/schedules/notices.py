@@ -5,35 +5,34 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftoral.advice.wording import plural
-from raftoral.interface.views import SpecView
-from raftoral.values import format_span, instant_of, span_of
-from raftoral.values.labels import encode_labels
+from raftoral.values import instant_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-CATCH_UP_MS: Final = 7 * 86_400_000
-"""The default for how late a scheduled run may start."""
+    from raftoral.interface.views import ScheduleView, SpecView
 
 ONE_TIME: Final = "backfill each time that you need by itself, as both the start and the end"
 
-_DEFAULTS: Final = SpecView(name="", when="", catch_up_ms=CATCH_UP_MS)
+_STATED_DEFAULTS: Final = {"input": "{}", "zone": '"UTC"', "overlap": '"skip"', "labels": "{}"}
 
 
-def reset_warnings(schedule: str, old: SpecView, new: SpecView) -> Iterator[str]:
-    """Yield a warning that names each setting which ``new`` returns to its default, if there is one."""
-    before = _settings(old)
-    after = _settings(new)
-    resets = [
-        f"{name} (was {before[name]}, now {default})"
-        for name, default in _settings(_DEFAULTS).items()
-        if before[name] != after[name] == default
-    ]
-    if resets:
-        yield (
-            f"schedule {schedule}: a put replaces all settings, so these have returned to their defaults: "
-            f"{', '.join(resets)}. To keep a setting, pass it in every put"
-        )
+def omission_refusal(schedule: str, omitted: list[str]) -> str:
+    """Say that a put omits settings that the schedule has. A release that means to remove them makes the same call."""
+    defaults = ", ".join(f"{name}={_STATED_DEFAULTS.get(name)}" for name in omitted)
+    return (
+        f"schedule {schedule} is unchanged: this put omits {', '.join(omitted)}, which the schedule has. State each "
+        f"setting, or its default ({defaults}). With `edit=True`, omitted settings stay"
+    )
+
+
+def kept_warning(view: ScheduleView) -> str:
+    """Say that a put has only repeated an earlier one, and that other settings stay in force."""
+    whose = (
+        "an operator's edit" if view.edited else "the settings of its `Schedule` in the application"
+    )
+    return (
+        f"schedule {view.id} keeps {whose}, since this put only repeats an earlier one. To apply it anyway, "
+        "pass `edit=True`"
+    )
 
 
 def overdue_edit_warning(schedule: str, due: int) -> str:
@@ -44,27 +43,8 @@ def overdue_edit_warning(schedule: str, due: int) -> str:
     )
 
 
-def _settings(spec: SpecView) -> dict[str, str]:
-    """Return the optional settings as text, by their arguments' names. The input is secret, so it is not quoted."""
-    return {
-        "input": "given" if spec.input else "empty",
-        "zone": spec.zone,
-        "version": str(spec.version or "that of new runs"),
-        "overlap": spec.overlap,
-        "start": _time_text(spec.start_at),
-        "end": _time_text(spec.end_at),
-        "catch_up": _span_text(spec.catch_up_ms),
-        "labels": encode_labels(spec.labels) or "none",
-        "cancel_after": _span_text(spec.cancel_after_ms),
-    }
-
-
 def _time_text(millis: int) -> str:
     return instant_of(millis).isoformat() if millis else "none"
-
-
-def _span_text(millis: int) -> str:
-    return format_span(span_of(millis)) if millis else "no limit"
 
 
 def unfired_warning(schedule: str, due: int, now: int) -> str:

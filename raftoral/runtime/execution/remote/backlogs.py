@@ -117,6 +117,7 @@ class SlotPermit:
     """One step's request for a slot, with the interface of a `Permit`. A step in a queue gets its ``permit`` first."""
 
     __slots__ = (
+        "_released",
         "backlog",
         "is_granted",
         "is_released",
@@ -134,6 +135,7 @@ class SlotPermit:
         self.backlog, self.since, self.on_change = backlog, since, on_change
         self.is_granted = self.is_released = False
         self.permit: Permit | None = None
+        self._released: Permit | None = None
         self.session: Session | None = None
         self.token: Any = None
 
@@ -176,6 +178,11 @@ class SlotPermit:
         if self.permit is not None:
             self.permit.report_end(run, activity)
 
+    def delay_key(self, delay: int) -> None:
+        """See `Permit.delay_key`."""
+        if permit := self.permit or self._released:
+            permit.delay_key(delay)
+
     def release(self) -> None:
         """Release the slot and the queue's permit, or withdraw their requests. Idempotent."""
         if not self.is_released:
@@ -184,3 +191,4 @@ class SlotPermit:
             permit, self.permit = self.permit, None
             if permit is not None:
                 permit.release()
+                self._released = permit

@@ -1,0 +1,127 @@
+"""The rate of each key in a queue with ``rate_per_key``.
+
+A carrier allows each seller two calls a second, and 40,000 sellers have shipped. A queue for each would stay for good.
+Here a key has a record only from its call until one period after that, so the state follows the keys in use.
+
+A key whose rate is used up, or whose service has asked for a delay, leaves its queue's ready index. One *due index* for
+the whole group says when to look at a key again: when its next call may start, or else when to forget it. The leader
+reads only the first entry of that. A key is known by its *lane*, a digest.
+
+As for a queue's own rate, a call reserves a start from its permit until its node reports that it has started.
+All times are log times.
+"""
+
+from __future__ import annotations
+
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.machines import keyspace
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.kv import Reader, Transaction
+    from raftoral.replay.effects.queues import Limits
+
+DUE_MAX: Final = 500
+"""The most keys that one entry takes from the due index."""
+
+FORGET_EVERY_MS: Final = 5_000
+"""Unused keys are forgotten at multiples of this, so that they share a log entry."""
+
+_RATES: Final = b"q/k/"
+_DUE: Final = b"q/x/"
+_LANE_BYTES: Final = 8
+
+
+class KeyRate(NamedTuple):
+    """The ``starts`` of a key's recent calls, oldest first, and how many are ``reserved``. ``due`` is 0 or indexed."""
+
+    starts: Sequence[int] = ()
+    reserved: int = 0
+    delayed_until: int = 0
+    due: int = 0
+
+
+def find(reader: Reader, queue: str, lane: bytes) -> KeyRate:
+    """Return the record of a key; an empty one if it is unused."""
+    data = reader.get(_RATES + lane + queue.encode())
+    return KeyRate() if data is None else KeyRate(*unpack_record(data))
+
+
+def _store(txn: Transaction, queue: str, lane: bytes, old: KeyRate, new: KeyRate) -> None:
+    name = lane + queue.encode()
+    if old.due != new.due:
+        if old.due:
+            txn.delete(_DUE + keyspace.u64(old.due) + name)
+        if new.due:
+            txn.put(_DUE + keyspace.u64(new.due) + name, b"")
+    if any(new):
+        txn.put(_RATES + name, pack_record(new))
+    elif any(old):
+        txn.delete(_RATES + name)
+
+
+def reserve(txn: Transaction, queue: str, lane: bytes) -> None:
+    """Reserve a start for a call that has got its permit."""
+    old = find(txn, queue, lane)
+    _store(txn, queue, lane, old, old._replace(reserved=old.reserved + 1))
+
+
+def count_start(txn: Transaction, queue: str, lane: bytes, now: int, *, was_reserved: bool) -> None:
+    """Count a call that has started by ``now``."""
+    old = find(txn, queue, lane)
+    # No `review` follows if the queue has lost its rate meanwhile, so the key needs a time to be forgotten.
+    new = KeyRate(
+        [*old.starts, now], old.reserved - was_reserved, old.delayed_until, old.due or now
+    )
+    _store(txn, queue, lane, old, new)
+
+
+def delay(txn: Transaction, queue: str, lane: bytes, until: int) -> None:
+    """Start no call of a key before ``until``."""
+    old = find(txn, queue, lane)
+    _store(txn, queue, lane, old, old._replace(delayed_until=max(old.delayed_until, until)))
+
+
+def review(
+    txn: Transaction, queue: str, lane: bytes, limits: Limits, now: int, *, has_call: bool
+) -> bool:
+    """Bring a key's record and its due time up to date. Return whether it ``has_call`` that must wait for its rate."""
+    old = find(txn, queue, lane)
+    starts = [at for at in old.starts if at + limits.per > now]
+    delayed_until = old.delayed_until if old.delayed_until > now else 0
+    # The report of a reserved start causes the next review, so those need no due time.
+    free = limits.rate_per_key - old.reserved
+    allowed_at = max(delayed_until, starts[-free] + limits.per if 0 < free <= len(starts) else 0)
+    if has_call and allowed_at:
+        due = allowed_at
+    else:
+        unused_at = max(delayed_until, starts[-1] + limits.per if starts else 0)
+        due = -(-unused_at // FORGET_EVERY_MS) * FORGET_EVERY_MS
+    _store(txn, queue, lane, old, KeyRate(starts, old.reserved, delayed_until, due))
+    return has_call and (free <= 0 or allowed_at > 0)
+
+
+def forget(txn: Transaction, queue: str, lane: bytes) -> None:
+    """Forget the starts and the delay of a key whose queue no longer has a rate for it."""
+    old = find(txn, queue, lane)
+    _store(txn, queue, lane, old, KeyRate(reserved=old.reserved))
+
+
+def next_due(reader: Reader) -> int:
+    """Return the first time in the due index; 0 if it is empty."""
+    return next((_time_of(key) for key, _ in reader.scan(_DUE)), 0)
+
+
+def due(reader: Reader, now: int) -> list[tuple[str, bytes]]:
+    """Return the queue and the lane of the first keys that need a `review` by ``now``."""
+    keys = takewhile(lambda key: _time_of(key) <= now, (key for key, _ in reader.scan(_DUE)))
+    names = (key[len(_DUE) + 8 :] for key in islice(keys, DUE_MAX))
+    return [(name[_LANE_BYTES:].decode(), name[:_LANE_BYTES]) for name in names]
+
+
+def _time_of(key: bytes) -> int:
+    return keyspace.number_of(key[len(_DUE) : len(_DUE) + 8])

@@ -1,0 +1,98 @@
+"""What a schedule's group remembers of the code that has declared the schedule.
+
+Three parties write a schedule: a `raftoral.Schedule` in the registry, a call of ``put_schedule``, and an operator.
+`raftoral.machines.declarations` decides between code and operator, as for a queue. The registry wins over calls, since
+a node of the previous release may still make its call at each start.
+
+Group 0 decides which `raftoral.Schedule` is in force (`raftoral.machines.cluster.schedule_votes`). Each put or drop for
+such a decision carries its time, so a late one cannot undo a newer one.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.errors import UsageError
+from raftoral.machines import declarations
+from raftoral.machines.declarations import CALLER, OPERATOR, REGISTRY, Record
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import PutSchedule
+
+_DECLARATIONS: Final = b"J/d/"
+_STANDING: Final = b"J/r/"
+
+
+class Standing(NamedTuple):
+    """The last decision of group 0 that has reached a schedule.
+
+    After a removal, the other fields hold what a rollback restores: the reason of a pause, and the first time of the
+    ``calendar`` that has no run.
+    """
+
+    decided_at: int = 0
+    is_declared: bool = False
+    paused: str | None = None
+    calendar: str = ""
+    next_at: int = 0
+    removed_at: int = 0
+
+
+def digest(*settings: object) -> str:
+    """Return the text by which settings are compared."""
+    return blake2b(pack_record(settings), digest_size=16).hexdigest()
+
+
+def standing(reader: Reader, schedule: str) -> Standing:
+    """Return the standing of a schedule, which need not exist."""
+    data = reader.get(_STANDING + schedule.encode())
+    return Standing() if data is None else Standing(*unpack_record(data))
+
+
+def set_standing(txn: Transaction, schedule: str, new: Standing) -> None:
+    """Store the standing of a schedule."""
+    txn.put(_STANDING + schedule.encode(), pack_record(new))
+
+
+def is_edited(reader: Reader, schedule: str) -> bool:
+    """Return whether an operator's settings are in force instead of those of the code."""
+    record = declarations.find(reader, _DECLARATIONS + schedule.encode())
+    return record is not None and record.is_overridden
+
+
+def forget(txn: Transaction, schedule: str) -> None:
+    """Delete the record of a schedule that is dropped. The time of its last decision stays."""
+    if txn.get(key := _DECLARATIONS + schedule.encode()) is not None:
+        txn.delete(key)
+    if (old := standing(txn, schedule)).decided_at:
+        set_standing(txn, schedule, Standing(old.decided_at))
+
+
+def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> bool:
+    """Record a put with the settings ``new``, and return whether they replace the ``current`` ones, if any."""
+    key, old = _DECLARATIONS + command.schedule.encode(), standing(txn, command.schedule)
+    # Most schedules without a record were put by code, before the upgrade.
+    record = declarations.find(txn, key) or Record("", False, [current] if current else [])
+    if command.source == OPERATOR:
+        if record.known:
+            declarations.store(txn, key, record._replace(is_overridden=new != record.known[-1]))
+        return True
+    if command.source == REGISTRY:
+        is_repeated = command.decided_at == old.decided_at
+        if command.decided_at < old.decided_at or (is_repeated and record.is_overridden):
+            return False
+        set_standing(txn, command.schedule, Standing(command.decided_at, is_declared=True))
+        return declarations.accept(txn, key, record, REGISTRY, new)
+    if command.source != CALLER:
+        raise UsageError(f"{command.source!r:.60} is not a source of schedules")
+    if not old.is_declared:
+        return declarations.accept(txn, key, record, CALLER, new)
+    if new not in (*record.known, current):
+        raise UsageError(
+            f"schedule {command.schedule} is declared by a `Schedule` in the application; change that. For an edit "
+            "that lasts until then, use `raftoral schedules put`, or pass `edit=True`"
+        )
+    return False

@@ -1,0 +1,75 @@
+"""Finds the events of a topic with ``must_read`` that no run has received.
+
+A payment arrives after its order has expired, or during the order's last step. Its publisher is told of success, the
+event expires, and nobody refunds the buyer. That a hub has forwarded an event proves nothing, so a subscriber sends a
+*receipt* when its code receives one. The hub *marks* each event until then. If a marked event leaves the hub,
+`attention` lists the hub, until the receipts come or the hub is deleted.
+
+A hub learns of ``must_read`` from the first step of its code. What it forwards before that asks for a receipt too.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.ids import RunId
+from raftoral.machines import keyspace
+from raftoral.machines.records import counters, runs
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.kv import Reader, Transaction
+
+SECTION: Final = b"Y/"
+"""The section of a hub's keys: its marks by event id. The empty id is set if the topic has ``must_read``."""
+
+_KEPT, _EXPIRED, _READ_EARLY = b"k", b"x", b"r"
+
+
+def _key(hub_id: str, event_id: str = "") -> bytes:
+    return keyspace.run_prefix(hub_id) + SECTION + event_id.encode()
+
+
+def must_read(reader: Reader, hub_id: str) -> bool:
+    """Return whether a hub's code has stated that its events must be read."""
+    return reader.get(_key(hub_id)) is not None
+
+
+def start(txn: Transaction, hub_id: str, event_ids: Iterable[str]) -> None:
+    """Start to mark a hub's events, with those that have asked for receipts so far."""
+    txn.put(_key(hub_id), _KEPT)
+    for each in event_ids:
+        if txn.get(_key(hub_id, each)) == _READ_EARLY:
+            txn.delete(_key(hub_id, each))
+        else:
+            mark(txn, hub_id, each)
+
+
+def stop(txn: Transaction, hub_id: str) -> None:
+    """Forget the marks of a hub whose topic no longer has ``must_read``."""
+    keyspace.clear(txn, _key(hub_id))
+    counters.remove_unread(txn, RunId(hub_id))
+
+
+def mark(txn: Transaction, hub_id: str, event_id: str) -> None:
+    """Note that an event awaits its receipt."""
+    txn.put(_key(hub_id, event_id), _KEPT)
+
+
+def on_dropped(txn: Transaction, hub_id: str, event_id: str) -> None:
+    """Have `attention` list a hub if an event leaves it unread."""
+    if txn.get(key := _key(hub_id, event_id)) == _KEPT and (hub := runs.find(txn, RunId(hub_id))):
+        txn.put(key, _EXPIRED)
+        counters.add_unread(txn, hub)
+
+
+def on_read(txn: Transaction, hub_id: str, event_id: str, *, is_early: bool) -> None:
+    """Take a receipt. It ``is_early`` if the hub's code has not taken its first step."""
+    key = _key(hub_id, event_id)
+    if is_early:
+        txn.put(key, _READ_EARLY)
+    elif (old := txn.get(key)) is not None:
+        txn.delete(key)
+        if old == _EXPIRED and all(each != _EXPIRED for _, each in txn.scan(_key(hub_id))):
+            counters.remove_unread(txn, RunId(hub_id))

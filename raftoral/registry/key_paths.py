@@ -1,0 +1,132 @@
+"""Finds a call's key in its arguments, at the path that its activity names: ``@activity(..., key="order.seller")``.
+
+The path starts with a parameter. Each further name is an attribute, or the key of a map: a call from `.rwf` has plain
+data. Messages name the path and types, and never a value.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from inspect import Parameter
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    Final,
+    NamedTuple,
+    get_args,
+    get_origin,
+    is_typeddict,
+)
+
+from raftoral.advice.wording import did_you_mean
+from raftoral.caches import by_callable
+from raftoral.convert import signature_of
+from raftoral.convert.annotations import resolve
+from raftoral.errors import InvalidInput, UsageError
+from raftoral.replay.effects.queues import queue_key
+from raftoral.replay.topic_ids import key_text
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftoral.replay.effects import Activity, Invocation
+
+_POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_NO_KEYS: Final = (bool, float, bytes, list, tuple, set, dict, type(None))
+
+
+class Parameters(NamedTuple):
+    """The names of a function's positional parameters, and the defaults that are known."""
+
+    positional: list[str]
+    defaults: Mapping[str, object]
+
+
+def _parameters_of(function: Callable[..., Any]) -> Parameters:
+    parameters = signature_of(function).parameters.values()
+    return Parameters(
+        [each.name for each in parameters if each.kind in _POSITIONAL],
+        {each.name: each.default for each in parameters if each.default is not each.empty},
+    )
+
+
+parameters_of: Final = by_callable(_parameters_of)
+
+
+def parameters_in(offered: Iterable[tuple[str, int, bool]]) -> Parameters:
+    """Return the parameters of a function that only a worker has, from its `Offer`."""
+    return Parameters([name for name, kind, _ in offered if kind in _POSITIONAL], {})
+
+
+def key_of(call: Invocation, parameters: Parameters, path: str) -> str:
+    """Return the key at ``path`` in a call's arguments. Raises `InvalidInput` if there is none."""
+    names = parameters.positional[1:] if call.unbound else parameters.positional
+    value: Any = {
+        **parameters.defaults,
+        **dict(zip(names, call.args, strict=False)),
+        **dict(call.kwargs),
+    }
+    parts = path.split(".")
+    for count, part in enumerate(parts, 1):
+        try:
+            value = value[part] if isinstance(value, Mapping) else getattr(value, part)
+        except Exception:  # A property of the application may raise anything.
+            raise InvalidInput(f"this call has no `{'.'.join(parts[:count])}`") from None
+    try:
+        return queue_key(key_text(value))
+    except UsageError:
+        found = "empty" if isinstance(value, str) else f"of the type {type(value).__name__}"
+        raise InvalidInput(
+            f"that is {found} in this call, and a key is a text, an integer or a UUID"
+        ) from None
+
+
+def check(activity: Activity[Any, Any]) -> None:
+    """Raise `UsageError` if the annotations of an activity show that its path leads to no key."""
+    if activity.place is None or not (path := activity.place.key_path):
+        return
+    first, *parts = path.split(".")
+    kind, prefix = (
+        _bare(resolve(activity.function).hints.get(first, Any)),
+        f'activity {activity.name}: key="{path}"',
+    )
+    for part in parts:
+        if kind in (str, int, *_NO_KEYS) and kind is not dict:
+            raise UsageError(f"{prefix} is wrong, since a {kind.__name__} has no field `{part}`")
+        if not _is_record(kind):
+            return
+        fields = resolve(kind).hints
+        if part not in fields and not hasattr(kind, part) and not _may_have_more(kind):
+            advice = did_you_mean(part, fields)
+            raise UsageError(
+                f"{prefix} is wrong, since {kind.__name__} has no field `{part}`{advice}"
+            )
+        kind = _bare(fields.get(part, Any))
+    if kind in _NO_KEYS or _is_record(kind):
+        raise UsageError(
+            f"{prefix} leads to a {kind.__name__}, and a key is a text, an integer or a UUID; name such a field"
+        )
+
+
+def _bare(kind: Any) -> Any:
+    """Return a type without its metadata and its arguments."""
+    if get_origin(kind) is Annotated:
+        return _bare(get_args(kind)[0])
+    return get_origin(kind) or kind
+
+
+def _is_record(kind: Any) -> bool:
+    """Return whether a type declares its fields."""
+    return isinstance(kind, type) and (
+        dataclasses.is_dataclass(kind)
+        or is_typeddict(kind)
+        or any(hasattr(kind, each) for each in ("_fields", "model_fields", "__struct_fields__"))
+    )
+
+
+def _may_have_more(kind: type) -> bool:
+    """Return whether a record's objects may have attributes that it does not declare."""
+    allows_extra = getattr(kind, "model_config", {}).get("extra") == "allow"
+    return allows_extra or bool(kind.__subclasses__())

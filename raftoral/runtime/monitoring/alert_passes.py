@@ -1,0 +1,208 @@
+"""Makes the passes of an application's `raftoral.Alerts` on a node; see `raftoral.runtime.monitoring.alerts`.
+
+Of the nodes that have a declaration, the one with the lowest id makes its passes. The others ask each time whether it
+still does, so a node that is dead, stuck or cut off delays an alert by one pass.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from math import inf
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import RaftoralError, RunEnded
+from raftoral.ids import RunId
+from raftoral.interface.operations.runs import Signal
+from raftoral.interface.views import CauseView
+from raftoral.machines.cluster import offers
+from raftoral.machines.records import runs
+from raftoral.machines.schedules.scheduled_runs import live_ids
+from raftoral.registry import catalog
+from raftoral.replay.effects.definitions import ALERTS_PREFIX
+from raftoral.runtime.base.background import ALERTS
+from raftoral.runtime.monitoring.alerts import DAMAGED, NO_WORKER, REPORT, Alerts, Watch
+from raftoral.runtime.monitoring.workers import unserved_steps
+from raftoral.system.loggers import OwnLogger
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Mapping
+
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.interface.views import AttentionView
+    from raftoral.runtime.base.background import Background
+    from raftoral.runtime.monitoring.alerts import Alert
+    from raftoral.runtime.monitoring.symptoms import Symptoms
+    from raftoral.runtime.transactions.damaged_runs import DamagedRuns
+    from raftoral.runtime.wiring import Services
+
+log = OwnLogger("raftoral.alerts")
+
+EVERY_S: Final = 3.0
+PASS_TIMEOUT_S: Final = 60.0
+OVERDUE_S: Final = 2 * EVERY_S
+"""A node that has finished no pass for this long lets another one make them."""
+
+ORPHANED_S: Final = 10.0
+"""How long no node must have a declaration before its alerts end. A new node deploys it before it records it."""
+
+EXAMPLES: Final = 5
+
+
+class AlertPasses:
+    """One node's passes. Call all methods on the node's loop."""
+
+    def __init__(
+        self,
+        services: Services,
+        symptoms: Callable[[], Mapping[NodeId, Symptoms]],
+        damaged: DamagedRuns,
+        background: Background,
+        unique: Callable[[], str],
+    ) -> None:
+        self._services, self._routing = services, services.routing
+        self._symptoms, self._damaged = symptoms, damaged
+        self._background, self._unique = background, unique
+        self._passed_at: dict[str, float] = {}
+        """When the last pass for each declaration has succeeded."""
+        self._orphans: set[str] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._has_started = False
+        self._watching_method = self._routing.serve_plain("alerts.watching", self._serve_watching)
+        self._open_method = self._routing.serve_plain("alerts.open", self._serve_open)
+
+    def start(self) -> None:
+        """Start the passes, once the node runs."""
+        self._has_started = True
+        for each in self._services.starts.loader.declared_workflows():
+            if isinstance(each, Alerts):
+                self._spawn(self._keep_passing(each))
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Look for declarations that the last node has lost, after a change in group 0."""
+        topology = self._routing.topology
+        deployed = {each for each in catalog.names(topology) if each.startswith(ALERTS_PREFIX)}
+        if not (deployed and self._has_started):
+            return
+        registered = offers.workflows_of_nodes(topology)
+        if registered.get(self._routing.node) is None:
+            return  # A node that was started without its code knows of no release.
+        orphans = deployed.difference(*filter(None, registered.values()))
+        for name in sorted(orphans - self._orphans):
+            self._spawn(self._end_orphans(name))
+        self._orphans = orphans
+
+    def close(self) -> None:
+        """Stop the passes."""
+        self._has_started = False
+        self._passed_at.clear()
+        for task in self._tasks:
+            task.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # -------------------------------------------------------------- passes
+    async def _keep_passing(self, alerts: Alerts) -> None:
+        record, watch = self._background.shared(ALERTS, alerts.activity.name), Watch(alerts)
+        while True:
+            await asyncio.sleep(EVERY_S)
+            try:
+                if self._services.gate.is_open and not await self._is_watched(alerts.name):
+                    await record.watch(self._pass(watch), PASS_TIMEOUT_S)
+                    self._passed_at[alerts.name] = asyncio.get_running_loop().time()
+                else:
+                    watch = Watch(alerts)
+            except (RaftoralError, TimeoutError) as error:
+                log.debug("cannot look for alerts: %s", error)  # `doctor` reports it if it lasts.
+            except Exception:
+                log.exception("cannot look for alerts")
+
+    async def _is_watched(self, name: str) -> bool:
+        """Return whether a node with a lower id makes the passes for a declaration."""
+        later = {each for each in self._routing.nodes() if each >= self._routing.node}
+        responses = await self._watching_method.without(later).on_all(name)
+        return any(is_watching for is_watching, *_ in responses.values())
+
+    async def _serve_watching(self, name: str) -> list[bool]:
+        return [asyncio.get_running_loop().time() - self._passed_at.get(name, -inf) < OVERDUE_S]
+
+    async def _pass(self, watch: Watch) -> None:
+        view, statuses = await self._attention(), await self._open_runs(watch.prefix)
+        now = round(asyncio.get_running_loop().time() * 1_000)
+
+        async def report(alert: Alert) -> None:
+            await self._routing.locator.run(partial(self._send, watch.alerts.name, alert))
+            watch.on_sent(alert, now)
+
+        work = [*map(report, watch.reports(view, statuses, now))]
+        # A restore parks a run whose timer is overdue, and nobody would be told of that.
+        work += [self._resume(each) for each, status in statuses.items() if status == runs.PARKED]
+        for outcome in await asyncio.gather(*work, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+
+    async def _attention(self) -> AttentionView:
+        """Return the causes of `attention`, and as further ones what it lists apart from them."""
+        view = await self._services.counts.attention()
+        others = [
+            CauseView(NO_WORKER, "", 0, activity, "", steps, [], 0, "")
+            for activity, steps in unserved_steps(self._symptoms()).items()
+        ]
+        if damaged := [each.id for each in await self._damaged.find()]:
+            others.append(
+                CauseView(DAMAGED, "", 0, "", "", len(damaged), damaged[:EXAMPLES], 0, "")
+            )
+        return replace(view, causes=[*view.causes, *others])
+
+    async def _send(self, workflow: str, alert: Alert) -> None:
+        services = self._services
+        op = Signal(alert.id, REPORT, alert, self._unique(), "", workflow)
+        run_id = await services.signal_starts.admit(op)
+        start = await services.starts.command(run_id, workflow, None, {}, for_message=True)
+        await services.signal_starts.send(op, start)
+
+    async def _resume(self, run_id: str) -> None:
+        with suppress(RunEnded):
+            await self._routing.locator.run(partial(self._services.requests.resume, run_id))
+
+    async def _open_runs(self, prefix: str) -> dict[str, str]:
+        """Return the status of each live run whose id has a prefix."""
+
+        async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
+            return await self._open_method.on_node(node, groups, prefix)
+
+        responses = await self._routing.gather_groups(fetch, self._routing.started_groups())
+        return {run_id: status for run_id, status, *_ in chain.from_iterable(responses)}
+
+    async def _serve_open(self, groups: list[GroupId], prefix: str) -> list[list[str]]:
+        self._routing.check_here(groups)
+        return [
+            [run.id, run.status]
+            for state in map(self._routing.state, groups)
+            for run_id in live_ids(state, prefix)
+            if (run := runs.find(state, RunId(run_id))) is not None
+        ]
+
+    # -------------------------------------------------------------- removed declarations
+    async def _end_orphans(self, name: str) -> None:
+        """Terminate the open alerts of a declaration that no node has, which would stay parked."""
+        terminate = self._services.requests.terminate
+        while True:
+            await asyncio.sleep(ORPHANED_S)
+            if name not in self._orphans:
+                return
+            with suppress(RaftoralError):
+                for run_id in (
+                    await self._open_runs(f"{name}:") if self._services.gate.is_open else ()
+                ):
+                    work = partial(terminate, run_id, "the application no longer has these alerts")
+                    await self._routing.locator.run(work)
+                if self._services.gate.is_open:
+                    return

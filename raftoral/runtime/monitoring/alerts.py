@@ -1,0 +1,308 @@
+"""`Alerts`: tells a person when something needs attention, once for each cause.
+
+A bank is down, and 1,000 payouts are held. They wait for a person, whom nobody has called. A hook for each run would
+call 1,000 times, and would be lost with its node. So this compares states instead. Each open alert is a run of a
+built-in workflow, whose id is a digest of its cause. One node compares the causes with those runs, and sends each run a
+*report* (`Watch`). The run decides whether that is worth a page, and reminds by its own timer.
+
+The runs are the only state that counts. So a report may be repeated or come from two nodes, and a page survives crashes
+as any step does. `raftoral.runtime.monitoring.alert_passes` does this on a node, and `World` in a test.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from datetime import datetime  # noqa: TC003 - a workflow's annotations are evaluated
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from raftoral.advice.wording import did_you_mean, plural
+from raftoral.codec import pack_record
+from raftoral.errors import UsageError, WorkflowFailed
+from raftoral.interface.explanations import CAUSE_KINDS, cause_line
+from raftoral.registry.calls import why_arguments_mismatch
+from raftoral.replay.effects import (
+    Activity,
+    Compute,
+    ContinueAsNew,
+    Flow,
+    Now,
+    ReceiveSignal,
+    Workflow,
+)
+from raftoral.replay.effects.activities import as_bound
+from raftoral.replay.effects.base import positive_span
+from raftoral.replay.effects.definitions import ALERTS_PREFIX, BuiltIn
+from raftoral.replay.effects.tasks import workflow_in
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator
+
+    from raftoral.interface.views import AttentionView, CauseView
+    from raftoral.replay.effects import Span
+
+REPORT: Final = "report"
+"""The signal with start that carries a report."""
+
+NO_WORKER, DAMAGED = "no_worker", "damaged"
+DEFAULT_KINDS: Final = (
+    "held", "in_doubt", "failed", "overdue", "parked", "failing", "skipping", "unread", NO_WORKER, DAMAGED
+)  # fmt: skip
+KINDS: Final = (*DEFAULT_KINDS, "cancelling", "delayed", "waits", "paused")
+
+_OF_OWNERS: Final = ("failing", "cancelling", "waits", NO_WORKER)
+"""The kinds that only a run's owner knows, and that a silent node therefore hides."""
+
+CLEAR_AFTER_MS: Final = 15_000
+"""How long a cause must be gone, so that one which comes and goes stays one alert."""
+TAKEOVER_MS: Final = 60_000
+"""The same while a node is silent, whose runs first need new owners."""
+REFRESH_MS: Final = 60_000
+"""A run learns of a small change of its cause at most this often."""
+
+ACTIVITY_NAME_MAX: Final = 120
+PAGE_ATTEMPTS: Final = 1_000_000
+
+SOURCE: Final = """\
+def alert(last, paged, remind_at):
+    report = yield from ReceiveSignal("report").timeout(until(remind_at))
+    if is_worth_a_page(report, last, paged):
+        yield from Compute("page", page, report).best_effort()
+    if report.state != "cleared":
+        yield from ContinueAsNew(report, paged, remind_at)
+"""
+"""What stands for the workflow's code in hashes and views. It is permanent, so an upgrade edits no alert."""
+
+
+@dataclass(frozen=True, slots=True)
+class Alert:
+    """What `Alerts` passes to its activity. ``text`` says it all in one line.
+
+    ``state`` is ``open`` at first, ``still`` when the cause has doubled or lasts, and ``cleared`` at its end. ``id`` is
+    the same for all pages of one cause, and names its run. The other fields are those of `CauseView`, as last seen.
+    """
+
+    id: str
+    state: Literal["open", "still", "cleared"]
+    text: str = ""
+    kind: str = ""
+    workflow: str = ""
+    version: int = 0
+    step: str = ""
+    error: str = ""
+    runs: int = 0
+    examples: list[str] = field(default_factory=list)
+    where: str = ""
+    message: str = ""
+
+
+class Alerts(BuiltIn):
+    """Calls the activity ``page`` with an `Alert` when a cause of `Node.attention` opens, doubles, lasts and clears.
+
+    ``ON_CALL = Alerts(page)``; `Registry.of` finds it. The cluster pages once for each cause, however many runs and
+    nodes it has. ``page`` is attempted until it succeeds, so it may be called twice for one page. An alert that lasts
+    is repeated after each ``remind``.
+
+    ``kinds`` selects kinds of causes; by default all but cancelling, delayed, waits and paused. ``workflows`` selects
+    the causes of some workflows and topics. An error's message may quote values, so an alert has it only with
+    ``messages``.
+    """
+
+    source = SOURCE
+
+    def __init__(
+        self,
+        page: Activity[[Alert], Any],
+        *,
+        remind: Span = "4h",
+        kinds: Iterable[str] = DEFAULT_KINDS,
+        workflows: Iterable[str | Workflow[Any, Any]] | None = None,
+        messages: bool = False,
+    ) -> None:
+        self.activity = page = _checked_page(as_bound(page))
+        self.kinds, self.messages = _checked_kinds(kinds), bool(messages)
+        self.workflows = None if workflows is None else _checked_names(workflows)
+        period = positive_span(remind, "remind")
+
+        # Clusters store the histories of this function, so every later release must replay them.
+        def alert(
+            last: Alert | None = None, paged: int = 0, remind_at: datetime | None = None
+        ) -> Flow[None]:
+            wait = ReceiveSignal(REPORT, Alert, unattended=True, outbox=False)
+            report: Alert | None
+            if remind_at is None:
+                report = yield from wait
+            else:
+                report = yield from wait.timeout(remind_at - (yield from Now()))
+            if report is not None and report.state == "cleared":
+                if last is not None:
+                    yield from _page(page, last, "cleared")
+                return
+            latest = report or last
+            assert latest is not None, "the first generation waits for a report"
+            if report is None or latest.runs >= 2 * paged:
+                yield from _page(page, latest, "still" if last else "open")
+                paged, remind_at = latest.runs, (yield from Now()) + period
+            yield from ContinueAsNew(latest, min(paged, latest.runs), remind_at)
+
+        super().__init__(ALERTS_PREFIX + page.name, 1, alert, signals={REPORT: Alert}, updates={})
+
+    def __repr__(self) -> str:
+        return f"Alerts({self.activity.name})"
+
+
+def _page(
+    page: Activity[[Alert], Any], alert: Alert, state: Literal["open", "still", "cleared"]
+) -> Flow[None]:
+    """Call ``page``. The step is never held, since nobody would be told of that."""
+    step = Compute("page", page, replace(alert, state=state, text=f"{state}: {alert.text}"))
+    step = step.best_effort().retry(PAGE_ATTEMPTS, first="1s").allow_changed_arguments()
+    try:
+        yield from step if page.attempt_timeout else step.timeout("1m")
+    except WorkflowFailed:
+        return  # No attempt can succeed, as with a result that cannot be stored. The log has the error.
+
+
+def _checked_page(page: Any) -> Activity[[Alert], Any]:
+    if not isinstance(page, Activity):
+        raise UsageError(
+            f"`Alerts` takes an activity, not {page!r:.60}; decorate the function with @activity"
+        )
+    if page.needs_object(()):
+        raise UsageError(
+            f"`Alerts` needs the activity {page.name} with its object, such as `chat.page`"
+        )
+    if why_arguments_mismatch(page.function, 1, ()):
+        raise UsageError(
+            f"activity {page.name} must take one argument for `Alerts`: write `(alert: Alert)`"
+        )
+    if len(page.name) > ACTIVITY_NAME_MAX:
+        raise UsageError(
+            f"the activity of `Alerts` has a name of at most {ACTIVITY_NAME_MAX} characters"
+        )
+    return page
+
+
+def _listed(given: Iterable[Any], option: str) -> list[Any]:
+    if isinstance(given, str | Workflow) or not (items := [*given]):
+        raise UsageError(
+            f"`{option}` of `Alerts` takes a list with at least one item; to have the default, omit it"
+        )
+    return items
+
+
+def _checked_kinds(kinds: Iterable[str]) -> frozenset[str]:
+    for each in (listed := _listed(kinds, "kinds")):
+        if each not in KINDS:
+            advice = did_you_mean(str(each), KINDS) or f"; the kinds are {', '.join(KINDS)}"
+            raise UsageError(f"{each!r:.60} is no kind of alert{advice}")
+    return frozenset(listed)
+
+
+def _checked_names(workflows: Iterable[object]) -> frozenset[str]:
+    names = set()
+    for each in _listed(workflows, "workflows"):
+        if (workflow := workflow_in(each)) is None and not isinstance(each, str):
+            raise UsageError(
+                f"`workflows` of `Alerts` takes workflows, topics and names, not {each!r:.60}"
+            )
+        names.add(workflow.name if workflow else str(each))
+    return frozenset(names)
+
+
+class Watch:
+    """Compares the causes with the open alerts of one `Alerts`. Forgetting its state only repeats reports."""
+
+    def __init__(self, alerts: Alerts) -> None:
+        self.alerts = alerts
+        self.prefix = f"{alerts.name}:"
+        """The start of the ids of its runs."""
+        self._sent: dict[str, tuple[int, int]] = {}
+        """The number of runs in each alert's last report, and the time of that."""
+        self._gone_since: dict[str, int] = {}
+
+    def reports(self, view: AttentionView, open_ids: Collection[str], now: int) -> list[Alert]:
+        """Return the reports to send. Call `on_sent` after each."""
+        present = self._alerts_of(view.causes)
+        self._sent = {key: each for key, each in self._sent.items() if key in open_ids}
+        gone = [
+            each for each in open_ids if each not in present and not self._may_be_cut(view, each)
+        ]
+        self._gone_since = {each: self._gone_since.get(each, now) for each in gone}
+        cleared = [
+            Alert(each, "cleared")
+            for each, since in self._gone_since.items()
+            if now - since >= self._patience(view, each) and self._sent.get(each, (1, 0))[0]
+        ]
+        return [*(each for each in present.values() if self._is_news(each, now)), *cleared]
+
+    def on_sent(self, report: Alert, now: int) -> None:
+        """Note that a run has got its report."""
+        self._sent[report.id] = report.runs, now
+
+    def clear_times(self) -> Iterator[int]:
+        """Yield the times at which the alerts whose causes are gone may be cleared."""
+        return (since + CLEAR_AFTER_MS for since in self._gone_since.values())
+
+    def _is_news(self, alert: Alert, now: int) -> bool:
+        runs, at = self._sent.get(alert.id, (0, 0))
+        return 4 * alert.runs >= 5 * runs or (alert.runs != runs and now - at >= REFRESH_MS)
+
+    def _kind_of(self, alert_id: str) -> str:
+        return alert_id.removeprefix(self.prefix).partition("-")[0]
+
+    def _may_be_cut(self, view: AttentionView, alert_id: str) -> bool:
+        """Return whether the view may lack a cause only for its length. It lists them kind by kind."""
+        if not view.more:
+            return False
+        kind, listed = (
+            self._kind_of(alert_id),
+            [each.kind for each in view.causes if each.kind in CAUSE_KINDS],
+        )
+        return kind in CAUSE_KINDS and CAUSE_KINDS.index(kind) >= CAUSE_KINDS.index(listed[-1])
+
+    def _patience(self, view: AttentionView, alert_id: str) -> int:
+        return (
+            TAKEOVER_MS if view.silent and self._kind_of(alert_id) in _OF_OWNERS else CLEAR_AFTER_MS
+        )
+
+    def _alerts_of(self, causes: Iterable[CauseView]) -> dict[str, Alert]:
+        """Return the selected causes by their ids. Those that differ only in their messages are one."""
+        alerts, merged = self.alerts, dict[str, "CauseView"]()
+        for cause in causes:
+            # A missing worker belongs to no workflow.
+            is_selected = alerts.workflows is None or cause.workflow in (*alerts.workflows, "")
+            if (
+                cause.kind in alerts.kinds
+                and is_selected
+                and not cause.workflow.startswith(ALERTS_PREFIX)
+            ):
+                fields = [cause.workflow, cause.version, cause.step, cause.error, cause.in_doubt]
+                key = f"{self.prefix}{cause.kind}-{sha256(pack_record(fields)).hexdigest()[:16]}"
+                first = merged.get(key)
+                merged[key] = replace(first, runs=first.runs + cause.runs) if first else cause
+        return {key: self._alert_of(key, cause) for key, cause in merged.items()}
+
+    def _alert_of(self, alert_id: str, cause: CauseView) -> Alert:
+        if not self.alerts.messages:
+            cause = replace(cause, message="")
+        if cause.kind == NO_WORKER:
+            text = f"{cause.step} has no worker ({plural(cause.runs, 'step')})"
+        elif cause.kind == DAMAGED:
+            text = f"A database has lost commits ({plural(cause.runs, 'run')}, such as {cause.examples[0]})"
+        else:
+            text = f"{cause_line(cause)} ({plural(cause.runs, 'run')} of {cause.workflow}, such as {cause.examples[0]})"
+        return Alert(
+            alert_id,
+            "open",
+            text,
+            cause.kind,
+            cause.workflow,
+            cause.version,
+            cause.step,
+            cause.error,
+            cause.runs,
+            cause.examples,
+            cause.where,
+            cause.message,
+        )

@@ -1,0 +1,175 @@
+"""Keeps the stored schedules equal to those that the application's code declares.
+
+A starting node records its declarations as votes in group 0 (`raftoral.machines.cluster.schedule_votes`). Each node
+whose own declaration has won then stores it, since only such a node can check and encrypt its input. Any node carries
+out a removal. So a decision survives the crash of the node that caused it; the schedule's group ignores the duplicates.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RaftoralError, Unavailable
+from raftoral.ids import MANAGEMENT
+from raftoral.interface.views import WarningView
+from raftoral.machines.cluster import schedule_votes
+from raftoral.machines.cluster.schedule_votes import REMOVED, Vote
+from raftoral.machines.commands import DeclareSchedules
+from raftoral.runtime.base.background import SCHEDULE
+from raftoral.runtime.base.routing import retry_unavailable
+from raftoral.runtime.schedules.specs import Schedule
+from raftoral.system.loggers import OwnLogger
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.kv import Reader
+    from raftoral.machines.cluster.schedule_votes import Decision
+    from raftoral.registry.app import Registry
+    from raftoral.runtime.base.background import Background
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.schedules.schedules import Schedules
+
+log = OwnLogger("raftoral.schedules")
+
+RETRY_S: Final = 1.0
+WAIT_S: Final = 10.0
+"""The longest that a start, or a caller's change of a schedule, waits for a decision to be stored."""
+
+WARN_AT_FAILURES: Final = 10
+"""Fewer failures are routine: a service deploys its `.rwf` workflows after its node has started."""
+
+
+class _Storing:
+    """This node's work on the decision of the time ``at``."""
+
+    def __init__(self, at: int) -> None:
+        self.at = at
+        self.was_tried = asyncio.Event()
+        self.task: asyncio.Task[None] | None = None
+
+
+class DeclaredSchedules:
+    """One node's declared schedules. Call all methods on the node's loop."""
+
+    def __init__(
+        self, routing: Routing, schedules: Schedules, registry: Registry, background: Background
+    ) -> None:
+        self._routing = routing
+        self._schedules = schedules
+        self._registry = registry
+        self._background = background
+        self._has_voted = False
+        self._storing: dict[str, _Storing] = {}
+
+    async def start(self) -> None:
+        """Record this node's votes once its code is accepted, and store what they decide."""
+        registry, routing = self._registry, self._routing
+        if not (registry.workflows or registry.activities or registry.schedules):
+            return  # It has no application.
+        own = {key: Vote(each.name, each.digest) for key, each in registry.schedules.items()}
+        if own != schedule_votes.votes(routing.topology).get(routing.node, {}):
+            names, digests = (
+                [each.workflow for each in own.values()],
+                [each.digest for each in own.values()],
+            )
+            command = DeclareSchedules(routing.node, [*own], names, digests).encode()
+            await retry_unavailable(partial(routing.propose, MANAGEMENT, command))
+            await retry_unavailable(partial(routing.barrier, MANAGEMENT))
+        self._has_voted = True
+        self.refresh()
+        await self._wait(*self._storing)
+
+    def refresh(self) -> None:
+        """Start to store the new decisions, after a change in group 0."""
+        if not self._has_voted:
+            return
+        for schedule, decision in schedule_votes.decisions(self._routing.topology).items():
+            old = self._storing.get(schedule)
+            if old is not None and old.at == decision.at:
+                continue
+            if old is not None and old.task is not None:
+                old.task.cancel()
+            new = self._storing[schedule] = _Storing(decision.at)
+            own = self._registry.schedules.get(schedule)
+            if decision.digest in (REMOVED, own and own.digest):
+                work = self._store(schedule, decision, new.was_tried)
+                new.task = asyncio.get_running_loop().create_task(work)
+
+    async def before_edit(self, schedule: str) -> None:
+        """Wait for a decision on a schedule. After a rollback, the old code puts what the new code had declared."""
+        if schedule in self._storing:
+            await self._routing.barrier(MANAGEMENT)
+            await self._wait(schedule)
+
+    def is_declared(self, schedule: str) -> bool:
+        """Return whether a node's declaration of a schedule is in force."""
+        topology = self._routing.topology
+        decision = schedule_votes.decisions(topology).get(schedule)
+        return decision is not None and any(
+            schedule in own and own[schedule].digest == decision.digest
+            for own in schedule_votes.votes(topology).values()
+        )
+
+    async def _wait(self, *schedules: str) -> None:
+        events = [each.was_tried for each in map(self._storing.__getitem__, schedules) if each.task]
+        try:
+            async with asyncio.timeout(WAIT_S):
+                for each in events:
+                    await each.wait()
+        except TimeoutError:
+            log.debug("the declared schedules are not stored yet")
+
+    async def _store(self, schedule: str, decision: Decision, was_tried: asyncio.Event) -> None:
+        """Store or drop a schedule, and try again until that succeeds."""
+        record, failures = self._background.shared(SCHEDULE, schedule), 0
+        while True:
+            try:
+                await record.watch(self._carry_out(schedule, decision))
+            except RaftoralError as error:
+                failures += 1
+                if failures == WARN_AT_FAILURES:
+                    # The other errors may quote the input.
+                    cause = error if isinstance(error, Unavailable) else error.explanation
+                    log.warning(
+                        "the declaration of schedule %s is not stored yet: %s", schedule, cause
+                    )
+            else:
+                return
+            finally:
+                was_tried.set()
+            await asyncio.sleep(RETRY_S)
+
+    async def _carry_out(self, schedule: str, decision: Decision) -> None:
+        if decision.digest == REMOVED:
+            await self._schedules.withdraw(schedule, decision.at)
+            return
+        own = self._registry.schedules[schedule]
+        assert isinstance(own, Schedule), "no other class declares a schedule"
+        await self._schedules.declare(schedule, own.spec, decision.at)
+
+    def close(self) -> None:
+        """Cancel the pending work."""
+        self._has_voted = False
+        for each in self._storing.values():
+            if each.task is not None:
+                each.task.cancel()
+
+
+def pending_warnings(topology: Reader) -> Iterator[WarningView]:
+    """Yield a finding of `raftoral doctor` for each schedule whose declaration on some nodes has not won."""
+    decided, outvoted = schedule_votes.decisions(topology), dict[str, list[int]]()
+    for node, own in schedule_votes.votes(topology).items():
+        for schedule, vote in own.items():
+            if schedule not in decided or decided[schedule].digest != vote.digest:
+                outvoted.setdefault(schedule, []).append(node)
+    for schedule, nodes in sorted(outvoted.items()):
+        yield WarningView(
+            "schedule_pending",
+            "warning",
+            f"schedule {schedule} is not in force as node {', '.join(map(str, nodes))} declares it",
+            "That is normal during a rollout. Otherwise give the same `Schedule` to most of the nodes that have its "
+            "workflow, and keep values such as the current time out of its arguments",
+        )

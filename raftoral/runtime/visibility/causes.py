@@ -1,0 +1,143 @@
+"""Builds and merges the causes of `attention`, for a node and for the test world."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from raftoral.ids import RunId
+from raftoral.interface.explanations import (
+    CAUSE_KINDS,
+    awaited_signals,
+    failing_steps,
+    literal,
+    main_step,
+)
+from raftoral.interface.views import CauseView
+from raftoral.machines.records import held_steps, runs
+from raftoral.machines.records.counters import DELAYED, OVERDUE, UNREAD, Cause
+from raftoral.machines.records.held_steps import HELD, IN_DOUBT
+from raftoral.machines.schedules import schedules
+from raftoral.machines.schedules.skips import SKIPPING
+from raftoral.replay.display.describe import last_key
+from raftoral.runtime.execution.replays.replay_errors import without_commands
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.interface.views import StandingView
+    from raftoral.kv import Reader
+
+CAUSES_MAX: Final = 100
+"""The maximum number of causes in a response."""
+EXAMPLES: Final = 5
+"""How many of its oldest runs are listed for each cause."""
+
+CauseRow: TypeAlias = tuple[Cause, int, list[Any]]
+"""A cause, its number of runs, and the [time, id] pairs of the oldest ones."""
+
+_STATUS_OF_CAUSE: Final = {
+    "failing": runs.RUNNING,
+    "cancelling": runs.RUNNING,
+    "waits": runs.RUNNING,
+    OVERDUE: runs.CANCELLED,
+    DELAYED: runs.PAUSED,
+}
+"""The status of a cause's runs, unless that is the cause's kind."""
+
+
+def need_of(run: runs.Run, steps: list[StandingView]) -> tuple[str, StandingView] | None:
+    """Return the kind of cause that only a replay shows for a live run, and its step; None if it has none."""
+    first = main_step(steps)
+    if first.kind == last_key(first.path) == "sleep":  # It may be an update's time limit.
+        first = next((each for each in steps if each.kind == "update"), first)
+    if run.status != runs.RUNNING or first.held:
+        return None
+    if first.cancelling and not run.held:
+        return "cancelling", first
+    if failing_steps(steps) or (awaited_signals(steps) and not first.unattended):
+        return "failing" if first.error else "waits", first
+    return None
+
+
+def held_cause(
+    state: Reader, cause: Cause, since: int, run_id: str
+) -> tuple[Cause, tuple[int, str]]:
+    """Return the cause of a held run, which is its first step in doubt if it has one, and its [time, id] pair."""
+    hold = held_steps.first_in_doubt(state, RunId(run_id))
+    if hold is None:
+        return cause, with_hold_time(state, since, run_id)
+    return cause._replace(step=hold.activity, detail=hold.error, in_doubt=True), (
+        hold.since,
+        run_id,
+    )
+
+
+def skipping_rows(state: Reader) -> Iterator[CauseRow]:
+    """Yield a row for each schedule of a group that keeps skipping. Its run is the one that is in the way."""
+    for schedule, skipped, run_id in schedules.skipping(state):
+        spec = schedule.plan
+        cause = Cause(SKIPPING, spec.name, spec.version, schedule.id, str(skipped.times))
+        yield cause, 1, [(skipped.since, run_id)]
+
+
+def view_of(cause: Cause, number: int, oldest: list[Any]) -> CauseView:
+    """Return the view of a row. It has a message only if that needs no run."""
+    kind, workflow, version, step, detail, *_ = cause
+    error = detail if kind in ("failed", "failing", HELD, IN_DOUBT) else ""
+    ids = [run_id for _, run_id in oldest]
+    view = CauseView(
+        kind, workflow, version, step, error, number, ids, oldest[0][0], _where_of(cause, error)
+    )
+    message = ""
+    if kind == SKIPPING:
+        message = f"{detail} in a row, because its last run has not ended. End that run, and set `cancel_after`"
+    elif kind == UNREAD:
+        message = "its key is in the id. Handle it by hand, and then `raftoral delete` that id"
+    return replace(view, message=message, in_doubt=cause.in_doubt or kind == IN_DOUBT)
+
+
+def with_hold_time(state: Reader, indexed_at: int, run_id: str) -> tuple[int, str]:
+    """Return when a run's first listed step was held, and its id. A migration renews the time in the index."""
+    run = runs.find(state, RunId(run_id))
+    hold = None if run is None else next(held_steps.listed(state, run), None)
+    return indexed_at if hold is None else hold.since, run_id
+
+
+def _where_of(cause: Cause, error: str) -> str:
+    """Return the filter that selects the runs of a cause."""
+    kind, workflow, version, step, *_ = cause
+    if kind == SKIPPING:
+        return f"parent == {literal(step)}"
+    if kind == UNREAD:
+        return f"workflow == {literal(workflow)}"
+    equal: dict[str, Any] = {"workflow": workflow, "version": version}
+    if kind in (HELD, IN_DOUBT):
+        equal["held"] = True
+        if kind == HELD:
+            equal["step"] = step
+    else:
+        equal["status"] = _STATUS_OF_CAUSE.get(kind, kind)
+        if step or kind == "failed":
+            equal["step"] = step
+        if kind == "failed":
+            equal["error"] = error
+        if kind == OVERDUE:
+            equal["overdue"] = True
+    where = " and ".join(f"{name} == {literal(value)}" for name, value in equal.items())
+    return f"{where} and starts > 1970-01-01T00:00Z" if kind == DELAYED else where
+
+
+def merge_rows(rows: list[CauseRow]) -> list[CauseRow]:
+    """Merge the rows that have the same cause, and sort them by urgency."""
+    by_cause: dict[Cause, CauseRow] = {}
+    for stored, number, oldest in rows:
+        cause = stored._replace(detail=without_commands(stored.detail))
+        _, total, examples = by_cause.get(cause, (cause, 0, []))
+        by_cause[cause] = cause, total + number, sorted([*examples, *map(list, oldest)])[:EXAMPLES]
+    return sorted(by_cause.values(), key=_urgency)[: CAUSES_MAX + 1]
+
+
+def _urgency(row: CauseRow) -> tuple[Any, ...]:
+    cause, number, oldest = row
+    return CAUSE_KINDS.index(cause.kind), not cause.in_doubt, -number, oldest

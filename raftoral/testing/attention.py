@@ -1,0 +1,132 @@
+"""`attention` and `raftoral.Alerts` in a `World`. The causes and the decisions are those of a node."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from raftoral.ids import Millis, RunId
+from raftoral.interface.views import AttentionView, StandingView
+from raftoral.machines.commands import CountRuns
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.records import counters, held_steps, runs
+from raftoral.machines.records.counters import DELAYED, Cause
+from raftoral.machines.records.held_steps import HELD
+from raftoral.machines.runs import held_runs
+from raftoral.machines.schedules.scheduled_runs import live_ids
+from raftoral.registry.definition import declared_errors
+from raftoral.runtime.execution.driver.step_counts import attempt_states, pending_steps_of
+from raftoral.runtime.monitoring.alerts import REPORT, Alerts, Watch
+from raftoral.runtime.visibility import causes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from raftoral.machines.records.runs import Run
+    from raftoral.owner.core import RunOwner
+    from raftoral.replay.waits import ComputeWait
+    from raftoral.runtime.visibility.causes import CauseRow
+    from raftoral.testing.world import World
+
+COUNTED_AT_ONCE = 100
+
+
+def attention_of(
+    world: World, owners: Iterable[RunOwner], queue_of: Callable[[ComputeWait], str]
+) -> AttentionView:
+    """Return what needs attention in a world, whose live runs have these ``owners``."""
+    state = world.reader
+    while state.get(counters.CURSOR) != counters.ALL:
+        world.propose(CountRuns(COUNTED_AT_ONCE))
+    rows, messages = [*_stored_rows(world), *causes.skipping_rows(state)], dict[str, str]()
+    for core in owners:
+        run, steps = core.run, _standing(world, core, queue_of)
+        if steps and (need := causes.need_of(run, steps)) is not None:
+            kind, step = need
+            messages[run.id] = step.message
+            cause = Cause(
+                kind, run.name, run.version, step.name, step.error if kind == "failing" else ""
+            )
+            rows.append((cause, 1, [(step.since, run.id)]))
+    merged = causes.merge_rows(rows)
+    views = [causes.view_of(*row) for row in merged[: causes.CAUSES_MAX]]
+    views = [
+        replace(each, message=each.message or _message(world, each.examples[0], messages))
+        for each in views
+    ]
+    return AttentionView(views, len(merged) > causes.CAUSES_MAX)
+
+
+def _message(world: World, run_id: str, of_steps: dict[str, str]) -> str:
+    run = runs.find(world.reader, RunId(run_id))
+    return of_steps.get(run_id) or (run.reason if run else "")
+
+
+def _stored_rows(world: World) -> Iterator[CauseRow]:
+    state = world.reader
+    for cause, number in [*counters.causes(state)]:
+        if cause.kind == HELD:
+            for since, run_id in counters.runs_of(state, cause):
+                own, example = causes.held_cause(state, cause, since, run_id)
+                yield own, 1, [example]
+            continue
+        oldest = [*islice(counters.runs_of(state, cause), causes.EXAMPLES)]
+        first = runs.find(state, RunId(oldest[0][1]))
+        if first is not None and not _is_expected(world, cause, first):
+            yield cause, number, oldest
+
+
+def _is_expected(world: World, cause: Cause, first: Run) -> bool:
+    """Return whether a cause needs nobody. A world has no retired version, and no queue without limits."""
+    if cause.kind == runs.PAUSED:
+        return cause.detail == held_runs.TURN_REASON or queued_runs.is_waiting(first)
+    if cause.kind == runs.FAILED and not first.unstarted:
+        return cause.detail in declared_errors(world.definition_of(first.id))
+    return cause.kind == DELAYED
+
+
+def _standing(
+    world: World, core: RunOwner, queue_of: Callable[[ComputeWait], str]
+) -> list[StandingView]:
+    run, pending = core.run, pending_steps_of(core.replay)
+    attempted = {
+        each.path: each._asdict() for each in attempt_states(pending, core.attempted, queue_of)
+    }
+    times, steps = world.times(run.id), []
+    for path, kind, name, line, position, unattended, cancelling in pending:
+        since = times[min(position, len(times) - 1)]
+        step = StandingView(
+            path, kind, name, line, since, unattended=unattended, cancelling=cancelling
+        )
+        hold = held_steps.find(world.reader, run, path) if run.first_hold else None
+        if hold is not None and not hold.has_ended:
+            step = replace(step, held="unknown" if hold.in_doubt else "failed")
+        steps.append(replace(step, **attempted.get(path, {})))
+    return steps
+
+
+class WorldAlerts:
+    """Makes a pass for each `Alerts` of a world's registry whenever the world is idle."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._watches = [
+            Watch(each) for each in world.registry.declared_workflows() if isinstance(each, Alerts)
+        ]
+
+    def send_reports(self) -> bool:
+        """Send the reports that are due. Return False if there are none."""
+        world, has_sent = self._world, False
+        for watch in self._watches:
+            open_ids = {*live_ids(world.reader, watch.prefix)}
+            for report in watch.reports(world.attention(), sorted(open_ids), world.clock):
+                world.signal(report.id, REPORT, report, start=watch.alerts)
+                watch.on_sent(report, world.clock)
+                has_sent = True
+        return has_sent
+
+    def wake_times(self) -> list[Millis]:
+        """Return the future times at which an alert is cleared."""
+        times = (at for watch in self._watches for at in watch.clear_times())
+        return [Millis(at) for at in times if at > self._world.clock]

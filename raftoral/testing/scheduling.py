@@ -1,0 +1,67 @@
+"""Fires the schedules of a `World`'s registry, with the calendars and the state machine of a node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.codec import pack_value
+from raftoral.convert import PLAIN_VALUES
+from raftoral.ids import Index, Millis
+from raftoral.machines.commands import Fired, PutSchedule
+from raftoral.machines.records import runs
+from raftoral.machines.schedules import schedules
+from raftoral.runtime.schedules.calendars import Calendar
+from raftoral.runtime.schedules.specs import Schedule, stored_form
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.registry.definition import Definition
+    from raftoral.registry.loader import Loader
+    from raftoral.testing.world import World
+
+
+class WorldSchedules:
+    """The schedules of a world. ``definition`` finds a workflow by its name and version."""
+
+    def __init__(
+        self, world: World, loader: Loader, definition: Callable[[str, int], Definition]
+    ) -> None:
+        self._world = world
+        for each in world.registry.schedules.values():
+            assert isinstance(each, Schedule), "no other class declares a schedule"
+            spec, code = each.spec, definition(each.name, each.version)
+            given = PLAIN_VALUES.encode(spec.input) if code.kind == "rwf" else spec.input
+            loader.checked_input(code, loader.bind(code, given, spec.parameters), for_caller=True)
+            after = Millis(max(world.clock, spec.start_at - 1))
+            next_at = Calendar(spec.when, spec.zone).after(after) or Millis(0)
+            stored = stored_form(spec, pack_value(given), spec.parameters)
+            world.propose(PutSchedule(each.id, stored.encode(), Index(0), next_at))
+
+    def next_time(self) -> Millis | None:
+        """Return when the next schedule is due, if any is."""
+        return next((at for at, _ in schedules.by_due(self._world.reader)), None)
+
+    def fire(self) -> bool:
+        """Fire one due time. Return False if there is none."""
+        world = self._world
+        at, name = next(schedules.by_due(world.reader), (None, ""))
+        if (
+            at is None
+            or at > world.clock
+            or (schedule := schedules.find(world.reader, name)) is None
+        ):
+            return False
+        next_at = Calendar(schedule.plan.when, schedule.plan.zone).after(at) or Millis(0)
+        live = (
+            runs.find(world.reader, runs.check_known_id(each))
+            for each in schedules.occupants(world.reader, schedule)
+        )
+        is_kept = any(run is not None and run.status == runs.PARKED for run in live)
+        world.propose(Fired(name, schedule.revision, at, next_at, recorded=True, is_kept=is_kept))
+        return True
+
+    def owns(self, run_id: str) -> bool:
+        """Return whether a run, or its ancestor, was started by one of these schedules."""
+        schedule, has_time, _ = run_id.partition("/")[0].rpartition("@")
+        return bool(has_time) and schedule in self._world.registry.schedules
