@@ -13,6 +13,7 @@ The modules of each item import only those of later items.
 - `topics/`: the events and subscribers of each key.
 - `retry/`: what a retry keeps and what it repeats.
 - `send_queue`, `deduplication`: messages between groups; request ids.
+- `declarations`: whether the code or an operator sets a queue or a schedule.
 - `context`, `reasons`: what a handler receives; the reasons of runs that commands read too.
 - `records/`, `cluster/`: stored runs and their indexes; the machine of group 0, and the planner.
 - `entry_format`: the format in which an entry was proposed.

@@ -63,8 +63,8 @@ def test_a_time_that_would_be_a_guess_is_refused(cli, refusal):
     assert "has started nothing" in cli("schedules backfill s --from 2ms --to 1ms")[1]
 
 
-def test_a_put_drops_an_option_only_with_replace(node, cli, refusal):
-    """A refused put changes nothing."""
+def test_a_put_drops_an_option_only_with_replace(node, cli):
+    """Otherwise it keeps what it omits."""
     put = "schedules put s metered --when @yearly"
     options = [
         "--zone Asia/Tokyo", "--version 1", "--overlap allow", "--start 2021-03-01T00:00Z",
@@ -75,7 +75,7 @@ def test_a_put_drops_an_option_only_with_replace(node, cli, refusal):
     before = node.schedule("s")
     for omitted in options:
         others = [each for each in options if each != omitted]
-        assert f"would drop {omitted.split()[0]} of" in refusal(" ".join([put, *others]))
+        cli(" ".join([put, *others]))
     assert node.schedule("s") == before
     cli(f"{put} --replace")
     assert node.schedule("s").spec.zone == "UTC"

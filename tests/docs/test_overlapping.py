@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from raftoral import Node, Registry, Sleep, Unavailable, durable
+from raftoral import Node, Registry, Schedule, Sleep, Unavailable, durable
 from tests.docs.check import ROOT, blocks_of
 from tests.ports import next_port
 from tests.waiting import until_async
 
 pytestmark = pytest.mark.long
 
-SCHEDULES, BACKGROUND = (
+(BACKGROUND,) = (
     each.text
     for each in blocks_of(ROOT / "docs/integrate/embed.md")
     if "tests/docs/test_overlapping.py" in each.said("run by")
@@ -37,8 +37,8 @@ def test_the_schedule_of_a_new_workflow_is_put_after_the_takeover(tmp_path):
 
     async def main():
         old = await Node(data=tmp_path, groups=1).start()
-        new = Node(Registry.of(welcome), data=tmp_path, groups=1)
-        async with lifespan_of(SCHEDULES, new):
+        daily = Schedule("daily", welcome, ["team"], when="0 9 * * *")
+        async with Node(Registry.of(daily), data=tmp_path, groups=1) as new:
             assert not await new.schedules()
             await old.stop()
             assert [each.id for each in await until_async(new.schedules)] == ["daily"]

@@ -59,6 +59,7 @@ UNNAMED = {
         Attachment CheckedTest Compiled Event Fault Invocation Limits MessageView Notation Observer Schemas
         TargetStart
     """,
+    "the base of one public class": "DeclaredSchedule",
     "another library's type of the same name": "Engine Literal Model Path",
 }
 """The types in public signatures that no user must name, by the reason."""

@@ -28,7 +28,10 @@ last_release = pytest.mark.parametrize(
 )
 """The release before this version, and the records of this version."""
 
-REMOVED = {r".*--no-children.*": "`--no-children`"}
+REMOVED = {
+    r".*put_schedule: the default of `overlap`.*": "`put_schedule` refuses to omit",
+    r".*--no-children.*": "`--no-children`",
+}
 """Each break since the last release, with the words by which its upgrade step names it."""
 
 GAINED_FIELDS = r"no longer so: .* is schema EmptyRequest"

@@ -12,6 +12,7 @@ from raftoral.codec import pack, pack_record
 from raftoral.ids import SLOTS, Epoch, GroupId, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.machines import commands, send_queue
 from raftoral.machines.children.children import Parent
+from raftoral.machines.declarations import CALLER, OPERATOR, REGISTRY
 from raftoral.machines.queues import queues
 from raftoral.machines.records import runs
 from raftoral.machines.runs import callbacks, listing
@@ -111,7 +112,9 @@ def queueing(chance: Random, reader: Reader) -> bytes:
     names = [each.name for each in queues.sessions(reader)]
     if chance.random() < 0.3:
         limits = [chance.choice((0, 1, 2, NO_LIMIT)) for _ in range(4)]
-        return commands.PutQueue(chance.choice(QUEUES), *limits).encode()
+        put = commands.PutQueue(chance.choice(QUEUES), *limits)
+        named = chance.sample(("concurrency", "rate", "rate_per_key", "what"), chance.randrange(3))
+        return replace(put, rate_per_key=chance.choice((0, 1, 2, -1)), named=named).encode()
     if chance.random() < 0.2:
         turns = [chance.randrange(4) for _ in names]
         return commands.TendQueues(names, turns).encode()
@@ -126,6 +129,9 @@ def queueing(chance: Random, reader: Reader) -> bytes:
         chance.choice(NODES), chance.choice("abc"), chance.randrange(1, 5), back, asks
     )
     queue, keys, priorities, since = columns
+    if chance.random() < 0.3:
+        delays = [chance.choice((-1, 0, 50, 2**62))]
+        command = replace(command, delayed_queues=queue[:1], delayed_keys=keys[:1], delays=delays)
     return replace(
         command, queues=queue, keys=keys, priorities=priorities, since=since, ended=ended
     ).encode()
@@ -192,7 +198,9 @@ def scheduling(chance: Random, reader: Reader) -> bytes:
             spec = schedules.Spec("w", 0, pack({"n": 0}), "@daily", "UTC", overlap)
             if chance.random() < 0.3:
                 spec = replace(spec, catch_up=50, start_at=Millis(900), end_at=Millis(9_000))
-            return commands.PutSchedule(name, spec.encode(), revision, later).encode()
+            source = chance.choice(("", "", REGISTRY, CALLER, OPERATOR, "what"))
+            put = commands.PutSchedule(name, spec.encode(), revision, later, [], source)
+            return replace(put, decided_at=chance.randrange(4)).encode()
         case 2:
             return commands.PauseSchedule(name, "reason", some_request(chance)).encode()
         case 3:
@@ -200,7 +208,8 @@ def scheduling(chance: Random, reader: Reader) -> bytes:
         case 4:
             if chance.random() < 0.7:
                 return commands.Backfill(name, revision, [1_000, max(1, now)]).encode()
-            return commands.DropSchedule(name, chance.choice((revision, Index(0)))).encode()
+            expected, decided_at = chance.choice((revision, Index(0))), chance.randrange(4)
+            return commands.DropSchedule(name, expected, decided_at).encode()
         case 5 if known is not None and known.current:
             return commands.ScheduledEnded(name, RunId(known.current)).encode()
         case _:

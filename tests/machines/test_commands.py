@@ -59,6 +59,8 @@ EVERY: list[Command] = [
     commands.Passed(1, 7),
     commands.MessagesDone([1, 2]),
     commands.ChildEnded(RunId("r-1"), 2, "call", Index(9), False, b"\x93"),
+    commands.EventRead(RunId("topic.paid:7"), "0a"),
+    commands.DeclareSchedules(NodeId(1), ["nightly"], ["report"], ["0a"]),
     commands.PutSchedule("nightly", b"spec", Index(0), Millis(1_000)),
     commands.PauseSchedule("nightly", "because", "q-1"),
     commands.ResumeSchedule("nightly", Millis(1_000)),

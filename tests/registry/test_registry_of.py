@@ -66,7 +66,7 @@ def names_in(registry):
 def test_it_has_every_option_of_the_constructor_but_the_lists():
     """An option that it lacked would send its users back to the earlier defaults."""
     short, long = ({*inspect.signature(each).parameters} for each in (Registry.of, Registry))
-    assert short - {"members"} == long - {"workflows", "activities", "queues"}
+    assert short - {"members"} == long - {"workflows", "activities", "queues", "schedules"}
 
 
 def test_a_module_stands_for_its_definitions(load):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack
 from raftoral.errors import NonDeterminismError
+from raftoral.replay import topic_ids
 from raftoral.replay.calls.packing import UnreadableValue
 from raftoral.replay.checking.steps import (
     CLOSED,
@@ -27,6 +28,7 @@ from raftoral.replay.checking.steps import (
     yielded_steps,
 )
 from raftoral.replay.display.text import short
+from raftoral.replay.effects.asks import CALL_PREFIX
 from raftoral.replay.history import decode
 from raftoral.replay.interpreter import advance
 from raftoral.replay.recorded_calls import ChangedCall
@@ -334,7 +336,21 @@ def _noun(step: Step) -> str:
 def _label(step: Step) -> str:
     if step.kind == CLOSED:
         return f"the end of `{step.path}`"
+    if step.kind == "ask" and (effect := _subscription_in(step.arguments)):
+        return f"`{effect}`"  # Its path has a name that the code does not.
     return "the end" if step.path == END else f"`{step.path}`"
+
+
+def _subscription_in(call: bytes) -> str:
+    """Return the `Subscribe` or `Unsubscribe` that a recorded call stands for, if any."""
+    match unpack(call):
+        case [str(verb), [str(hub), str(name), *_], dict()] if topic_ids.is_subscription(
+            verb.removeprefix(CALL_PREFIX), hub, name
+        ):
+            effect = "Subscribe" if name == topic_ids.SUBSCRIBE else "Unsubscribe"
+            return f"{effect}({topic_ids.topic_of(hub)!r}, {topic_ids.key_of(hub)!r})"
+        case _:
+            return ""
 
 
 # ------------------------------------------------------------------ values

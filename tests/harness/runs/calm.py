@@ -11,6 +11,7 @@ from dataclasses import asdict
 
 from raftoral.replay.history import CallbackOpened
 from tests.harness.runs import actions, verdicts
+from tests.harness.runs.checks import settings
 from tests.harness.runs.checks.liveness import parked_for
 from tests.harness.runs.flows import FLOW
 from tests.harness.runs.story import ON_DEMAND
@@ -36,8 +37,8 @@ async def calm(player):
     while now() - changed_at < QUIET_S * 1000 and now() - record.calm_at < CALM_MAX_S * 1000:
         await asyncio.sleep(delay)
         if fired is not None and (schedule := await player.node.schedule("s")).fired > fired:
-            record.schedule, record.dropped_at, fired = schedule, now(), None
-            await player.node.drop_schedule("s", revision=schedule.revision)
+            await _remove_schedule(player, schedule)
+            fired = None
             continue
         listed = [view.id for view in await player.views() if not view.ended]
         live = [view for run in listed if (view := await player.show(run))]
@@ -63,6 +64,19 @@ async def _resume_schedule(player):
         await node.set_version(FLOW, 1, "active")
     await node.resume_schedule("s")
     return (await node.schedule("s")).fired
+
+
+async def _remove_schedule(player, schedule):
+    if not player.declares:
+        player.record.schedule, player.record.dropped_at = schedule, player.stage.now()
+        await player.node.drop_schedule("s", revision=schedule.revision)
+        return
+    await player.node.pause_schedule("s")  # So that it starts no run after it is counted.
+    await asyncio.sleep(1)
+    player.record.schedule = await player.node.schedule("s")
+    player.record.dropped_at, player.declares = player.stage.now(), False
+    await player.restart()
+    await settings.check_removal(player)
 
 
 async def _help(player, view, tried):

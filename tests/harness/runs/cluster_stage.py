@@ -16,7 +16,7 @@ from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 
-from raftoral import NodeStopped, Unavailable
+from raftoral import NodeStopped, Registry, Unavailable
 from raftoral.ids import MANAGEMENT, GroupId, NodeId, Term
 from raftoral.machines.commands import AddNode
 from raftoral.machines.records import runs
@@ -29,6 +29,7 @@ from raftoral.storage.base import Identity, NodeStore
 from raftoral.transport.base import Local
 from tests.harness.runs.player import Player
 from tests.harness.runs.record import NEVER
+from tests.harness.runs.story import dumps
 from tests.harness.runs.virtual_stage import JumpingLoop, LockstepThreads
 from tests.harness.sim.clock import Events, ProcessClock, ProcessLoop
 from tests.harness.sim.disk import SimDisk
@@ -258,6 +259,8 @@ class ClusterStage:
         self.network = Network(self.events, self.random, Counter(), grid_seconds=0.001, wire=False)
         self.members = [Member(self, node) for node in NODES]
         self.node = None
+        self.finishes_upgrade = False
+        """Whether the cluster has the newest format, instead of that of the last release."""
         self.rolls_back = lambda _error: False
         """Whether a node whose start fails with an error starts again on its previous code."""
 
@@ -302,6 +305,15 @@ class ClusterStage:
 
     async def start(self, registry, **settings):
         """Start the nodes that are down, and wait until all three run."""
+        if self.node is None and self.finishes_upgrade:
+            await self._start(Registry(), **settings)
+            await self.node.finish_upgrade()
+            await asyncio.sleep(1)
+            for member in self.members:
+                member.kill()
+        await self._start(registry, **settings)
+
+    async def _start(self, registry, **settings):
         is_new, self.node = self.node is None, _Client(self, registry, **settings)
         for member in self.members:
             if member.loop is None:
@@ -339,6 +351,9 @@ class ClusterPlayer(Player):
         self._killer = None
         self.record.in_order = False
         stage.rolls_back = self.rolls_back
+        stage.finishes_upgrade = self.declares or any(
+            each in dumps(story) for each in ("rate_per_key", "edit_queue")
+        )
 
     def report(self, law, detail):
         """Record a violation. What a process logs as the simulator unwinds it is none."""
@@ -363,6 +378,8 @@ class ClusterPlayer(Player):
         """Stop or kill one node, and sometimes all. New code always needs all to restart."""
         running = self.node.registry.workflows.values()
         is_outdated = any(each not in running for each in self.workflows.values())
+        old, new = self.node.registry.schedules, self.registry(()).schedules
+        is_outdated |= [each.digest for each in old.values()] != [e.digest for e in new.values()]
         everyone = is_outdated or self.stage.random.random() < 0.25
         await self._outage(down, crash=crash, everyone=everyone)
 

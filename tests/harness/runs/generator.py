@@ -13,6 +13,7 @@ from typing import get_args
 from raftoral.interface.views import Overlap, Policy
 from tests.harness.runs.bugs import add_bugs, twin_story
 from tests.harness.runs.coordination import add_coordination
+from tests.harness.runs.declared import add_declarations
 from tests.harness.runs.hazards import add_hazards
 from tests.harness.runs.holds import (
     add_bulk_verdicts,
@@ -138,6 +139,8 @@ WITH_TURNS = WITH_BUGS + 1_000_000
 """From this seed on, every fourth of the other stories is one of `tests.harness.runs.turns`."""
 WITH_LATE_VERDICTS = WITH_TURNS + 1_000_000
 """From this seed on, stories with those faults may have `add_late_verdicts`."""
+DECLARED = WITH_LATE_VERDICTS + 1_000_000
+"""From this seed on, half of the stories have `tests.harness.runs.declared`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -175,6 +178,8 @@ def _story(seed, without):
         add_bugs(story, Random(f"bugs {seed}"))
     if seed >= WITH_BUGS and seed % 5 in (2, 3):
         add_times(story, Random(f"times {seed}"))
+    if seed >= DECLARED and (random := Random(f"declared {seed}")).random() < 0.5:
+        add_declarations(story, random, [*trees(story)])
     if Random(f"throttle {seed}").random() < 0.25:
         story["throttled"] = True
     return story

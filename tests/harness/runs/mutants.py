@@ -23,9 +23,9 @@ from raftoral.interface.facade import RunCalls
 from raftoral.interface.operations import cluster, runs
 from raftoral.interface.operations.deletion import Delete
 from raftoral.interface.operations.schedules import PauseSchedule, ShowSchedule
-from raftoral.machines import deduplication, keyspace, send_queue, settling
+from raftoral.machines import declarations, deduplication, keyspace, send_queue, settling
 from raftoral.machines.children import children, earlier_children, waiting_children
-from raftoral.machines.queues import queued_runs, queues
+from raftoral.machines.queues import key_rates, queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
 from raftoral.machines.records.runs import Run
 from raftoral.machines.retry import causes, deferred, effectless, outcomes
@@ -61,11 +61,14 @@ from raftoral.runtime.execution.activities.throttle import Throttle
 from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.history import histories
 from raftoral.runtime.history import streams as stream_reading
+from raftoral.runtime.schedules import specs
 from raftoral.runtime.schedules.alarms import AlarmRunner
+from raftoral.runtime.schedules.schedules import Schedules
 from tests.harness.runs import coordination_bugs, hazard_bugs, hold_bugs, regressions
 from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.generator import (
     COORDINATED,
+    DECLARED,
     ONLY_HOLDS,
     WITH_BUGS,
     WITH_HAZARDS,
@@ -88,6 +91,10 @@ class Planted(NamedTuple):
     first: int = 0
     """The lowest seed whose story can have those features."""
     place: str = "node"
+
+
+def _only_first(right):
+    return lambda txn, key, record, *rest: not record.known and right(txn, key, record, *rest)
 
 
 def _keep_causes(right):
@@ -544,6 +551,16 @@ MUTANTS = (
     _bug("limits/a retry delay is not kept", "ignore a retry delay",
          failures, "requested_delay", _returning(0), "limited tries"),
     _bug("limits/a same part is repeated", "forget parts", Memory, "recall", _returning(None), "part same script"),
+    _bug("limits/steps exceed the rate of their key", "ignore the rate of a key",
+         key_rates, "review", _returning(False), "rate_per_key")._replace(first=DECLARED),
+    _bug("accounting/a write of a queue changes another limit", "replace all limits",
+         queues, "merged", lambda _: lambda _name, _old, new, _named: new, "edit_queue")._replace(first=DECLARED),
+    _bug("accounting/an edit of a schedule changes another setting", "replace all settings",
+         specs, "merged", lambda _: lambda new, *_: new, "edit_schedule")._replace(first=DECLARED),
+    _bug("accounting/a release does not change its schedule", "keep the first declaration",
+         declarations, "accept", _only_first, "declared release")._replace(first=DECLARED),
+    _bug("accounting/a removed schedule stays", "withdraw no schedule",
+         Schedules, "withdraw", _responding_with(None), "declared")._replace(first=DECLARED),
     _bug("limits/steps exceed their concurrency", "ignore the concurrency of steps",
          queues, "_next_call", _ignore_the_concurrency, "step_queue"),
     _bug("limits/runs exceed their concurrency", "ignore the concurrency of runs",

@@ -130,6 +130,7 @@ def in_world(story):
 def as_rwf(story):
     """Play a story as `.rwf` on one node; see `tests.harness.runs.rwf_printer.UNSAYABLE`."""
     story, declared = _without_bugs(story), declarations(story)
+    story.pop("declared", None)  # The workflow is deployed after the node has started.
     for tree in trees(story):
         kind, _, options, *_ = tree
         if kind == "save":

@@ -20,6 +20,7 @@ from raftoral import (
     RaftoralError,
     Registry,
     ResultExpired,
+    Schedule,
     Unavailable,
     UnknownRun,
 )
@@ -94,6 +95,9 @@ class Player:
         self.workflows = {1: V1}
         self.second_version = V2
         """The code that the node gets at its next start, by version."""
+        self.declares = {"declared", "schedule"} <= {*story}
+        """Whether the code has the schedule."""
+        self.declared_catch_up_s = 4
         self._started = V1
         self.archive = Archive(self)
         self.emits = '"emits"' in dumps(story)
@@ -131,7 +135,7 @@ class Player:
     async def _play(self):
         await self._start_node()
         await self._start_runs()
-        if "schedule" in self.story:
+        if "schedule" in self.story and not self.declares:
             await self.put_schedule()
         if "retention" in self.story:
             self.spawn(self.archive.keep_up())
@@ -312,15 +316,19 @@ class Player:
         return self.node.start_run(FLOW, self.input(number), id=f"r{number}", **options)
 
     def put_schedule(self):
-        """Create or replace the story's schedule. Its ``start`` is a delay in seconds."""
+        """Create or replace the story's schedule."""
+        return self.node.put_schedule("s", FLOW, self.input(), **self._schedule_options())
+
+    def _schedule_options(self):
+        """Return the options of the story's schedule, whose ``start`` is a delay in seconds."""
         options = dict(self.story["schedule"])
         if "start" in options:
             options["start"] = self.now() + timedelta(seconds=options["start"])
             options["end"] = options["start"] + timedelta(days=1)
+        if self.declares:
+            options["catch_up"] = f"{self.declared_catch_up_s}s"
         when = "* * * * *" if "zone" in options else "every 3s"
-        return self.node.put_schedule(
-            "s", FLOW, self.input(), when=when, labels=labels.OF_SCHEDULE, **options
-        )
+        return {"when": when, "labels": labels.OF_SCHEDULE, **options}
 
     # -------------------------------------------------------------- the node
     def code(self, workflow):
@@ -334,7 +342,15 @@ class Player:
     def registry(self, workflows):
         """Return a registry with these workflows, and the story's activities and queues."""
         activities, queues = self.services.activities(), self.queues.values()
-        return Registry(workflows=workflows, activities=activities, queues=queues, lint=False)
+        registry = Registry(workflows=workflows, activities=activities, queues=queues, lint=False)
+        if self.declares:
+            registry.add_schedule(Schedule("s", FLOW, self.input(), **self._schedule_options()))
+        return registry
+
+    async def release(self, *, crash=False):
+        """Restart on code that declares the other one of two schedules."""
+        self.declared_catch_up_s ^= 1
+        await self.restart(crash=crash)
 
     async def amend(self):
         """Restart on the corrected version 1. Raises `DefinitionRefused` if the node is back on the earlier code."""

@@ -16,7 +16,7 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
     The limits of the queues ``steps``, ``runs`` and ``children``, as arguments of `Queue`.
 ``schedule``
     The options of the schedule ``s``, which starts the workflow of ``r0`` every three seconds, or
-    every minute if it has a ``zone``.
+    every minute if it has a ``zone``. `tests.harness.runs.declared` describes ``declared``.
 ``retention``, ``id_retention``, ``encrypted``
     Settings of the node.
 ``failures_recorded``

@@ -120,7 +120,7 @@ async def test_invalid_offers_and_sessions_are_refused(tmp_path):
     """So is another protocol."""
     async with cluster(tmp_path) as site:
         hand = ByHand(site)
-        changes = [{"name": "a\nb"}, {"queue": "a/b"}, {"signature": ""}, {"transactional": 3}]
+        changes = [{"name": "a\nb"}, {"queue": "a/b/c"}, {"signature": ""}, {"transactional": 3}]
         changes += [
             {"parameters": each}
             for each in ([("", 1, False)], [("a", 9, False)], [("a", 1, False)] * 2)

@@ -1,6 +1,7 @@
 """What a put or a backfill waits for, and what it tells its caller."""
 
 import asyncio
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
@@ -121,8 +122,8 @@ async def test_the_put_that_widens_an_earlier_zero_keeps_the_next_time():
 
 
 @in_virtual_time
-async def test_a_put_names_each_setting_that_returns_to_its_default():
-    """It names no other, and quotes no input."""
+async def test_a_put_is_refused_for_each_setting_that_it_omits():
+    """It names no other, and quotes no input; an edit keeps the setting, and a stated default removes it."""
     settings = {
         "input": ["secret"],
         "zone": "Asia/Tokyo",
@@ -138,9 +139,16 @@ async def test_a_put_names_each_setting_that_returns_to_its_default():
         for omitted in settings:
             assert not await told_by(node.put_schedule("s", "billed", when="@daily", **settings))
             others = {name: value for name, value in settings.items() if name != omitted}
-            told = await told_by(node.put_schedule("s", "billed", when="@weekly", **others))
-            assert [name for name in settings if f" {name} (was" in told] == [omitted]
-            assert "secret" not in told
+            before = await node.schedule("s")
+            with pytest.raises(InvalidInput, match=f"omits {omitted}, which") as refusal:
+                await node.put_schedule("s", "billed", when="@weekly", **others)
+            assert "secret" not in str(refusal.value)
+            assert await node.schedule("s") == before
+        edited = await node.put_schedule("s", "billed", when="@weekly", edit=True)
+        assert edited.spec == replace(before.spec, when="@weekly")
+        defaults = dict.fromkeys(settings) | {"zone": "UTC", "overlap": "skip"}
+        plain = await node.put_schedule("s", "billed", when="@monthly", **defaults)
+        assert plain.spec == (await node.put_schedule("new", "billed", when="@monthly")).spec
 
 
 @in_virtual_time
@@ -162,7 +170,9 @@ async def test_set_queue_changes_only_what_it_is_given():
         assert await after(rate=2) == (4, 2, 60_000, 1, False)
         with pytest.raises(InvalidInput, match="limits as keywords"):
             await node.set_queue(Queue(name="q", concurrency=1))
-        assert "rate (was 2" in await told_by(node._perform(PutQueue("q", 1)))
+        await asyncio.gather(node.set_queue("q", rate_per_key=3), node._perform(PutQueue("q", 1)))
+        assert await after(per_key=2) == (1, 2, 60_000, 2, False)
+        assert (await node.queues())[0].rate_per_key == 3
 
 
 @in_virtual_time

@@ -217,10 +217,13 @@ def _queue(record, what, limits, spans):
             yield f"limits/{what} exceed their concurrency", spans[: n + 1]
         if beside.count(key) >= limits.get("per_key", NEVER):
             yield f"limits/{what} exceed the limit of their key", spans[: n + 1]
-        if "rate" in limits:
+        if "rate" in limits or "rate_per_key" in limits:
             since = started - int(limits["per"].removesuffix("s")) * 1000 + slack
-            if sum(other > since for other, _, _ in spans[:n]) >= limits["rate"]:
+            recent = [other for at, _, other in spans[:n] if at > since]
+            if len(recent) >= limits.get("rate", NEVER):
                 yield f"limits/{what} exceed their rate", spans[: n + 1]
+            if recent.count(key) >= limits.get("rate_per_key", NEVER):
+                yield f"limits/{what} exceed the rate of their key", spans[: n + 1]
 
 
 def queues_limit_steps(record):
@@ -380,7 +383,7 @@ def queues_limit_runs(record):
                     for each in _split_at_holds(record, calls)
                 ]
     # A run's first call may come long after its admission, so the services cannot see the rate.
-    limits = {key: n for key, n in record.story.get("run_queue", {}).items() if key != "rate"}
+    limits = {key: n for key, n in record.story.get("run_queue", {}).items() if "rate" not in key}
     yield from _queue(record, "runs", limits, spans)
 
 
@@ -403,7 +406,7 @@ def queues_limit_children(record):
                 spans.append(
                     (each[0].started, each[-1].started if may_outlast else end, request.key)
                 )
-    limits = {key: n for key, n in record.story.get("child_queue", {}).items() if key != "rate"}
+    limits = {key: n for key, n in record.story.get("child_queue", {}).items() if "rate" not in key}
     yield from _queue(record, "children", limits, spans)
 
 
@@ -457,8 +460,9 @@ def fair_queues_take_turns(record):
     margin = DELIVERY_MS + record.slack_ms
     for queue, setting in ("runs", "run_queue"), ("children", "child_queue"):
         limits = record.story.get(setting, {})
+        is_keyed = "per_key" in limits or "rate_per_key" in limits
         # With more permits, a key that holds fewer goes first.
-        if not limits.get("fair") or limits.get("concurrency", 1) > 1 or "per_key" in limits:
+        if not limits.get("fair") or limits.get("concurrency", 1) > 1 or is_keyed:
             continue
         waits = sorted(_waits(record, queue), key=lambda wait: wait.until)
         for one, other in combinations([each for each in waits if each.admitted], 2):
