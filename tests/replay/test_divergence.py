@@ -21,6 +21,7 @@ from raftoral.replay.effects import (
     durable,
     scope,
 )
+from raftoral.replay.effects.topics import Subscribe
 from raftoral.replay.history import (
     ActivityEnded,
     CellSet,
@@ -67,6 +68,17 @@ def test_the_original_fits() -> None:
 
 
 # Each of these differs from the original in one line, marked by `# here`.
+def test_a_subscription_is_named_as_the_code_writes_it() -> None:
+    """Its path is `send#0`."""
+
+    def subscribing() -> Flow[int]:
+        yield from Subscribe("paid", 7)
+        return 7
+
+    found = explain(RUN, start_of(made(subscribing)), HISTORY)
+    assert "`Subscribe('paid', '7')` is new here" in found.words
+
+
 def inserted() -> Flow[int]:
     """Do one more step."""
     cell = yield from Checkpoint("total", 1)

@@ -82,7 +82,11 @@ def has_only(found, text, count=1):
         ({"key": "a"}, "ping: `key` has no effect", {"queue": keyed}),
         ({"priority": 1}, "`priority` has no effect", {"queue": plain}),
         ({"queue": "keyed"}, "a start without a key", {"key": 0}),
-        ({"queue": plain, "key": "a"}, "`per_key` or `fair`", {"queue": Queue("f", fair=True)}),
+        (
+            {"queue": plain, "key": "a"},
+            "`rate_per_key` or `fair`",
+            {"queue": Queue("f", fair=True)},
+        ),
         ({"queue": Queue("plain", concurrency=1)}, "are ignored", {"queue": "plain"}),
         ({"policy": "retry_failed"}, "`policy` has no effect", {"id": "two"}),
     ],

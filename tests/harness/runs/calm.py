@@ -77,6 +77,7 @@ async def _remove_schedule(player, schedule):
     player.record.dropped_at, player.declares = player.stage.now(), False
     await player.restart()
     await settings.check_removal(player)
+    player.record.calm_at = player.stage.now()
 
 
 async def _help(player, view, tried):

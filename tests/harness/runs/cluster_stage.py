@@ -259,8 +259,8 @@ class ClusterStage:
         self.network = Network(self.events, self.random, Counter(), grid_seconds=0.001, wire=False)
         self.members = [Member(self, node) for node in NODES]
         self.node = None
-        self.finishes_upgrade = False
-        """Whether the cluster has the newest format, instead of that of the last release."""
+        self.forms_first = False
+        """Whether the nodes first start without code. Otherwise one may check its code before there is a format."""
         self.rolls_back = lambda _error: False
         """Whether a node whose start fails with an error starts again on its previous code."""
 
@@ -305,9 +305,8 @@ class ClusterStage:
 
     async def start(self, registry, **settings):
         """Start the nodes that are down, and wait until all three run."""
-        if self.node is None and self.finishes_upgrade:
+        if self.node is None and self.forms_first:
             await self._start(Registry(), **settings)
-            await self.node.finish_upgrade()
             await asyncio.sleep(1)
             for member in self.members:
                 member.kill()
@@ -351,7 +350,7 @@ class ClusterPlayer(Player):
         self._killer = None
         self.record.in_order = False
         stage.rolls_back = self.rolls_back
-        stage.finishes_upgrade = self.declares or any(
+        stage.forms_first = self.declares or any(
             each in dumps(story) for each in ("rate_per_key", "edit_queue")
         )
 

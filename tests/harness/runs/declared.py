@@ -34,6 +34,8 @@ def add_declarations(story, random, trees):
     for _ in range(random.randint(0, 3)):
         named = random.sample(COUNTS, random.randint(1, 3))
         added.append({"do": "edit_queue", **{each: random.choice((None, 1, 7)) for each in named}})
+    if "retention" not in story and random.random() < 0.25:
+        story.setdefault("schedule", {"overlap": random.choice(("skip", "buffer_one"))})
     # A release cannot store a schedule whose workflow has no active version.
     if "schedule" in story and all(each["do"] != "set_version" for each in actions):
         story["declared"] = True

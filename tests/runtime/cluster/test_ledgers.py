@@ -80,7 +80,7 @@ def play(seed, story):
     """Run ``story(stage)``, from which no error may escape."""
     LEDGER.clear()
     stage = ClusterStage(seed)
-    stage.finishes_upgrade = True
+    stage.forms_first = True
     try:
         stage.run(asyncio.wait_for(story(stage), 300))
     finally:
@@ -145,7 +145,7 @@ def test_each_scheduled_time_has_one_run_through_releases(seed):
     async def story(stage):
         async def in_force():
             await asyncio.sleep(3)
-            return "".join(str(*each.spec.input.values()) for each in await stage.node.schedules())
+            return "".join(each.spec.input[0] for each in await stage.node.schedules())
 
         await stage.start(code(old := "old"))
         for new in ("new", "old", ""):
@@ -221,8 +221,9 @@ def test_an_outage_that_holds_a_thousand_steps_is_paged_a_few_times():
 @pytest.mark.parametrize(
     "declared", [Schedule("s", tick, ["a"], when="@daily"), Alerts(page), label]
 )
-def test_a_declaration_waits_for_the_end_of_an_upgrade(declared):
+def test_a_declaration_waits_for_the_end_of_an_upgrade(declared, monkeypatch):
     """A node of the last release could not read what it stores. A partial write works before that too."""
+    monkeypatch.setattr("raftoral.runtime.cluster.registration.NEWEST", 9)
     stage = ClusterStage(1)
 
     async def story():

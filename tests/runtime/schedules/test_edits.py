@@ -172,7 +172,9 @@ async def test_set_queue_changes_only_what_it_is_given():
             await node.set_queue(Queue(name="q", concurrency=1))
         await asyncio.gather(node.set_queue("q", rate_per_key=3), node._perform(PutQueue("q", 1)))
         assert await after(per_key=2) == (1, 2, 60_000, 2, False)
-        assert (await node.queues())[0].rate_per_key == 3
+        await node._perform(PutQueue("q", 1).replace(is_whole=True))  # As from a client of 2.0.
+        (view,) = await node.queues()
+        assert (view.rate, view.per_key, view.rate_per_key) == (None, None, 3)
 
 
 @in_virtual_time
