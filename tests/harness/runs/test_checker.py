@@ -17,6 +17,7 @@ from tests.harness.runs import checks, reading
 from tests.harness.runs.fuzzing import play_seeds
 from tests.harness.runs.generator import (
     COORDINATED,
+    DECLARED,
     ONLY_HOLDS,
     WITH_BUGS,
     WITH_HAZARDS,
@@ -39,6 +40,7 @@ SEEDS = [
     *(WITH_BUGS + n for n in (*range(20), 63, 208, 242)),
     *range(WITH_TURNS + 3, WITH_TURNS + 80, 4),
     *(WITH_LATE_VERDICTS + n for n in (1, 569, 789)),
+    *(DECLARED + n for n in (32, 101, 104, 106, 117, 122, 132, 144, 146, 169)),
 ]
 MORE_SEEDS = [
     seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n, ONLY_HOLDS + 70 + n)

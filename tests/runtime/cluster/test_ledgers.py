@@ -127,10 +127,11 @@ def test_no_key_exceeds_its_rate_and_a_busy_key_delays_no_other(seed):
     busy = times["busy"]
     closest = min(b - a for each in times.values() for a, b in zip(each, each[RATE:], strict=False))
     waits = sorted(times[seller][0] - at for seller, at in asked.items())
-    print(f"{len(busy)} busy calls, {closest=} ms; {len(waits)} others: {waits[len(waits) // 2]=} {waits[-1]=}")  # fmt: skip
+    median = waits[len(waits) // 2]
+    print(f"{len(busy)} busy calls, {closest=} ms; {len(waits)} others, {median=}, {waits[-1]=}")
     assert closest >= PER_MS
     assert busy[-1] > max(asked.values()), "the backlog has outlasted the others"
-    assert waits[len(waits) // 2] < 100
+    assert median < 100
     assert waits[-1] < 15_000, "only a takeover delays a call"
 
 
