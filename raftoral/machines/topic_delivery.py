@@ -24,8 +24,10 @@ def receive(
     context: CommandContext,
     hub: Run,
     command: commands.SignalWithStart | commands.UpdateWithStart | commands.AddSubscriber,
+    *,
+    is_repeated: bool,
 ) -> None:
-    """Give a live hub a new event or a subscriber."""
+    """Give a live hub a new event or a subscriber. See `hubs.add_event` for ``is_repeated``."""
     if isinstance(command, commands.AddSubscriber):
         if context.origin is None:
             raise UsageError("a subscription comes from a send queue")
@@ -40,7 +42,12 @@ def receive(
     if hub.encrypted:
         check_sealed(hub, payload)
     mail.record_event_id(context.txn, hub.id, command.signal_id)
-    if hubs.add_event(context, command).events == 1:
+    if context.supports("bounded_topics"):
+        # Only a key that stays in use needs this. Any other is purged with its ids.
+        for expired in hubs.take_expired_ids(context, hub):
+            context.txn.delete(mail.SIGNAL.seen_key(hub.id, expired))
+        hubs.note_id(context, hub.id, command.signal_id)
+    if hubs.add_event(context, command, is_repeated=is_repeated).events == 1:
         asks.wake_hub(context, hub)
 
 

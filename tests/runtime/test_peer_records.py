@@ -168,7 +168,7 @@ A response whose length has a meaning can gain a field only in its longest form.
 
 WITHOUT_FIELDS = """
     alerts.open alerts.watching
-    run.due run.ahead run.restored run.retried_on run.reacted node.symptoms run.awaiting
+    run.due run.ahead run.restored run.retried_on run.queued run.reacted node.symptoms run.awaiting
     access.confirm backup.chunk backup.digest backup.drop backup.renew backup.take cluster.id
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
@@ -179,6 +179,7 @@ WITHOUT_FIELDS = """
     run.not_done check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
     definition.calls check.running run.live_keys run.spent_keys run.blockers run.undone_by_hand approval.owner
     topic.undelivered run.in_saga
+    request.result request.has_update run.input_hash
 """
 """The methods that return nothing, one value, or a list of any length."""
 

@@ -12,6 +12,7 @@ from typing import Annotated, Any, get_args
 from raftoral.interface.operations import arguments, responses
 from raftoral.interface.operations.arguments import Duration, Kind, Name, NewId, RequestId, RunId
 from raftoral.interface.operations.base import Operation, Put, Request, Stream
+from raftoral.interface.operations.grants import checked_grants
 from raftoral.interface.views import (
     AdvanceView,
     ClockView,
@@ -20,7 +21,7 @@ from raftoral.interface.views import (
     QueueView,
     TokenView,
 )
-from raftoral.security.tokens import SCOPES, checked_scopes, digest_of
+from raftoral.security.tokens import SCOPES, digest_of
 
 _DURATION: Kind = get_args(Duration)[1]
 
@@ -32,7 +33,7 @@ def _check_node(value: object) -> str:
 def _check_scopes(value: object) -> list[str]:
     many = isinstance(value, Iterable) and not isinstance(value, str)
     check = arguments.list_of(arguments.TEXT).check if many else arguments.text
-    return checked_scopes(check(value))
+    return checked_grants(check(value))
 
 
 def _write_scopes(scopes: list[str]) -> list[str]:
@@ -148,7 +149,7 @@ class UndeliveredTasks(
 _LIMITS = ("concurrency", "rate", "per", "per_key", "fair", "rate_per_key")
 
 
-class PutQueue(Put[None], route="PUT /v1/queues/{queue}", scope="operate"):
+class PutQueue(Put[None], route="PUT /v1/queues/{queue}", scope="operate", target="queue"):
     """Change the limits of a queue, immediately and on all nodes. Those that the request omits stay.
 
     null removes a limit, and so does its name in `unset`. `per` is the period of `rate` and `rate_per_key`, such as

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from hashlib import blake2b
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -45,9 +45,11 @@ from raftoral.machines.context import (
     get_run,
     kept_packed,
     unpack_canonical,
+    unpack_value,
 )
 from raftoral.machines.events import Answered, Signalled, Warned
 from raftoral.machines.records import idle_runs, runs
+from raftoral.machines.runs import callback_results
 from raftoral.replay import history, topic_ids
 from raftoral.replay.effects import check_key
 from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome, SignalReceived, TimerFired
@@ -73,6 +75,9 @@ ID_LENGTH_MAX: Final = 200
 
 MAILBOX_FULL: Final = "which is the limit; try again when the run has received some"
 """The end of the refusal by a full mailbox. In every release, only this tells it from a permanent limit."""
+
+ALIASES: Final = b"ia/"
+"""The section of a run's keys for `known_id`."""
 
 AFTER_TIMER: Final = "after_timer"
 """Last item of a signal's result if it arrived directly after a timer fired, and so may be too late (`is_late`)."""
@@ -102,8 +107,17 @@ class _MessageRecord(NamedTuple):
     """Why an accepted update gets no response."""
     sent_at: int = 0
     """See `commands.Signal`."""
+    at: int = 0
+    """The log time at which it was acknowledged; 0 before format 10."""
     receipt_to: str = ""
     """The hub that wants to know when the run has received this event."""
+
+
+class Arrival(NamedTuple):
+    """The place of a message in the order of all messages for its run. The fields are those of `_MessageRecord`."""
+
+    at: int
+    log_index: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,10 +171,11 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
     run = get_run(context, command.run_id)
     if run.restartable and context.supports("topics") and topic_ids.is_hub(run.id, run.name):
         raise hub_error(run.id)
-    seen = SIGNAL.find(context.txn, run.id, command.signal_id)
+    signal_id = known_id(context, run.id, command.signal_id)
+    seen = SIGNAL.find(context.txn, run.id, signal_id)
     if seen is not None:
         _check_name(run, SIGNAL, command.signal_id, seen, command.name)
-        if is_late(context.txn, run, command.signal_id):
+        if is_late(context.txn, run, signal_id):
             raise Refused("run_ended", late_message(run.id, command.name))
         return (
             ok_result(*results.Signaled("seen", AFTER_TIMER))
@@ -168,16 +183,70 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
             else ok_result("seen")
         )
     seen = _MessageRecord(command.name, 0, sent_at=command.sent_at)
+    if command.written_at:
+        seen = seen._replace(at=_time_of_row(context, run, command.written_at))
     if command.ordered:
         seen = seen._replace(log_index=context.index)
         if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
             seen = seen._replace(after_timer=(run.generation, run.length))
     _deliver(context, run, SIGNAL, seen, command.signal_id, command.payload)
+    if not (command.written_at or command.sent_at):
+        _add_alias(context, run.id, command.signal_id)
     return (
         ok_result(*results.Signaled("delivered", AFTER_TIMER))
         if seen.after_timer
         else ok_result("delivered")
     )
+
+
+def _alias_key(run_id: RunId, digest: str) -> bytes:
+    return keyspace.run_prefix(run_id) + ALIASES + digest.encode()
+
+
+def _add_alias(context: CommandContext, run_id: RunId, signal_id: str) -> None:
+    if len(signal_id) <= ID_LENGTH_MAX and context.supports("shared_signal_ids"):
+        context.txn.put(_alias_key(run_id, topic_ids.event_id(signal_id)), signal_id.encode())
+
+
+def known_id(context: CommandContext, run_id: RunId, signal_id: str) -> str:
+    """Return the id under which a run has had a signal by the other way, or else ``signal_id``.
+
+    The row of an outbox has only the digest of its signal's id. So a direct signal leaves that digest as an *alias*.
+    """
+    if not context.supports("shared_signal_ids"):
+        return signal_id
+    digest, txn = topic_ids.event_id(signal_id), context.txn
+    if txn.get(SIGNAL.seen_key(run_id, digest)) is not None:
+        other = digest
+    elif len(signal_id) == len(digest) and (direct := txn.get(_alias_key(run_id, signal_id))):
+        other = direct.decode()
+    else:
+        return signal_id
+    is_own = txn.get(SIGNAL.seen_key(run_id, signal_id)) is not None
+    return signal_id if is_own or SIGNAL.find(txn, run_id, other) is None else other
+
+
+def forget_read_signals(txn: Transaction, run_id: RunId) -> None:
+    """Free the ids of the signals that a run has read, since the run that replaces it waits for them again."""
+    prefix = SIGNAL.seen_key(run_id, "")
+    for key, data in [*txn.scan(prefix)]:
+        seen = _MessageRecord(*unpack_record(data))
+        is_unread = txn.get(SIGNAL.mail_key(run_id, seen.name, seen.number)) is not None
+        if not is_unread and txn.get(_aside_prefix(run_id) + key[len(prefix) :]) is None:
+            txn.delete(key)
+
+
+def _time_of_row(context: CommandContext, run: Run, written_at: int) -> int:
+    """Return the log time of an outbox's signal. A run's rows keep their order, whatever their dates."""
+    key = SIGNAL.count_key(run.id, "/")
+    at = max(keyspace.number_of(context.txn.get(key)), _log_time(context, written_at))
+    context.txn.put(key, keyspace.u64(at))
+    return at
+
+
+def _log_time(context: CommandContext, date: int) -> int:
+    """Return the log time of a date in the past."""
+    return max(1, min(date, context.now) + context.offset)
 
 
 def is_mailbox_full(refusal: Result) -> bool:
@@ -219,6 +288,7 @@ def deliver_with_start(
         context.txn.delete(_aside_prefix(run.id) + signal_id.encode())
     seen = _MessageRecord(command.name, 0, log_index=context.index, with_start=True)
     _deliver(context, run, SIGNAL, seen, signal_id, command.payload, bounded=bounded)
+    _add_alias(context, run.id, signal_id)
 
 
 def hub_error(run_id: RunId) -> UsageError:
@@ -237,6 +307,8 @@ def deliver_event(context: CommandContext, run: Run, command: commands.DeliverEv
     """Add a topic's event to a mailbox, beyond its limit, and also after the run's end: a retry receives it."""
     name, event_id, payload = topic_ids.topic_of(command.hub), command.event_id, command.payload
     seen = _MessageRecord(name, 0, log_index=context.index, sent_at=command.sent_at)
+    if command.published_at:
+        seen = seen._replace(at=_log_time(context, command.published_at))
     if command.wants_receipt:
         seen = seen._replace(receipt_to=command.hub)
     if run.generation:  # See `set_aside_events`.
@@ -399,7 +471,8 @@ def _deliver(
     if len(payload) > VALUE_BYTES_MAX:
         _count_large(context.txn, run, [mailbox_name(kind, name), number, len(payload)], bounded)
     context.txn.put(count_key, keyspace.u64(number + 1))
-    kind.put(context.txn, run.id, mail_id, seen._replace(number=number))
+    at = seen.at or (context.log_time if context.supports("ordered_inlets") else 0)
+    kind.put(context.txn, run.id, mail_id, seen._replace(number=number, at=at))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
     if needs_live or run.live:
         idle_runs.wake(context.txn, run)
@@ -431,7 +504,7 @@ def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: i
 # ------------------------------------------------------------------ receiving
 def receive_signal(context: CommandContext, run: Run, event: SignalReceived) -> None:
     """Remove a received signal from its mailbox; refuse unless it is the oldest."""
-    seen = _remove_oldest(context.txn, run.id, SIGNAL, event.signal_id, event.value)
+    seen = _remove_oldest(context.txn, run, SIGNAL, event.signal_id, event.value)
     if seen.receipt_to:
         receipt = EventRead(RunId(seen.receipt_to), event.signal_id)
         send_queue.post(context, send_queue.Say(seen.receipt_to, receipt.encode()))
@@ -441,7 +514,7 @@ def receive_update(
     context: CommandContext, run: Run, event: UpdateAnswered | UpdateAccepted
 ) -> _MessageRecord:
     """Remove a received update from its mailbox and return its record; refuse unless it is the oldest."""
-    return _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
+    return _remove_oldest(context.txn, run, UPDATE, event.update_id, event.value)
 
 
 def respond_to_update(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
@@ -539,22 +612,24 @@ def _move_aside(context: CommandContext, run: Run, name: str, number: int, reaso
 
 
 def _remove_oldest(
-    txn: Transaction, run_id: RunId, kind: _Kind, mail_id: str, value: Value
+    txn: Transaction, run: Run, kind: _Kind, mail_id: str, value: Value
 ) -> _MessageRecord:
     """Remove a message and return its record; raise `Refused` unless it is the oldest and has this ``value``."""
-    seen = kind.find(txn, run_id, mail_id)
+    seen = kind.find(txn, run.id, mail_id)
     if seen is None or not _is_oldest(
-        txn, runs.mailbox_prefix(run_id, seen.name, kind.box), mail_id, value
+        txn, run, runs.mailbox_prefix(run.id, seen.name, kind.box), mail_id, value
     ):
         raise Refused("stale", f"{kind.noun} {mail_id} is not the oldest of its mailbox")
-    txn.delete(kind.mail_key(run_id, seen.name, seen.number))
+    txn.delete(kind.mail_key(run.id, seen.name, seen.number))
     return seen
 
 
-def _is_oldest(reader: Reader, prefix: bytes, mail_id: str, value: Value) -> bool:
+def _is_oldest(reader: Reader, run: Run, prefix: bytes, mail_id: str, value: Value) -> bool:
     """Compare a message with the first of a mailbox by their bytes, because ``True == 1`` in Python."""
     for _, data in reader.scan(prefix):
         oldest_id, payload = unpack_record(data)
+        if run.was_plain and history.sealed_in(unpack_value(payload)) is None:
+            return bool(oldest_id == mail_id)  # The owner has encrypted the payload.
         one = history.pack_pair(oldest_id, Encoded(payload))
         other = history.pack_pair(mail_id, value)
         return one == other or normalize_packed(one) == normalize_packed(other)
@@ -568,23 +643,43 @@ def mailbox_name(kind: _Kind, name: str) -> str:
 
 def is_empty(reader: Reader, run_id: RunId, mailbox: str) -> bool:
     """Return whether the mailbox with this `mailbox_name` has no message."""
+    if mailbox.startswith(callback_results.MAILBOX):
+        return oldest_arrival(reader, run_id, mailbox) is None
     box, _, name = mailbox.partition("/")
     return next(reader.scan(runs.mailbox_prefix(run_id, name, box.encode())), None) is None
 
 
 def unread_numbers(reader: Reader, run_id: RunId, mailbox: str) -> range:
     """Return the numbers of the messages in the mailbox with this `mailbox_name`."""
+    if mailbox.startswith(callback_results.MAILBOX):
+        return range(not is_empty(reader, run_id, mailbox))
     box, _, name = mailbox.partition("/")
     kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
     end = keyspace.number_of(reader.get(kind.count_key(run_id, name)))
     return range(_oldest_number(reader, run_id, kind, name, end), end)
 
 
-def oldest_log_index(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
-    """Return the log index of a mailbox's oldest message, or None if it is empty. Before format 4 it is 0."""
+def oldest_arrival(reader: Reader, run_id: RunId, mailbox: str) -> Arrival | None:
+    """Return the arrival of a mailbox's oldest message, or None if it is empty."""
     box, _, name = mailbox.partition("/")
-    oldest = _oldest_record(reader, run_id, SIGNAL if box.encode() == SIGNAL.box else UPDATE, name)
-    return None if oldest is None else oldest.log_index
+    oldest: callback_results.Accepted | _MessageRecord | None
+    if mailbox.startswith(callback_results.MAILBOX):
+        oldest = callback_results.find(reader, run_id, name)
+    else:
+        kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
+        oldest = _oldest_record(reader, run_id, kind, name)
+    return None if oldest is None else Arrival(oldest.at, oldest.log_index)
+
+
+def has_had_any(reader: Reader, run_id: RunId) -> bool:
+    """Return whether a run has ever been sent a signal, an update or an event."""
+    return next(reader.scan(keyspace.run_prefix(run_id) + b"f/"), None) is not None
+
+
+def oldest_unread(reader: Reader, run: Run) -> Arrival | None:
+    """Return the arrival of a run's oldest unread signal, update or event; None if it has none."""
+    unread = (Arrival(seen.at, seen.log_index) for _, _, seen in _unread(reader, run))
+    return min(unread, default=None)
 
 
 def oldest_sent_at(reader: Reader, run_id: RunId, name: str) -> int:
@@ -664,7 +759,8 @@ def restore(
 def has_leftovers(reader: Reader, run_id: RunId) -> bool:
     """Return whether a run has unread or set-aside messages. For an ended run, this is one short scan."""
     prefix = keyspace.run_prefix(run_id)
-    sections = (prefix + SIGNAL.box + b"/", prefix + UPDATE.box + b"/", _aside_prefix(run_id))
+    boxes = (SIGNAL.box + b"/", UPDATE.box + b"/", callback_results.SECTION)
+    sections = (*(prefix + each for each in boxes), _aside_prefix(run_id))
     for key, _ in reader.scan(prefix, min(sections)):  # noqa: SIM110 - `any` costs a call per key
         if key.startswith(sections):
             return True
@@ -701,11 +797,15 @@ def describe_unread(reader: Reader, run: Run, limit: int | None = None) -> list[
         (seen.log_index, f"{kind.noun} {seen.name} ({mail_id})")
         for kind, mail_id, seen in _unread(reader, run)
     )
-    return [text for _, text in sorted(islice(messages, limit), key=itemgetter(0))]
+    results = (
+        (each.log_index, f"the result of callback {path}")
+        for path, each in callback_results.of_run(reader, run.id).items()
+    )
+    return [text for _, text in sorted(islice(chain(results, messages), limit), key=itemgetter(0))]
 
 
 def unread_messages(reader: Reader, run: Run) -> Iterator[tuple[str, str, Value]]:
-    """Yield the noun, the name and the stored payload of each message that `describe_unread` lists."""
+    """Yield the noun, the name and the stored payload of each signal and update that `describe_unread` lists."""
     for kind, _, seen in _unread(reader, run):
         data = reader.get(kind.mail_key(run.id, seen.name, seen.number))
         assert data is not None, "a pending message is in its mailbox"
@@ -772,6 +872,12 @@ class Aside(NamedTuple):
     payload: Value
     reason: str
     at: Millis
+
+    def describe(self) -> str:
+        """Return its line in `show`. It may stand for the result of a callback."""
+        if self.id == callback_results.ASIDE + self.name:
+            return f"callback {self.name}: {self.reason}"
+        return f"signal {self.name} ({self.id}): {self.reason}"
 
 
 def _aside_prefix(run_id: RunId) -> bytes:

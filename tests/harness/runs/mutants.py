@@ -33,6 +33,7 @@ from raftoral.machines.runs import deletion, lifecycle, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
 from raftoral.owner import capacity, decisions, endings, stops, updates
+from raftoral.owner.barrier import Barrier, Behind
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
@@ -71,6 +72,7 @@ from tests.harness.runs.generator import (
     DECLARED,
     ONLY_HOLDS,
     WITH_BUGS,
+    WITH_CONTESTS,
     WITH_HAZARDS,
     WITH_LOOPS,
     WITH_TURNS,
@@ -331,7 +333,7 @@ def _continue_last(right):
 
 
 def _forget_the_order(right):
-    return lambda *mailbox: None if right(*mailbox) is None else 0
+    return lambda *mailbox: None if right(*mailbox) is None else mail.Arrival(0, 0)
 
 
 def _start_only_awaited(right):
@@ -495,7 +497,7 @@ MUTANTS = (
     _bug("accounting/a timeout passes over a message", "prefer a due timeout to a signal",
          RunOwner, "_advance", _prefer_the_timeout, "signal timeout"),
     _bug("accounting/a race takes the younger signal", "ignore the order of arrival",
-         mail, "oldest_log_index", _forget_the_order, "either"),
+         mail, "oldest_arrival", _forget_the_order, "either"),
     _bug("accounting/a race drops its winner", "prefer a cancellation to the winner of a race",
          Join, "has_winner", lambda _right: False, "either plain cancel"),
     _of_the_owner("accounting/a message is consumed and dropped", "take from two mailboxes at once", "either"),
@@ -667,6 +669,14 @@ MUTANTS = (
 
     _bug("liveness/a run stays running at compute", "throttle: release no attempt",
          Throttle, "_end_wait", _returning(None), "throttled"),
+
+    Planted("accounting/a later message passes an earlier one",
+            Mutant("barrier: hold no message", Barrier, "holds", _returning(None)), "contest", WITH_CONTESTS),
+    Planted("accounting/a callback's result is lost silently",
+            Mutant("barrier: name no result", mail, "describe_unread", _returning([])), "contest", WITH_CONTESTS),
+    Planted("liveness/a contest does not end",
+            Mutant("barrier: hold all messages", Barrier, "holds", _returning(Behind.DELIVERY)), "contest outbox",
+            WITH_CONTESTS),
 
     DEFAULTS_AS_INPUT,
     Planted("accounting/a stop repeats work", Mutant("stop: claim no attempt", stops, "is_held_if_cut_off",

@@ -17,18 +17,20 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import unpack_trusted
 from raftoral.errors import CodecFailed, Unavailable
 from raftoral.machines.asks import asks
-from raftoral.machines.children import earlier_children
-from raftoral.machines.records import runs
+from raftoral.machines.children import earlier_children, readable_calls
+from raftoral.machines.records import runs, stored_tokens
 from raftoral.machines.records.park_kinds import Kind
 from raftoral.machines.retry import outcomes, reuse
+from raftoral.machines.runs import callback_results
 from raftoral.owner.protocol import Committed
 from raftoral.replay.history import sealed_in
-from raftoral.replay.waits import AskWait, SignalWait, UpdateWait
+from raftoral.replay.waits import AskWait, CallbackWait, SignalWait, UpdateWait
 from raftoral.runtime.execution.replays.vault import Vault
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from raftoral.codec import Sealed
     from raftoral.ids import RunId
     from raftoral.kv import Reader
     from raftoral.runtime.execution.driver.driver import CachedRun
@@ -64,6 +66,7 @@ class Decryptor:
             return
         on_decrypted = partial(self._on_decrypted, cached.id)
         core.decrypted = cached.vault = Vault(sealer, core.run, on_decrypted)
+        cached.vault.readable = readable_calls.of_run(self._port.reader, core.run)
         self._replayer.build(cached)
 
     def catch_up(self, cached: CachedRun, vault: Vault) -> bool:
@@ -85,13 +88,16 @@ class Decryptor:
             if replay.unfed or cached.is_aborted:
                 self._on_decrypted(cached.id)
                 return False
-        sealed = []
+        sealed: list[bytes | Sealed] = []
         for wait in () if core.replay is None else core.replay.waits.values():
             if isinstance(wait, (SignalWait, UpdateWait)):
                 oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
                 mail = oldest(reader, cached.id, wait.effect.name)
                 if mail and (payload := sealed_in(mail[1])):
                     sealed.append(payload)
+            elif type(wait) is CallbackWait:
+                if result := callback_results.event_of(reader, cached.id, wait.path):
+                    sealed.append(result)
             elif type(wait) is AskWait:
                 ask = asks.find(reader, cached.id, wait.path)
                 if ask and ask.value and (payload := sealed_in(unpack_trusted(ask.value))):
@@ -127,7 +133,8 @@ def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
         *outcomes.events_of(reader, run),
         *earlier_children.events_of(reader, run),
     )
-    calls = reuse.sealed_calls(reader, run)
+    tokens = filter(None, map(stored_tokens.ciphertext, outcomes.tokens_of(reader, run)))
+    calls = [*reuse.sealed_calls(reader, run), *tokens]
     return vault.ensure_decrypted([*runs.live_history(reader, cached.id), *others, *calls])
 
 
