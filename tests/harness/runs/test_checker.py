@@ -17,6 +17,7 @@ from tests.harness.runs import checks, reading
 from tests.harness.runs.fuzzing import play_seeds
 from tests.harness.runs.generator import (
     COORDINATED,
+    DECLARED,
     ONLY_HOLDS,
     WITH_BUGS,
     WITH_CONTESTS,
@@ -41,6 +42,7 @@ SEEDS = [
     *range(WITH_TURNS + 3, WITH_TURNS + 80, 4),
     *(WITH_LATE_VERDICTS + n for n in (1, 569, 789)),
     *range(WITH_CONTESTS + 5, WITH_CONTESTS + 280, 7),
+    *(DECLARED + n for n in (22, 48, 57, 66, 72, 121, 154, 157, 194)),
 ]
 MORE_SEEDS = [
     seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n, ONLY_HOLDS + 70 + n)
