@@ -85,8 +85,8 @@ def check(seed: int) -> None:
             again = without_doubts(again, calm)
             if lost_an_outcome(again, calm):
                 assert again[-1].startswith("RunEnded"), number
-            elif any(line.startswith("ChildEnded") for line in calm):
-                # Of children that end at one moment either may be heard of first.
+            elif any(line.startswith("ChildEnded") or "was cancelled" in line for line in calm):
+                # Of children that end, or steps that are stopped, at one moment, either may be heard of first.
                 assert sorted(again) == sorted(calm), number
             else:
                 assert again == calm, number

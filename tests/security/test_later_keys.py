@@ -9,7 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from raftoral import (
+    Approval,
     Callback,
+    CallbackOver,
     CallWorkflow,
     Compute,
     ContinueAsNew,
@@ -21,6 +23,8 @@ from raftoral import (
     Registry,
     RunConflict,
     Sleep,
+    Subscribe,
+    Topic,
     UnknownCallback,
     Update,
     activity,
@@ -92,13 +96,31 @@ def rounds(number: int) -> Flow[None]:
     yield from Sleep("1ms")
 
 
+NEWS = Topic("news", str)
+
+
+@durable
+def answered() -> Flow[str]:
+    """Fail with one callback and one approval read, and with another callback's result unread."""
+    yield from Subscribe(NEWS, "k")
+    read = yield from Callback("read", str)
+    unread = yield from Callback("unread", str)
+    yield from Compute("a", hand_out, "read", read.token)
+    yield from Compute("b", hand_out, "unread", unread.token)
+    first = yield from read.wait()
+    yield from Approval("ok", 1, bool)
+    yield from Compute("c", service, "broken")
+    second = yield from unread.wait()
+    return first + second + (yield from ReceiveSignal(NEWS))
+
+
 @pytest.fixture
 def play(tmp_path: Path) -> Callable[..., None]:
     """Return a function that runs each stage on a restarted node. All but the first have keys."""
     for each in BROKEN, CALLS, TOKENS:
         each.clear()
     create_ring(keys := tmp_path / "keys")
-    registry = Registry.of(leaf, tree, rounds, waiting, service, hand_out, speak)
+    registry = Registry.of(answered, NEWS, leaf, tree, rounds, waiting, service, hand_out, speak)
 
     async def stages(*all_stages: Callable[[Node], Awaitable[None]], keyless: Any = (0,)) -> None:
         for number, stage in enumerate(all_stages):
@@ -146,6 +168,43 @@ def test_retries_keep_their_keys_and_their_completed_work(first: str, play: Any)
     texts = [text for text, _ in CALLS]
     assert len({*CALLS}) == len({*texts}), "a step has got another key"
     assert {each for each in texts if texts.count(each) > 1} == {*broken}
+
+
+def test_answers_from_before_the_keys_count_after_a_retry(play: Any, tmp_path: Path) -> None:
+    """An unread result is read, a repeated one succeeds, and an event for the failed run is encrypted."""
+
+    async def answer(node: Node) -> None:
+        await node.complete_callback(TOKENS["unread"], "two ")
+        await node.complete_callback(TOKENS["read"], "one ")
+
+    async def before(node: Node) -> None:
+        BROKEN.add("broken")
+        await node.start(answered, id="a")
+        await until(node, "a", lambda _: "unread" in TOKENS)
+        await answer(node)
+        await until(node, "a", lambda view: "approval" in [each.kind for each in view.standing])
+        TOKENS["approval"] = (await node.approvals())[0].id
+        await node.decide(TOKENS["approval"], True)
+        assert (await node.wait("a", 20)).status == "failed"
+
+    async def after(node: Node) -> None:
+        BROKEN.clear()
+        await node.publish(NEWS, "k", "confidential")
+        await until(node, "a", lambda view: "news" in str(view.unread))
+        await node.retry("a")
+        assert (await node.wait("a", 20)).result == "one two confidential"
+        await answer(node)
+        await node.decide(TOKENS["approval"], True)
+        for other in (
+            node.complete_callback(TOKENS["read"], "other"),
+            node.decide(TOKENS["approval"], False),
+        ):
+            with pytest.raises(CallbackOver):
+                await other
+
+    play(before, after)
+    files = (each for each in (tmp_path / "data").rglob("*") if each.is_file())
+    assert not any(b"confidential" in each.read_bytes() for each in files)
 
 
 def test_requests_are_recognized_after_the_run_is_encrypted(play: Any, tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from binascii import Error as Base32Error
 from dataclasses import astuple, dataclass, replace
 from hashlib import sha256
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import normalize_packed, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
@@ -36,6 +36,7 @@ from raftoral.machines.runs import callback_results, mail
 from raftoral.machines.runs.appends import append_arrival, append_events
 from raftoral.replay import history
 from raftoral.replay.keys import DECISION, REQUEST
+from raftoral.replay.stored_failures import failure_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -197,7 +198,8 @@ def record_request(context: CommandContext, run: Run, event: history.CellSet) ->
         approvals.add(context.txn, run, record, event)
 
 
-def _digest(ok: bool, value: Value) -> bytes:
+def result_digest(ok: bool, value: Value) -> bytes:
+    """Return what identifies the result or the failure of a callback."""
     return sha256(normalize_packed(history.pack_pair(ok, value))).digest()
 
 
@@ -217,7 +219,7 @@ def record_completed(txn: Transaction, run: Run, event: CallbackEnded) -> None:
     """Store the digest of a callback's completion, so that a duplicate can be recognized."""
     record = find(txn, run.id, event.path)
     if record is not None:
-        _close(txn, run.id, event, replace(record, outcome=_digest(event.ok, event.value)))
+        _close(txn, run.id, event, replace(record, outcome=result_digest(event.ok, event.value)))
 
 
 def still_abandoned(reader: Reader, run: Run, kept: Sequence[Event]) -> list[str]:
@@ -266,14 +268,15 @@ def _before_retry(reader: Reader, run: Run, path: str, token: bytes) -> outcomes
 def _digest_of(outcome: outcomes.Outcome) -> bytes:
     event = history.decode(outcome.event)
     assert isinstance(event, history.CallbackEnded), "the outcome of a callback is its end"
-    return _digest(event.ok, event.value)
+    return result_digest(event.ok, event.value)
 
 
 def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
     """End a callback for its owner: with its unread result, as it ended before a retry, or else with a timeout."""
     record = find(context.txn, run.id, event.path)
     if record and (accepted := callback_results.find(context.txn, run.id, event.path)):
-        if _digest(event.ok, event.value) != accepted.outcome:
+        is_same = result_digest(event.ok, event.value) == accepted.outcome
+        if not (is_same or _is_sealed_result(context.txn, run, event)):
             raise Refused("stale", "a result arrived first")
         callback_results.remove(context.txn, run.id, event.path)
         return
@@ -282,6 +285,24 @@ def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
         _close(context.txn, run.id, event, replace(record, outcome=_digest_of(outcome)))
     else:
         time_out(context, run, event)
+
+
+def _is_sealed_result(reader: Reader, run: Run, event: CallbackEnded) -> bool:
+    """Return whether the owner has encrypted a result that was accepted while its run was plain."""
+    data = callback_results.event_of(reader, run.id, event.path) if run.was_plain else None
+    stored: Any = data and history.decode(data)
+    if not stored or history.sealed_in(stored.value) is not None or stored.ok != event.ok:
+        return False
+    return event.ok or failure_name(stored.value) == failure_name(event.value)
+
+
+def outcome_of(reader: Reader, run: Run, stored_token: str) -> bytes:
+    """Return the `result_digest` with which the callback of a token has ended, also before a retry; or no bytes."""
+    token, digest = _read_stored(stored_token)
+    if (outcome := _before_retry(reader, run, token.path, digest)) and outcome.event:
+        return _digest_of(outcome)
+    record = find(reader, run.id, token.path)
+    return record.outcome if record and record.token == digest else b""
 
 
 def time_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
@@ -389,7 +410,7 @@ def complete_step(
         history.check(event)
     except CorruptionError:
         raise UsageError("a failure must be a list of a name, a message and a map") from None
-    if record.outcome and record.outcome == _digest(ok, value):
+    if record.outcome and record.outcome == result_digest(ok, value):
         return ok_result("seen")
     _check_pending(context.txn, run, path, record)
     if (outcome := _before_retry(context.txn, run, path, record.token)) and outcome.is_withheld:
@@ -399,7 +420,7 @@ def complete_step(
         append_arrival(context, run, run, event)
         return ok_result("completed")
     accepted = callback_results.Accepted(
-        context.log_time, context.index, record.token, _digest(ok, value)
+        context.log_time, context.index, record.token, result_digest(ok, value)
     )
     callback_results.add(context.txn, run.id, path, accepted, history.encode(event, floats=True))
     idle_runs.wake(context.txn, run)

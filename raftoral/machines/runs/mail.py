@@ -458,7 +458,10 @@ def _deliver(
     # `_payload_digests` has checked the form already.
     if not seen.digests or run.encrypted or may_be_sealed(payload):
         packed = kept_packed(context, payload)
-        check_sealed(run, packed or unpack_canonical(payload, f"the payload of a {kind.noun}"))
+        value = packed or unpack_canonical(payload, f"the payload of a {kind.noun}")
+        # Only a retry reads the mail of an ended run, and that encrypts it.
+        if run.live or run.encrypted or not context.supports("whole_encryption"):
+            check_sealed(run, value)
     check_size_for(context.txn, run, payload, f"the payload of a {kind.noun}")
     count_key = kind.count_key(run.id, name)
     number = keyspace.number_of(context.txn.get(count_key))

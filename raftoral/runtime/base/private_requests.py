@@ -17,8 +17,8 @@ from raftoral.errors import CodecFailed, InvalidInput, RunConflict
 from raftoral.ids import GroupId, RunId
 from raftoral.machines import commands, deduplication, keyspace
 from raftoral.machines.base import is_refused
-from raftoral.machines.records import runs
-from raftoral.machines.runs import lifecycle, mail
+from raftoral.machines.records import approvals, runs
+from raftoral.machines.runs import callbacks, lifecycle, mail
 from raftoral.replay import sealed_texts
 
 if TYPE_CHECKING:
@@ -43,6 +43,7 @@ class PrivateRequests:
         self._routing, self._error_of = routing, error_of
         self._result_method = routing.serve("request.result", self._serve_result)
         self._update_method = routing.serve("request.has_update", self._serve_has_update)
+        self._ended_method = routing.serve("request.has_ended", self._serve_has_ended)
         self._input_method = routing.serve_plain("run.input_hash", self._serve_input_hash)
 
     # -------------------------------------------------------------- reasons
@@ -128,6 +129,25 @@ class PrivateRequests:
     async def _serve_has_update(self, group: int, run_id: str, update_id: str, sent: bytes) -> bool:
         seen = mail.UPDATE.find(await self._latest(group), RunId(run_id), update_id)
         return seen is not None and sent in seen.digests
+
+    # -------------------------------------------------------------- callbacks and approvals
+    async def has_ended(self, run_id: RunId, address: str, digests: list[bytes]) -> bool:
+        """Return whether a callback, or the approval with this tag, has ended with a plain value of these digests."""
+        if not self._routing.encryption.covers_all:
+            return False
+        group = await self._routing.find_group(run_id)
+        return await self._ended_method.on_any_member(group, group, run_id, address, digests)
+
+    async def _serve_has_ended(
+        self, group: int, run_id: str, address: str, digests: list[bytes]
+    ) -> bool:
+        reader = await self._latest(group)
+        if (run := runs.find(reader, RunId(run_id))) is None:
+            return False
+        if "." in address:  # Only the hidden form of a token has one.
+            return callbacks.outcome_of(reader, run, address) in digests
+        decided = approvals.find(reader, run.id, address)
+        return decided is not None and not {*decided.digests}.isdisjoint(digests)
 
     async def _latest(self, group: int) -> Reader:
         await self._routing.barrier(GroupId(group))

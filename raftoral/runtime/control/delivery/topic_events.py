@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftoral.codec import unpack
-from raftoral.errors import Unavailable
+from raftoral.errors import ResultExpired, Unavailable, UnknownRun
 from raftoral.ids import RunId
 from raftoral.machines import send_queue
 from raftoral.replay.history import sealed_in
@@ -22,8 +23,16 @@ async def prepare(asks: Asks, group: GroupId, message: send_queue.Forward) -> by
     if payload is None:
         raise Unavailable("another leader has delivered the event meanwhile")
     if encryption.is_on or message.encrypted:
-        if not message.encrypted:  # It may have become so since it subscribed.
-            payload = await asks.for_run(RunId(message.to), payload)
+        run_id = RunId(message.to)
+        if not (message.encrypted or await _waits_for_retry(asks, run_id)):
+            payload = await asks.for_run(run_id, payload)  # It may have become encrypted since.
         elif sealed_in(unpack(payload)) is None:
             payload = await encryption.seal(payload)
     return message.command_with(payload)
+
+
+async def _waits_for_retry(asks: Asks, run_id: RunId) -> bool:
+    """Return whether only a retry, which will be encrypted, can read a run's mail."""
+    with suppress(UnknownRun, ResultExpired):
+        return asks.routing.encryption.covers_all and (await asks.lookup.show(run_id)).ended
+    return False
