@@ -1,7 +1,7 @@
 """Sums up what a version would have decided in many finished runs, for `versions preview`, `deploy` and the REPL.
 
-`raftoral.replay.checking.what_if` compares one run. Here, the differences are grouped by line and field. Only a few
-examples of each group are kept, so memory does not grow with the number of runs.
+`raftoral.replay.checking.what_if` compares one run. Here, the differences are grouped by line and field. A group keeps
+only the id and one short text of each run, so a history is in memory only while it is compared.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 RUNS: Final = 200
 """How many runs are compared by default."""
 EXAMPLES_MAX: Final = 3
+"""How many runs of a group the text names."""
 GROUPS_MAX: Final = 200
 """The keys of a map are part of a group's name, so their number has no bound of its own."""
 STEP_TIMEOUT_S: Final = 5.0
@@ -60,30 +61,38 @@ class FinishedRun(NamedTuple):
 class Group:
     """The runs with one kind of difference, or with one reason. ``sums`` has the changes of numbers, by currency."""
 
-    runs: int = 0
     examples: list[tuple[str, str]] = field(default_factory=list)
     sums: dict[str, Decimal] = field(default_factory=dict)
 
     def add(self, run_id: str, differences: Sequence[Difference] = ()) -> None:
         """Count one run."""
-        self.runs += 1
-        if len(self.examples) < EXAMPLES_MAX:
-            self.examples.append((run_id, describe_change(differences[0]) if differences else ""))
+        self.examples.append((run_id, describe_change(differences[0]) if differences else ""))
         for each in differences:
             old, new = _amount(each.old), _amount(each.new)
             if old and new and old[1] == new[1]:
                 self.sums[new[1]] = self.sums.get(new[1], 0) + new[0] - old[0]
 
     @property
+    def runs(self) -> int:
+        """How many runs it has."""
+        return len(self.examples)
+
+    @property
     def total(self) -> str:
         """The sums as text; empty if the values are no numbers."""
         return ", ".join(f"{amount:+f}{currency}" for currency, amount in self.sums.items())
 
-    def lines(self) -> Iterator[str]:
-        """Yield the examples and the total."""
-        yield from (f"      {run_id}  {change}".rstrip() for run_id, change in self.examples)
+    def lines(self, *, is_partial: bool = False) -> Iterator[str]:
+        """Yield the first examples and the total. It ``is_partial`` if some runs were not followed to their end."""
+        shown = self.examples[:EXAMPLES_MAX]
+        yield from (f"      {run_id}  {change}".rstrip() for run_id, change in shown)
+        if self.runs > EXAMPLES_MAX:
+            yield f"      and {self.runs - EXAMPLES_MAX:,} more, which `versions preview --json` lists"
         if self.sums and self.runs > 1:
-            yield f"      in all {self.total}"
+            yield (
+                f"      in all {self.total}"
+                + ", without what cannot be judged or would park" * is_partial
+            )
 
 
 class Preview:
@@ -171,7 +180,7 @@ class Preview:
                 yield from group.lines()
         for (line, what), group in self.groups.items():
             yield f"  {f'{line} {what}'.strip()}: {group.runs:,} of {self.runs:,}"
-            yield from group.lines()
+            yield from group.lines(is_partial=bool(self.reasons))
         for (outcome, reason), group in self.reasons.items():
             if outcome is Outcome.UNKNOWN:
                 yield f"  cannot be judged, {group.runs:,} of {self.runs:,}: {reason}"

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 from raftoral.advice import wording
 from raftoral.errors import UsageError
 from raftoral.replay.history import Event
+from raftoral.replay.keys import without_decision
 from raftoral_repl.languages.base import NO_NAMES
 from raftoral_repl.trace import path_of
 
@@ -154,7 +155,9 @@ def _event_locations(trace: Trace, event: Event) -> tuple[str, ...]:
     """Return the locations that match an event: its key, path, step name and ``event:KIND``."""
     path = path_of(event)
     key = path if path.startswith("undo/") else path.rpartition("/")[2]
-    return key, path, trace.name_of(path), f"event:{type(event).__name__}"
+    named = without_decision(path)  # An approval is known by its name, as in `answer`.
+    approval = (named, named.rpartition("/")[2]) if named != path else ()
+    return key, path, *approval, trace.name_of(path), f"event:{type(event).__name__}"
 
 
 def matches_file(file: str, name: str) -> bool:

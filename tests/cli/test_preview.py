@@ -125,6 +125,15 @@ def test_a_filter_a_limit_and_json(command):
     assert found["differences"][0]["examples"] == [
         {"run": "p-2", "change": "200.00EUR -> 100.00EUR"}
     ]
+    mailed = SECOND.replace("  return bill", '  compute sent = mail.send("{fee}")\n  return sent')
+    (found,) = json.loads(command(mailed, "versions", "preview", "permit.rwf", "--json")[1])
+    assert [each["run"] for each in found["differences"][0]["examples"]] == [
+        "p-4",
+        "p-3",
+        "p-2",
+        "p-1",
+    ]
+    assert "400.00" in found["differences"][0]["examples"][0]["change"]
     assert "4 are the same" in command("", "versions", "preview", "permit@1")[1]
     assert (
         command("", "versions", "preview", "permit@1", "--where", 'id == "x"', "--expect-same")[0]

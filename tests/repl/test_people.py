@@ -49,6 +49,23 @@ def test_an_event_precedes_a_later_decision(session):
     assert '"900"' in typed(session, "answer compute#0 result = none")
 
 
+def test_a_withdrawn_approval_is_not_pending(tmp_path):
+    (file := tmp_path / "w.rwf").write_text(
+        "workflow w version 1 () { approval ok: bool about 1 race { on ok {} after 1s {} } sleep 9d }"
+    )
+    session = opened(str(file), "new w()")
+    assert "waits for approval" not in typed(session, "advance 2s")
+    with pytest.raises(UsageError, match="no such step"):
+        typed(session, "answer result = true")
+
+
+def test_a_past_decision_is_edited_by_its_name(tmp_path):
+    (file := tmp_path / "w.rwf").write_text(SOURCE)
+    session = opened(str(file))
+    assert '"false"' in typed(session, "edit fire result = false")
+    assert "not delivered" not in typed(session, "new w()")
+
+
 def test_a_recorded_test_has_the_decision_and_the_clock(tmp_path):
     (file := tmp_path / "w.rwf").write_text(SOURCE.replace('about "plans"', "about self.started"))
     said = typed(opened(str(file)), 'record-test "again"')

@@ -58,6 +58,7 @@ test "it ships" for order { ... }
 given (id: "o-1")
 mock mail.send returns "sent"
 at 2h signal approve(by: "ann")
+approval fire: Verdict about request timeout 60d
 expect result == 7
 """
 _FORMS: Final = {line.split()[0]: line for line in _EXAMPLES.strip().splitlines()}
@@ -71,6 +72,8 @@ def example_at(masked: str, offset: int) -> str:
     ``masked`` is the source with its comments and string contents blanked out.
     """
     start, _ = line_at(masked, offset)
+    if re.match(r" *at .*\b(approval|decide)\b", masked[start : offset + 10]):
+        return "a test decides an approval like `at 2h callback NAME returns VALUE`"
     head = masked[max(start, offset - 300) : offset]
     words = [*_CLAUSE.findall(head), *reversed(_FIRST.findall(head))]
     around = re.findall(r"(?m)^\w+", masked[max(0, start - 3_000) : start + 1])[-1:]

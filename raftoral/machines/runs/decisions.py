@@ -56,5 +56,5 @@ def find_open(reader: Reader, run_id: RunId, tag: str) -> approvals.Record:
         case approvals.TIMED_OUT:
             why = "has timed out"
         case _:
-            why = "was withdrawn: its run or its branch has ended, or was cancelled"
+            why = "was withdrawn: its run no longer waits for it"
     raise Refused("callback_done", f"{name} {why}")

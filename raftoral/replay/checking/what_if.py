@@ -108,7 +108,8 @@ def what_if(past: Past, begin: Begin, parameters: Parameters) -> WhatIf:
     for step in now.steps:
         if (before := old.get(step.name)) is None:
             if step.kind != CLOSED:
-                found.append(Difference(step.line, f"{_name(step)} is a new step", position + 1))
+                what = f"{_name(step)} is a new step"
+                found.append(Difference(step.line, what, position + 1, new=step.text))
             continue
         position = before.position
         found += _changed_values(before, step, parameters)
