@@ -48,7 +48,8 @@ class PutSchedule(Put[ScheduleView], route="PUT /v1/schedules/{id}", scope="oper
     `cancel_after`.
 
     The request is refused if it omits a setting that is not at its default; state it, or list it in `unset`. With
-    `edit`, omitted settings stay, and the change lasts until the application declares other settings than before.
+    `edit`, omitted settings stay, as does the time if `when` is empty. The change lasts until the application declares
+    other settings than before.
     """
 
     SETTINGS = _SETTINGS

@@ -11,6 +11,7 @@ as any step does. `raftoral.runtime.monitoring.alert_passes` does this on a node
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass, field, replace
 from datetime import datetime  # noqa: TC003 - a workflow's annotations are evaluated
 from hashlib import sha256
@@ -210,6 +211,13 @@ def _checked_names(workflows: Iterable[object]) -> frozenset[str]:
     return frozenset(names)
 
 
+def _advice(cause: CauseView) -> str:
+    """Return the command that tells a woken person what to do."""
+    is_of_run = cause.examples and cause.kind not in ("skipping", "unread")
+    command = f"show {shlex.quote(cause.examples[0])}" if is_of_run else "attention"
+    return f"see `raftoral {command}`"
+
+
 class Watch:
     """Compares the causes with the open alerts of one `Alerts`. Forgetting its state only repeats reports."""
 
@@ -295,7 +303,7 @@ class Watch:
         return Alert(
             alert_id,
             "open",
-            text,
+            f"{text}; {_advice(cause)}",
             cause.kind,
             cause.workflow,
             cause.version,

@@ -57,7 +57,7 @@ _FIELDS: Final = {
 def spec_of(op: PutSchedule) -> SpecView:
     """Return the settings of a put, with defaults for those that it omits. Raises `InvalidInput` for its calendar."""
     check_argument("zone", partial(Calendar, "@daily"), op.zone)
-    check_argument("when", Calendar, op.when)
+    check_argument("when", Calendar, op.when or "@daily")  # An edit may leave it empty.
     catch_up_ms = CATCH_UP_MS if op.catch_up is None else millis_of(as_span(op.catch_up))
     return SpecView(
         name=op.workflow,

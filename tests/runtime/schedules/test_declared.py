@@ -17,6 +17,7 @@ from raftoral import (
     durable,
 )
 from raftoral.advice import slips
+from raftoral.runtime.schedules.declared import DeclaredSchedules
 from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
 from raftoral.testing import World
 from tests.runtime.virtual_node import virtual_node
@@ -68,6 +69,27 @@ async def test_a_schedule_follows_the_releases_and_keeps_its_pause():
     async with release(EARLY) as node:
         view = await node.schedule("s")
         assert (view.spec, view.paused) == (first.spec, True)
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_a_time_during_the_downtime_of_a_release_follows_that_release(monkeypatch):
+    """The check of the code takes a while, and the old schedule must not fire meanwhile."""
+    start, release = DeclaredSchedules.start, releases()
+
+    async def after_a_check(self):
+        await asyncio.sleep(3)
+        await start(self)
+
+    async with release(OFTEN) as node:
+        await node.put_schedule("s", report, when="", catch_up="1h", edit=True)
+        assert (await node.schedule("s")).spec.when == "every 2s"
+        await asyncio.sleep(0.5)
+        before = len(await node.list())
+    await asyncio.sleep(20)
+    monkeypatch.setattr(DeclaredSchedules, "start", after_a_check)
+    async with release() as node:
+        assert len(await node.list()) <= before + 1  # One may have started during the stop.
 
 
 @pytest.mark.long
