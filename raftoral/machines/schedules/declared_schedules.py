@@ -57,10 +57,14 @@ def set_standing(txn: Transaction, schedule: str, new: Standing) -> None:
     txn.put(_STANDING + schedule.encode(), pack_record(new))
 
 
+def record_of(reader: Reader, schedule: str) -> Record:
+    """Return the record of a schedule's declarations. Its ``source`` is empty if no code has put it in format 10."""
+    return declarations.find(reader, _DECLARATIONS + schedule.encode()) or Record("", False, [])
+
+
 def is_edited(reader: Reader, schedule: str) -> bool:
     """Return whether an operator's settings are in force instead of those of the code."""
-    record = declarations.find(reader, _DECLARATIONS + schedule.encode())
-    return record is not None and record.is_overridden
+    return record_of(reader, schedule).is_overridden
 
 
 def forget(txn: Transaction, schedule: str) -> None:
@@ -88,6 +92,10 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> boo
         return declarations.accept(txn, key, record, REGISTRY, new)
     if command.source != CALLER:
         raise UsageError(f"{command.source!r:.60} is not a source of schedules")
+    if command.stated and not record.source:
+        # The settings that it has omitted count as an edit from now on.
+        declarations.store(txn, key, Record(CALLER, True, [*record.known, command.stated]))
+        return not (record.is_overridden and new in record.known)
     if not old.is_declared:
         return declarations.accept(txn, key, record, CALLER, new)
     if new not in (*record.known, current):

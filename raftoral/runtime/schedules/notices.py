@@ -17,11 +17,22 @@ _STATED_DEFAULTS: Final = {"input": "{}", "zone": '"UTC"', "overlap": '"skip"', 
 
 def omission_refusal(schedule: str, omitted: list[str]) -> str:
     """Say that a put omits settings that the schedule has. A release that means to remove them makes the same call."""
-    defaults = ", ".join(f"{name}={_STATED_DEFAULTS.get(name)}" for name in omitted)
     return (
         f"schedule {schedule} is unchanged: this put omits {', '.join(omitted)}, which the schedule has. State each "
-        f"setting, or its default ({defaults}). With `edit=True`, omitted settings stay"
+        f"setting, or its default ({_defaults(omitted)}). With `edit=True`, omitted settings stay"
     )
+
+
+def omission_warning(schedule: str, omitted: list[str]) -> str:
+    """Say that a put has left the settings that it omits, which an operator may have added."""
+    return (
+        f"schedule {schedule} keeps its {', '.join(omitted)}, which this put omits. State each setting; to remove "
+        f"it, put its default ({_defaults(omitted)}) once with `edit=True`"
+    )
+
+
+def _defaults(omitted: list[str]) -> str:
+    return ", ".join(f"{name}={_STATED_DEFAULTS.get(name)}" for name in omitted)
 
 
 def kept_warning(view: ScheduleView) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 from datetime import UTC, datetime
+from typing import Literal
 
 import pytest
 
@@ -11,6 +12,9 @@ from raftoral.advice import slips
 from raftoral.errors import InvalidInput, Unavailable, UsageError
 from raftoral.interface.operations.cluster import PutQueue
 from raftoral.machines.schedules.schedules import run_id_of
+from raftoral.runtime.redaction import redact_error
+from raftoral.security.keys import create_ring
+from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import in_virtual_time
 
@@ -29,7 +33,13 @@ def open_ended():
     yield from ReceiveSignal("go")
 
 
-REGISTRY = Registry(workflows=[billed, open_ended])
+@durable
+def choosy(account: Literal["main"]):
+    """Refuse most inputs, and quote them."""
+    yield from Sleep("1ms")
+
+
+REGISTRY = Registry(workflows=[billed, open_ended, choosy])
 
 
 def may(day):
@@ -257,3 +267,54 @@ async def test_an_edit_from_allow_tracks_every_run_that_it_has_waited_for():
         await edit
         await asyncio.sleep(60)
         assert sorted(each.status for each in await node.list()) == ["running", *["terminated"] * 3]
+
+
+@in_virtual_time
+async def test_a_refused_edit_shows_the_kept_input_only_to_those_who_may_read_it():
+    """The caller has not sent it."""
+    async with virtual_node(REGISTRY) as node:
+        await node.put_schedule("s", billed, ["DE-4711"], when="@daily")
+        with pytest.raises(InvalidInput, match="DE-4711") as refusal:
+            await node.put_schedule("s", "choosy", when="@daily", edit=True)
+        assert "does not fit workflow choosy" in (shown := str(redact_error(refusal.value)))
+        assert "4711" not in shown
+
+
+@in_virtual_time
+async def test_a_put_keeps_a_setting_from_before_the_declarations(monkeypatch):
+    """An operator has added the zone, and the code makes its call at each start, before and after the upgrade."""
+    async with virtual_node(REGISTRY) as node:
+        routing = node.engine.services.routing
+        supports = routing.supports
+
+        async def start_up():
+            warning = await told_by(node.put_schedule("s", billed, when="@daily"))
+            spec = (await node.schedule("s")).spec
+            return spec.when, spec.zone, "schedule s keeps" in warning
+
+        with monkeypatch.context() as old:
+            old.setattr(
+                routing, "supports", lambda each: each != "declared_schedules" and supports(each)
+            )
+            await node.put_schedule("s", billed, when="@weekly", zone="Asia/Tokyo")
+            assert await start_up() == ("@daily", "Asia/Tokyo", True)
+        for _ in range(2):
+            assert await start_up() == ("@daily", "Asia/Tokyo", True)
+        await node.put_schedule("s", billed, when="@monthly", edit=True)
+        assert await start_up() == ("@monthly", "Asia/Tokyo", True)
+        await node.put_schedule("s", billed, when="@daily", zone="UTC", edit=True)
+        assert await start_up() == ("@daily", "UTC", False)
+
+
+@in_virtual_time
+async def test_an_edit_outlasts_the_start_of_encryption(tmp_path):
+    """A put with another input is still a change of the code."""
+    disk, keys = MemoryDisk(), tmp_path / "keys.json"
+    create_ring(keys)
+    async with virtual_node(REGISTRY, store=MemoryNodeStore(disk)) as node:
+        await node.put_schedule("s", billed, ["a"], when="@daily")
+        await node.put_schedule("s", billed, when="@weekly", edit=True)
+    async with virtual_node(REGISTRY, store=MemoryNodeStore(disk), encryption=str(keys)) as node:
+        assert "edit" in await told_by(node.put_schedule("s", billed, ["a"], when="@daily"))
+        assert (await node.schedule("s")).spec.when == "@weekly"
+        assert (await node.put_schedule("s", billed, ["b"], when="@daily")).spec.when == "@daily"
