@@ -93,7 +93,7 @@ def decide(txn: Transaction) -> None:
     if not (declared or decided):
         return
     workflows = offers.workflows_of_nodes(txn)
-    has_application = any(each is not None for each in workflows.values())
+    has_application = bool(declared) or any(each is not None for each in workflows.values())
     for schedule in sorted({*decided, *(each for own in declared.values() for each in own)}):
         old = decided.get(schedule, Decision())
         ballots = Counter(_ballots(schedule, old.workflow, declared, workflows))
@@ -115,12 +115,7 @@ def _ballots(
     workflows: dict[NodeId, list[str] | None],
 ) -> list[Vote]:
     """Return the vote of each node that has one on a schedule."""
-    # A node votes before it records its workflows, so a new one has none yet.
-    declaring = {
-        node: own[schedule]
-        for node, own in declared.items()
-        if schedule in own and workflows.get(node, []) is not None
-    }
+    declaring = {node: own[schedule] for node, own in declared.items() if schedule in own}
     names = {last_workflow, *(each.workflow for each in declaring.values())}
     lacking = [
         node

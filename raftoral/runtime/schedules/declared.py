@@ -11,12 +11,12 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftoral.errors import RaftoralError, Unavailable
+from raftoral.errors import RaftoralError
 from raftoral.ids import MANAGEMENT
 from raftoral.interface.views import WarningView
 from raftoral.machines.cluster import schedule_votes
 from raftoral.machines.cluster.schedule_votes import REMOVED, Vote
-from raftoral.machines.commands import DeclareSchedules
+from raftoral.machines.commands import DeclareSchedules, SetOffers
 from raftoral.runtime.base.background import SCHEDULE
 from raftoral.runtime.base.routing import retry_unavailable
 from raftoral.runtime.schedules.specs import Schedule
@@ -67,20 +67,24 @@ class DeclaredSchedules:
     async def start(self) -> None:
         """Record this node's votes once its code is accepted, and store what they decide."""
         registry, routing = self._registry, self._routing
-        if not (registry.workflows or registry.activities or registry.schedules):
-            return  # It has no application.
+        has_application = bool(registry.workflows or registry.activities or registry.schedules)
         own = {key: Vote(each.name, each.digest) for key, each in registry.schedules.items()}
         if own != schedule_votes.votes(routing.topology).get(routing.node, {}):
-            names, digests = (
-                [each.workflow for each in own.values()],
-                [each.digest for each in own.values()],
-            )
-            command = DeclareSchedules(routing.node, [*own], names, digests).encode()
-            await retry_unavailable(partial(routing.propose, MANAGEMENT, command))
+            if not has_application:
+                # With its former workflows on record, it would vote for the removal of their schedules.
+                await self._propose(SetOffers(routing.node, [], []))
+            names = [each.workflow for each in own.values()]
+            digests = [each.digest for each in own.values()]
+            await self._propose(DeclareSchedules(routing.node, [*own], names, digests))
             await retry_unavailable(partial(routing.barrier, MANAGEMENT))
+        if not has_application:
+            return
         self._has_voted = True
         self.refresh()
         await self._wait(*self._storing)
+
+    async def _propose(self, command: DeclareSchedules | SetOffers) -> None:
+        await retry_unavailable(partial(self._routing.propose, MANAGEMENT, command.encode()))
 
     def refresh(self) -> None:
         """Start to store the new decisions, after a change in group 0."""
@@ -131,8 +135,8 @@ class DeclaredSchedules:
             except RaftoralError as error:
                 failures += 1
                 if failures == WARN_AT_FAILURES:
-                    # The other errors may quote the input.
-                    cause = error if isinstance(error, Unavailable) else error.explanation
+                    # The error may quote the input.
+                    cause = error.explanation if self._routing.encryption.is_on else error
                     log.warning(
                         "the declaration of schedule %s is not stored yet: %s", schedule, cause
                     )

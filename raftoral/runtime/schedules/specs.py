@@ -155,6 +155,8 @@ class Schedule(DeclaredSchedule):
             topic_ids.check_not_reserved(op.id, op.workflow)
             self.spec = spec = spec_of(op)
             Calendar(spec.when, spec.zone).check_new()
+            if 0 < spec.end_at < spec.start_at:
+                raise InvalidInput("its `start` is after its `end`, so it would never fire")
         except UsageError as error:
             raise InvalidInput(f"schedule {id!s:.200}: {error}") from None
         if advice := zone_advice(when, zone):

@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import UTC, datetime
+from types import ModuleType
 
 import pytest
 
@@ -144,6 +145,19 @@ async def test_a_node_without_an_application_removes_nothing():
 
 @pytest.mark.long
 @in_virtual_time
+async def test_a_registry_of_schedules_alone_changes_and_removes_them():
+    """Their workflow is in a `.rwf` file."""
+    disk = MemoryDisk()
+    async with virtual_node(Registry(), store=MemoryNodeStore(disk)) as node:
+        await node.deploy("workflow nightly version 1 () {\n  sleep 1s\n}")
+    for times in ({"a": "@daily", "b": "@daily"}, {"a": "@weekly"}):
+        code = Registry.of(*(Schedule(key, "nightly", when=when) for key, when in times.items()))
+        async with virtual_node(code, store=MemoryNodeStore(disk)) as node:
+            assert {each.id: each.spec.when for each in await node.schedules()} == times
+
+
+@pytest.mark.long
+@in_virtual_time
 async def test_a_run_reads_its_scheduled_time():
     """A run that a caller starts has none."""
     async with releases()(OFTEN) as node:
@@ -174,6 +188,10 @@ async def test_a_schedule_that_keeps_skipping_needs_attention():
         ({"when": "61 * * * *"}, "61"),
         ({"zone": "Mars/Olympus"}, "Mars/Olympus"),
         ({"overlap": "queue"}, "overlap"),
+        (
+            {"start": datetime(2031, 1, 1, tzinfo=UTC), "end": datetime(2030, 1, 1, tzinfo=UTC)},
+            "after",
+        ),
         ({"input": [3]}, "team"),
         ({"input": {"taem": "a"}}, "taem"),
     ],
@@ -182,6 +200,12 @@ def test_a_wrong_declaration_is_refused_with_its_cause(options, cause):
     """No node is needed for that."""
     with pytest.raises(InvalidInput, match=f"schedule s: .*{cause}"):
         Registry(schedules=[Schedule("s", report, **{"when": "@daily"} | options)])
+
+
+def test_a_module_that_has_lost_its_only_schedule_is_refused_with_the_way_on():
+    """The release that removes the schedule still lists the module."""
+    with pytest.raises(UsageError, match=r"remove the module from `Registry\.of`"):
+        Registry.of(report, ModuleType("shop.app"))
 
 
 def test_two_declarations_of_one_id_must_agree():
