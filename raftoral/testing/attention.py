@@ -33,7 +33,10 @@ COUNTED_AT_ONCE = 100
 
 
 def attention_of(
-    world: World, owners: Iterable[RunOwner], queue_of: Callable[[ComputeWait], str]
+    world: World,
+    owners: Iterable[RunOwner],
+    queue_of: Callable[[ComputeWait], str],
+    selection: causes.Selection | None,
 ) -> AttentionView:
     """Return what needs attention in a world, whose live runs have these ``owners``."""
     state = world.reader
@@ -49,13 +52,13 @@ def attention_of(
                 kind, run.name, run.version, step.name, step.error if kind == "failing" else ""
             )
             rows.append((cause, 1, [(step.since, run.id)]))
-    merged = causes.merge_rows(rows)
-    views = [causes.view_of(*row) for row in merged[: causes.CAUSES_MAX]]
+    merged = causes.merge_rows(rows, selection)
+    views = [causes.view_of(*row) for row in causes.listed_rows(merged, selection)]
     views = [
         replace(each, message=each.message or _message(world, each.examples[0], messages))
         for each in views
     ]
-    return AttentionView(views, len(merged) > causes.CAUSES_MAX)
+    return AttentionView(views, len(merged) > len(views))
 
 
 def _message(world: World, run_id: str, of_steps: dict[str, str]) -> str:
@@ -109,8 +112,10 @@ def _standing(
 class WorldAlerts:
     """Makes a pass for each `Alerts` of a world's registry whenever the world is idle."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(
+        self, world: World, attention: Callable[[causes.Selection], AttentionView]
+    ) -> None:
+        self._world, self._attention = world, attention
         self._watches = [
             Watch(each) for each in world.registry.declared_workflows() if isinstance(each, Alerts)
         ]
@@ -120,7 +125,9 @@ class WorldAlerts:
         world, has_sent = self._world, False
         for watch in self._watches:
             open_ids = {*live_ids(world.reader, watch.prefix)}
-            for report in watch.reports(world.attention(), sorted(open_ids), world.clock):
+            for report in watch.reports(
+                self._attention(watch.selection), sorted(open_ids), world.clock
+            ):
                 world.signal(report.id, REPORT, report, start=watch.alerts)
                 watch.on_sent(report, world.clock)
                 has_sent = True

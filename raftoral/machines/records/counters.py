@@ -113,15 +113,20 @@ def _remove_cause(txn: Transaction, run_id: str, suffix: bytes = b"") -> None:
         txn.delete(key)
 
 
+def has_unread(reader: Reader, hub_id: str) -> bool:
+    """Return whether a hub is counted as having lost an unread event."""
+    return reader.get(_CAUSE_OF_RUN + hub_id.encode() + _OF_UNREAD) is not None
+
+
 def add_unread(txn: Transaction, hub: Run) -> None:
     """Count a hub as having lost an unread event, unless it is counted."""
-    if txn.get(_CAUSE_OF_RUN + hub.id.encode() + _OF_UNREAD) is None:
+    if not has_unread(txn, hub.id):
         _add_cause(txn, hub, Cause(UNREAD, hub.name, hub.version, "", ""), _OF_UNREAD)
 
 
 def remove_unread(txn: Transaction, hub_id: str) -> None:
     """Undo `add_unread`, if that was called."""
-    if txn.get(_CAUSE_OF_RUN + hub_id.encode() + _OF_UNREAD) is not None:
+    if has_unread(txn, hub_id):
         _remove_cause(txn, hub_id, _OF_UNREAD)
 
 

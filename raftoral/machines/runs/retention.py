@@ -17,6 +17,7 @@ from raftoral.machines.children.children import parent_of
 from raftoral.machines.context import Refused
 from raftoral.machines.events import Forgotten
 from raftoral.machines.records import (
+    counters,
     generation_counters,
     notes,
     pieces,
@@ -170,10 +171,13 @@ def _with_open_entry(context: CommandContext, run_id: RunId, generation: int) ->
 
 
 def _needed_hub(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
-    """Return the run that an expired history ends, if it is a topic's hub that was stopped while it was in use."""
+    """Return the run that an expired history ends, if it is a hub that is in use, or that `attention` lists."""
     run = runs.find(context.txn, run_id) if topic_ids.is_hub_id(run_id) else None
     is_last = run is not None and run.generation == generation
-    return run if is_last and hubs.is_needed(context, run_id) else None
+    is_kept = is_last and (
+        hubs.is_needed(context, run_id) or counters.has_unread(context.txn, run_id)
+    )
+    return run if is_kept else None
 
 
 def _ended_child(reader: Reader, run_id: RunId, generation: int) -> Run | None:

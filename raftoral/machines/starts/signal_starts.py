@@ -10,7 +10,8 @@ none with start has arrived. It would only complete again, forever. Each restart
 An update with start follows the same rules. Before format 5, only signals are progress.
 
 A topic's hub gets its events and subscribers in the same way. It is restarted however it has ended, and whenever it
-completes while it has either.
+completes while it has either. The run of an alert is also restarted however it has ended, since its id stands for its
+cause, which would never be paged again.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from raftoral.machines.starts import generations, starting, transitions
 from raftoral.machines.starts.transitions import Transition
 from raftoral.machines.topics import hubs
 from raftoral.replay import history, topic_ids
+from raftoral.replay.effects.definitions import ALERTS_PREFIX
 
 if TYPE_CHECKING:
     from raftoral.ids import RunId
@@ -187,7 +189,8 @@ def _restart_ended(
     context: CommandContext, run: Run, start: commands.StartRun, command: _Message, *, is_hub: bool
 ) -> Run:
     """Restart a run that callers may have seen as ended. What its end has refused stays refused."""
-    if run.status != runs.COMPLETED and not is_hub:
+    is_alert = run.name.startswith(ALERTS_PREFIX) and context.supports("alerts")
+    if run.status != runs.COMPLETED and not (is_hub or is_alert):
         is_signal = isinstance(command, commands.SignalWithStart)
         article, noun = ("a", "signal") if is_signal else ("an", "update")
         raise Refused(

@@ -134,7 +134,7 @@ class AlertPasses:
         return [asyncio.get_running_loop().time() - self._passed_at.get(name, -inf) < OVERDUE_S]
 
     async def _pass(self, watch: Watch) -> None:
-        view, statuses = await self._attention(), await self._open_runs(watch.prefix)
+        view, statuses = await self._attention(watch), await self._open_runs(watch.prefix)
         now = round(asyncio.get_running_loop().time() * 1_000)
 
         async def report(alert: Alert) -> None:
@@ -148,9 +148,9 @@ class AlertPasses:
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    async def _attention(self) -> AttentionView:
+    async def _attention(self, watch: Watch) -> AttentionView:
         """Return the causes of `attention`, and as further ones what it lists apart from them."""
-        view = await self._services.counts.attention()
+        view = await self._services.counts.attention(watch.selection)
         others = [
             CauseView(NO_WORKER, "", 0, activity, "", steps, [], 0, "")
             for activity, steps in unserved_steps(self._symptoms()).items()

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from raftoral.advice.wording import did_you_mean, plural
 from raftoral.codec import pack_record
 from raftoral.errors import UsageError, WorkflowFailed
-from raftoral.interface.explanations import CAUSE_KINDS, cause_line
+from raftoral.interface.explanations import cause_line
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.effects import (
     Activity,
@@ -35,6 +35,7 @@ from raftoral.replay.effects.activities import as_bound
 from raftoral.replay.effects.base import positive_span
 from raftoral.replay.effects.definitions import ALERTS_PREFIX, BuiltIn
 from raftoral.replay.effects.tasks import workflow_in
+from raftoral.runtime.visibility.causes import CAUSES_MAX, Selection
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
@@ -225,12 +226,13 @@ class Watch:
         self.alerts = alerts
         self.prefix = f"{alerts.name}:"
         """The start of the ids of its runs."""
+        self.selection = Selection(sorted(alerts.kinds), sorted(alerts.workflows or ()))
         self._sent: dict[str, tuple[int, int]] = {}
         """The number of runs in each alert's last report, and the time of that."""
         self._gone_since: dict[str, int] = {}
 
     def reports(self, view: AttentionView, open_ids: Collection[str], now: int) -> list[Alert]:
-        """Return the reports to send. Call `on_sent` after each."""
+        """Return the reports to send, given a view of `selection`. Call `on_sent` after each."""
         present = self._alerts_of(view.causes)
         self._sent = {key: each for key, each in self._sent.items() if key in open_ids}
         gone = [
@@ -260,14 +262,9 @@ class Watch:
         return alert_id.removeprefix(self.prefix).partition("-")[0]
 
     def _may_be_cut(self, view: AttentionView, alert_id: str) -> bool:
-        """Return whether the view may lack a cause only for its length. It lists them kind by kind."""
-        if not view.more:
-            return False
-        kind, listed = (
-            self._kind_of(alert_id),
-            [each.kind for each in view.causes if each.kind in CAUSE_KINDS],
-        )
-        return kind in CAUSE_KINDS and CAUSE_KINDS.index(kind) >= CAUSE_KINDS.index(listed[-1])
+        """Return whether the view may lack a cause only because it has too many of that kind."""
+        kind = self._kind_of(alert_id)
+        return view.more and sum(each.kind == kind for each in view.causes) >= CAUSES_MAX
 
     def _patience(self, view: AttentionView, alert_id: str) -> int:
         return (
@@ -276,15 +273,9 @@ class Watch:
 
     def _alerts_of(self, causes: Iterable[CauseView]) -> dict[str, Alert]:
         """Return the selected causes by their ids. Those that differ only in their messages are one."""
-        alerts, merged = self.alerts, dict[str, "CauseView"]()
+        merged = dict[str, "CauseView"]()
         for cause in causes:
-            # A missing worker belongs to no workflow.
-            is_selected = alerts.workflows is None or cause.workflow in (*alerts.workflows, "")
-            if (
-                cause.kind in alerts.kinds
-                and is_selected
-                and not cause.workflow.startswith(ALERTS_PREFIX)
-            ):
+            if cause.kind in self.alerts.kinds:
                 fields = [cause.workflow, cause.version, cause.step, cause.error, cause.in_doubt]
                 key = f"{self.prefix}{cause.kind}-{sha256(pack_record(fields)).hexdigest()[:16]}"
                 first = merged.get(key)

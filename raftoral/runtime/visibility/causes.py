@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from itertools import groupby, islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from raftoral.ids import RunId
 from raftoral.interface.explanations import (
@@ -20,16 +21,17 @@ from raftoral.machines.records.held_steps import HELD, IN_DOUBT
 from raftoral.machines.schedules import schedules
 from raftoral.machines.schedules.skips import SKIPPING
 from raftoral.replay.display.describe import last_key
+from raftoral.replay.effects.definitions import ALERTS_PREFIX
 from raftoral.runtime.execution.replays.replay_errors import without_commands
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from raftoral.interface.views import StandingView
     from raftoral.kv import Reader
 
 CAUSES_MAX: Final = 100
-"""The maximum number of causes in a response."""
+"""The maximum number of causes in a response; for a `Selection`, of each kind."""
 EXAMPLES: Final = 5
 """How many of its oldest runs are listed for each cause."""
 
@@ -44,6 +46,32 @@ _STATUS_OF_CAUSE: Final = {
     DELAYED: runs.PAUSED,
 }
 """The status of a cause's runs, unless that is the cause's kind."""
+
+
+class Selection(NamedTuple):
+    """The causes that one `raftoral.Alerts` pages for. Without ``workflows``, those of all but the alerts' own."""
+
+    kinds: list[str]
+    workflows: list[str]
+
+
+def is_selected(cause: Cause, selection: Selection | None) -> bool:
+    """Return whether a cause is in a selection. None stands for all."""
+    if selection is None:
+        return True
+    kinds, workflows = selection
+    is_of_workflow = not workflows or cause.workflow in workflows
+    return cause.kind in kinds and is_of_workflow and not cause.workflow.startswith(ALERTS_PREFIX)
+
+
+def listed_rows(merged: list[CauseRow], selection: Selection | None) -> list[CauseRow]:
+    """Return the merged rows that a view has."""
+    return merged[:CAUSES_MAX] if selection is None else _first_of_each_kind(merged, CAUSES_MAX)
+
+
+def _first_of_each_kind(rows: Iterable[CauseRow], limit: int) -> list[CauseRow]:
+    by_kind = groupby(rows, key=lambda row: row[0].kind)
+    return [row for _, same in by_kind for row in islice(same, limit)]
 
 
 def need_of(run: runs.Run, steps: list[StandingView]) -> tuple[str, StandingView] | None:
@@ -93,7 +121,10 @@ def view_of(cause: Cause, number: int, oldest: list[Any]) -> CauseView:
     if kind == SKIPPING:
         message = f"{detail} in a row, because its last run has not ended. End that run, and set `cancel_after`"
     elif kind == UNREAD:
-        message = "its key is in the id. Handle it by hand, and then `raftoral delete` that id"
+        message = (
+            "its key is in the id. Handle it by hand, and `raftoral delete` that id once its run has completed, which "
+            "is when the key has no subscriber and no kept event"
+        )
     return replace(view, message=message, in_doubt=cause.in_doubt or kind == IN_DOUBT)
 
 
@@ -128,14 +159,15 @@ def _where_of(cause: Cause, error: str) -> str:
     return f"{where} and starts > 1970-01-01T00:00Z" if kind == DELAYED else where
 
 
-def merge_rows(rows: list[CauseRow]) -> list[CauseRow]:
-    """Merge the rows that have the same cause, and sort them by urgency."""
+def merge_rows(rows: list[CauseRow], selection: Selection | None = None) -> list[CauseRow]:
+    """Merge the selected rows that have the same cause, and sort them by urgency."""
     by_cause: dict[Cause, CauseRow] = {}
     for stored, number, oldest in rows:
         cause = stored._replace(detail=without_commands(stored.detail))
         _, total, examples = by_cause.get(cause, (cause, 0, []))
         by_cause[cause] = cause, total + number, sorted([*examples, *map(list, oldest)])[:EXAMPLES]
-    return sorted(by_cause.values(), key=_urgency)[: CAUSES_MAX + 1]
+    selected = (row for row in by_cause.values() if is_selected(row[0], selection))
+    return _first_of_each_kind(sorted(selected, key=_urgency), CAUSES_MAX + 1)
 
 
 def _urgency(row: CauseRow) -> tuple[Any, ...]:

@@ -1,6 +1,7 @@
 """`Alerts` call their activity when a cause opens, grows, lasts and clears."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -16,9 +17,16 @@ from raftoral import (
     Subscribe,
     Topic,
     UsageError,
+    WorkflowFailed,
     activity,
     durable,
 )
+from raftoral.codec import pack_record
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.commands import AddOffers
+from raftoral.registry.offers import Offer
+from raftoral.runtime.monitoring import alerts
+from raftoral.runtime.visibility import causes, counts
 from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
 from raftoral.testing import World
 from tests.runtime.virtual_node import virtual_node
@@ -163,12 +171,13 @@ async def test_a_closed_cluster_pages_nobody(monkeypatch):
 @in_virtual_time
 async def test_an_event_that_expires_unread_is_paged_until_its_hub_is_deleted():
     """One reaches a run that ends without it, and one reaches none. An event that was read is no cause."""
-    async with virtual_node(registry(Alerts(page))) as node:
+    brief = timedelta(seconds=10)
+    async with virtual_node(registry(Alerts(page)), retention=brief, id_retention=brief) as node:
         await node.start(order, "read", True)
         await node.start(order, "ignored", False)
         for key in ("read", "ignored", "nobody"):
             await node.publish(PAID, key, 1)
-        await asyncio.sleep(15)
+        await asyncio.sleep(45)  # Longer than the hubs' retention.
         (cause,) = (await node.attention()).causes
         hubs = ["topic.paid:ignored", "topic.paid:nobody"]
         assert (cause.kind, sorted(cause.examples)) == ("unread", hubs)
@@ -176,6 +185,88 @@ async def test_an_event_that_expires_unread_is_paged_until_its_hub_is_deleted():
             await node.delete(each)
         await asyncio.sleep(22)
         assert told() == [("open", 2), ("cleared", 2)]
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_an_alert_whose_run_is_ended_opens_again():
+    """The id of its run is the same for every later outage."""
+    async with virtual_node(registry(Alerts(page))) as node:
+        await node.start(payout)
+        await asyncio.sleep(4)
+        for end in (node.terminate, node.cancel):
+            await end(PAGES[0].id)
+            await asyncio.sleep(4)
+        assert told() == [("open", 1)] * 3
+
+
+@durable
+def declined(name: str) -> Flow[None]:
+    """Fail with a cause of its own."""
+    yield from Sleep("1ms")
+    raise WorkflowFailed(name)
+
+
+@durable
+def late_failure(name: str) -> Flow[None]:
+    """Fail with the least urgent cause."""
+    yield from Sleep("1s")
+    raise WorkflowFailed(name)
+
+
+@durable
+def buggy() -> Flow[None]:
+    """Park."""
+    yield from Sleep("1ms")
+    raise KeyError
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "paged"),
+    [
+        ({"kinds": ["parked"]}, ["buggy"]),
+        ({"workflows": [late_failure]}, ["late_failure"]),
+        ({}, ["buggy", "declined", "declined"]),
+    ],
+)
+@in_virtual_time
+async def test_many_causes_hide_no_selected_one_and_no_other_kind(monkeypatch, options, paged):
+    """A list of causes has a limit."""
+    for module in (alerts, causes, counts):
+        monkeypatch.setattr(module, "CAUSES_MAX", 2)
+    code = Registry.of(declined, late_failure, buggy, Alerts(page, **options))
+    async with virtual_node(code) as node:
+        for name in "ABCD":
+            await node.start(declined, name)
+        await node.start(late_failure, "Late")
+        await node.start(buggy)
+        await asyncio.sleep(5)
+        assert sorted(each.workflow for each in PAGES) == paged
+
+
+@activity(remote=True)
+async def render() -> None:
+    """Run on a worker, of which there is none."""
+
+
+@durable
+def rendering() -> Flow[None]:
+    """Wait for that worker."""
+    yield from Compute("render", render)
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_a_step_without_a_worker_is_paged():
+    """Its run is neither held nor parked."""
+    async with virtual_node(Registry.of(rendering, Alerts(page))) as node:
+        offer = Offer.of(render)  # A worker has had it, and is gone.
+        command = AddOffers([offer.name], [offer.signature], [pack_record(offer)])
+        await node.engine.services.routing.propose(MANAGEMENT, command.encode())
+        await node.start(rendering)
+        await asyncio.sleep(75)
+        assert [(each.kind, each.step, each.runs) for each in PAGES] == [("no_worker", "render", 1)]
 
 
 def test_a_world_has_attention_and_alerts():
