@@ -133,8 +133,13 @@ def set_(
         refuse(
             "give a limit to change: --concurrency, --rate, --per, --per-key, --rate-per-key or --fair"
         )
+    from raftoral.errors import Forbidden
+
     with client(node) as http:
-        names = [view.name for view in http.queues()]
+        try:
+            names = [view.name for view in http.queues()]
+        except Forbidden:  # Only the note about a new queue needs the scope `read`.
+            names = [name]
         http.set_queue(name, **changes, request=request)
     if name not in names:
         advice = did_you_mean(name, names)
