@@ -110,3 +110,9 @@ def test_a_transport_of_httpx_is_refused(kind):
     """It would fail on the requests of httpx2, without saying why."""
     with pytest.raises(UsageError, match=r"of httpx2, not httpx\.MockTransport"):
         kind(URLS, transport=httpx.MockTransport(print))
+
+
+def test_a_folder_as_an_address_is_refused_with_the_name_of_the_real_socket():
+    """A node listens on `node.sock` in its data folder."""
+    with pytest.raises(UsageError, match=r"unix:data/node\.sock"):
+        Client("data")

@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
@@ -254,6 +255,13 @@ async def test_a_full_history_refuses_the_next_part_before_it_runs(tmp_path, mon
         assert (
             len(done) == sum(isinstance(each, Remembered) for each in await site.events("r")) == 2
         )
+
+
+@pytest.mark.parametrize(("events", "size", "advises_url"), [(1, 2**40, True), (10**9, 1, False)])
+def test_parts_that_fill_a_history_with_bytes_are_told_to_use_a_url(events, size, advises_url):
+    """A tool of an agent cannot continue as new. A URL does not help against the number of events."""
+    run = SimpleNamespace(length=events, size=size, capacity=1)
+    assert ("a URL" in str(capacity.part_error(run, None, {}))) == advises_url
 
 
 @in_virtual_time
