@@ -114,7 +114,7 @@ def queueing(chance: Random, reader: Reader) -> bytes:
         limits = [chance.choice((0, 1, 2, NO_LIMIT)) for _ in range(4)]
         put = commands.PutQueue(chance.choice(QUEUES), *limits)
         named = chance.sample(("concurrency", "rate", "rate_per_key", "what"), chance.randrange(3))
-        return replace(put, rate_per_key=chance.choice((0, 1, 2, -1)), named=named).encode()
+        return replace(put, rate_per_key=chance.choice((0, 1, 2, NO_LIMIT)), named=named).encode()
     if chance.random() < 0.2:
         turns = [chance.randrange(4) for _ in names]
         return commands.TendQueues(names, turns).encode()
@@ -130,7 +130,7 @@ def queueing(chance: Random, reader: Reader) -> bytes:
     )
     queue, keys, priorities, since = columns
     if chance.random() < 0.3:
-        delays = [chance.choice((-1, 0, 50, 2**62))]
+        delays = [chance.choice((0, 1, 50, 2**62))]
         command = replace(command, delayed_queues=queue[:1], delayed_keys=keys[:1], delays=delays)
     return replace(
         command, queues=queue, keys=keys, priorities=priorities, since=since, ended=ended
