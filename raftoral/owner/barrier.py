@@ -12,7 +12,7 @@ time is when it was due, or was acknowledged. An earlier message for a rival bra
 - In the mailbox of a wait that a busy branch has yet to reach (`raftoral.replay.rivalry`). The contender waits for that
   branch's steps, unless it is a timer, whose purpose is to limit them.
 
-A run without such a rival asks nothing.
+A run without such a rival asks nothing, and neither does a message that cannot end its branch.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.machines.topics import subscriptions
 from raftoral.owner import mailboxes
+from raftoral.replay import rivalry
 from raftoral.replay.bytecode.lookahead import CALLBACK, SIGNAL
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from raftoral.machines.runs.mail import Arrival
     from raftoral.replay.bytecode.lookahead import Inlet
     from raftoral.replay.interpreter import Replay
-    from raftoral.replay.rivalry import Rivals
+    from raftoral.replay.rivalry import MessageWait, Rivals
 
 
 class Sources(Flag):
@@ -64,7 +65,7 @@ class Barrier(NamedTuple):
     def sources(self, reader: Reader, run: Run, inlets: Iterable[Inlet]) -> Sources:
         """Return the sources that may have a message for one of these inlets."""
         found = Sources.NONE
-        for kind, name, has_outbox in inlets if self.clear_until or run.subscribes else ():
+        for kind, name, has_outbox, _ in inlets if self.clear_until or run.subscribes else ():
             if has_outbox and self.clear_until:
                 found |= Sources.OUTBOX
             if kind == SIGNAL and run.subscribes and subscriptions.has_topic(reader, run.id, name):
@@ -105,10 +106,23 @@ def time_before(run: Run, arrival: Arrival) -> int:
 def earlier_at(
     reader: Reader, run: Run, replay: Replay, inlets: Iterable[Inlet], arrival: Arrival
 ) -> Inlet | None:
-    """Return one of the ``inlets`` that has a message from before ``arrival``."""
-    for inlet in sorted(inlets):
+    """Return one of the ``inlets`` that has a message from before ``arrival``, as all those beside it have."""
+
+    def is_earlier(inlet: Inlet) -> bool:
         end = replay.callbacks.ended.get(inlet.name) if inlet.kind == CALLBACK else None
+        if end is not None:
+            return end.ok and inlet.name not in replay.callbacks.read
         oldest = mailboxes.arrival_at(reader, run.id, inlet)
-        if (end is not None and end.ok) or (oldest is not None and oldest < arrival):
+        return oldest is not None and oldest < arrival
+
+    for inlet in sorted(inlets):
+        if is_earlier(inlet) and all(any(map(is_earlier, each)) for each in inlet.beside):
             return inlet
     return None
+
+
+def rivals_of(reader: Reader, run: Run, replay: Replay, wait: MessageWait) -> Rivals | None:
+    """Return by which messages that of a wait can be beaten; None if there are none, or if it cannot win."""
+    return rivalry.rivals_of(
+        replay, wait, lambda inlet: mailboxes.arrival_at(reader, run.id, inlet) is not None
+    )

@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING, Final
 from raftoral.machines.records import park_kinds
 from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner import mailboxes, restored_timers
-from raftoral.owner.barrier import Sources, time_before
+from raftoral.owner.barrier import Sources, rivals_of, time_before
 from raftoral.owner.decisions import due_time, is_overdue
 from raftoral.owner.obstacles import Obstacle
-from raftoral.replay import rivalry
 from raftoral.replay.waits import CallbackWait, SignalWait, UpdateWait
 
 if TYPE_CHECKING:
@@ -77,15 +76,13 @@ def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
         if isinstance(wait, SignalWait | UpdateWait)
         or (isinstance(wait, CallbackWait) and replay.callbacks.is_awaited(wait))
     ]
-    arrivals = [
-        (at, wait.path) for wait in takers if (at := mailboxes.arrival(reader, run.id, wait))
-    ]
+    arrivals = [(at, wait) for wait in takers if (at := mailboxes.arrival(reader, run.id, wait))]
     others = [
         wait for wait in waits if not isinstance(wait, SignalWait | UpdateWait | CallbackWait)
     ]
     if not arrivals or not restored_timers.is_at_rest(core, reader, replay, others):
         return False
-    arrival, path = min(arrivals)
-    rivals = rivalry.rivals_of(replay, path)
+    arrival, oldest = min(arrivals, key=lambda each: each[0])
+    rivals = rivals_of(reader, run, replay, oldest)
     has_outbox = rivals is not None and any(inlet.outbox for inlet in rivals.open)
     return has_outbox and arrival.at > 0 and not _is_clear(core, time_before(run, arrival))

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class Callbacks:
     """The callbacks of one run."""
 
-    __slots__ = ("_changed", "_opened_in", "_waiters", "_waits", "ended")
+    __slots__ = ("_changed", "_opened_in", "_waiters", "_waits", "ended", "read")
 
     def __init__(self, waits: dict[str, Wait], changed: dict[str, None]) -> None:
         """``waits`` and ``changed`` are those of the replay, which has the open callbacks among its other waits."""
@@ -33,6 +33,8 @@ class Callbacks:
         """The callbacks that were opened inside each live branch or group, by its path."""
         self.ended: dict[str, CallbackEnded] = {}
         """The results that have arrived, by path."""
+        self.read: set[str] = set()
+        """The paths of those that the code has got."""
 
     def open(self, branch: Branch, wait: CallbackWait) -> None:
         """Add a callback that a branch has opened."""

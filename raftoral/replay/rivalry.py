@@ -1,7 +1,7 @@
 """Finds the messages that could end a race before the branch of some wait does.
 
 A *contest* is a group that ends once some of its branches have succeeded, such as a race. The *rivals* of a wait are in
-the other branches of the contests around it.
+the other branches of the contests around it. A message has rivals only as far out as it can end its own branch.
 """
 
 from __future__ import annotations
@@ -9,7 +9,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.replay import topic_ids
-from raftoral.replay.bytecode.lookahead import CALLBACK, SIGNAL, UPDATE, Inlet, last_inlets
+from raftoral.replay.bytecode.lookahead import (
+    CALLBACK,
+    SIGNAL,
+    UPDATE,
+    Inlet,
+    is_last,
+    last_inlets,
+    may_end,
+)
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.joins import Join, live_branches
 from raftoral.replay.waits import (
@@ -24,7 +32,7 @@ from raftoral.replay.waits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from raftoral.replay.interpreter import Replay
     from raftoral.replay.joins import Branch
@@ -52,11 +60,13 @@ def inlet_of(wait: MessageWait) -> Inlet:
     return Inlet(CALLBACK, wait.path)
 
 
-def rival_branches(replay: Replay, path: str) -> Iterator[Branch]:
-    """Yield the other branches of each contest around a wait."""
+def rival_branches(
+    replay: Replay, path: str, ends: Callable[[Branch], bool] = lambda _branch: True
+) -> Iterator[Branch]:
+    """Yield the other branches of each contest around a wait, up to the first own branch that it never ``ends``."""
     for waiting in replay.branches_at(path):
         branch = waiting.caller or waiting
-        while (join := branch.join) is not None:
+        while (join := branch.join) is not None and ends(branch):
             if _is_contest(join):
                 yield from (each for each in join.branches.values() if each is not branch)
             branch = join.parent
@@ -71,10 +81,16 @@ def rival_waits(replay: Replay, path: str) -> Iterator[MessageWait]:
                 yield wait
 
 
-def rivals_of(replay: Replay, path: str) -> Rivals | None:
-    """Return by which messages a wait can be beaten; None if there are none."""
+def rivals_of(replay: Replay, own: MessageWait, has_mail: Callable[[Inlet], bool]) -> Rivals | None:
+    """Return by which messages a wait can be beaten; None if there are none, or if its message cannot win."""
+    path, inlet = own.path, inlet_of(own)
+
+    def ends(branch: Branch) -> bool:
+        # If the branch needs another message that is there already, this one completes it.
+        return may_end(branch.generator, inlet) or any(map(has_mail, last_inlets(branch.generator)))
+
     open_now, ahead, is_subscribing = set[Inlet](), later_rivals(replay, path), False
-    for rival in rival_branches(replay, path):
+    for rival in rival_branches(replay, path, ends):
         waits = [branch.blocked for branch in live_branches(rival)]
         for wait in waits:
             if isinstance(wait, SignalWait | UpdateWait | CallbackWait) and wait.path != path:
@@ -84,6 +100,23 @@ def rivals_of(replay: Replay, path: str) -> Rivals | None:
         if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
             ahead |= _ahead_of(rival)
     return Rivals(open_now, ahead, is_subscribing) if open_now or ahead else None
+
+
+def is_busy(replay: Replay) -> bool:
+    """Return whether any branch is in a step. If not, no wait is ahead."""
+    return any(isinstance(wait, _WORK) for wait in replay.waits.values())
+
+
+def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:
+    """Return the group with ``enough`` in which a callback's result ends a branch at once, and how many it still needs.
+
+    So many of those results can be read together, since none opens a wait or cancels another.
+    """
+    branch, *others = replay.branches_at(wait.path)
+    join = branch.join
+    if others or join is None or join.plan.enough is None or join.started < join.size:
+        return None, 0
+    return (join, join.plan.enough - join.done) if is_last(branch.generator) else (None, 0)
 
 
 def later_rivals(replay: Replay, path: str) -> set[Inlet]:

@@ -6,16 +6,21 @@ import re
 import shlex
 import time
 from collections import Counter
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from io import StringIO
+from threading import Barrier
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 
 from raftoral import BlockingNode, Client, Registry
 from raftoral.cli import main
+from raftoral.cli.runs import bulk
 from raftoral.codec import pack
 from raftoral.errors import InvalidInput
+from raftoral.interface.views import HoldView, RunView
 from raftoral.machines.records import search
 from raftoral.machines.runs.listing import Filter, Range
 from raftoral.runtime.visibility import counts
@@ -250,3 +255,59 @@ def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):
     out, err = capsys.readouterr()
     assert out.endswith("5 succeeded, 0 failed\n")
     assert "were retried. They may fail again" in err
+
+
+def _without_a_node(monkeypatch, http, runs):
+    """Let the bulk commands find these runs."""
+    monkeypatch.setattr(bulk, "client", lambda _url: nullcontext(http))
+    monkeypatch.setattr(bulk, "note_backlog", lambda *_: None)
+    monkeypatch.setattr(bulk, "iter_runs", lambda *_, **__: runs)
+
+
+def _view(run_id, **fields):
+    return RunView(
+        id=run_id,
+        name="bill",
+        version=1,
+        status="running",
+        group=1,
+        owner=1,
+        epoch=1,
+        events=1,
+        started_at=1,
+        ended_at=0,
+        **fields,
+    )
+
+
+def test_bulk_cancel_starts_with_the_runs_that_wait_in_a_queue(monkeypatch):
+    """The permit of a cancelled run would start them."""
+    cancelled = []
+    http = SimpleNamespace(cancel=lambda run_id, **_: cancelled.append(run_id))
+    _without_a_node(monkeypatch, http, [_view("holder"), _view("waiting", queue="q")])
+    monkeypatch.setattr(bulk, "CONCURRENCY", 1)
+    assert main(["bulk", "cancel", "--where", 'workflow == "bill"', "--yes"]) == 0
+    assert cancelled == ["waiting", "holder"]
+
+
+def test_bulk_resolve_reads_the_runs_in_doubt_concurrently(monkeypatch):
+    """Each read returns only once the other has started."""
+    hold = HoldView("pay", "pay", "Timeout", 1, in_doubt=True, at_most_once=False, ended=False)
+    runs, both, shown = {name: _view(name, holds=[hold]) for name in "ab"}, Barrier(2), []
+
+    def show(run_id):
+        both.wait(30)
+        shown.append(run_id)
+        return runs[run_id]
+
+    _without_a_node(monkeypatch, SimpleNamespace(show=show), [*runs.values()])
+    command = [
+        "bulk",
+        "resolve",
+        "--again",
+        "--in-doubt",
+        "--where",
+        'workflow == "bill"',
+        "--dry-run",
+    ]
+    assert (main(command), sorted(shown)) == (0, ["a", "b"])

@@ -5,7 +5,7 @@ import pytest
 import raftoral
 from raftoral import Compute, Log, ReceiveSignal, Topic, Update
 from raftoral.replay.activity.context import ActivityContext
-from raftoral.replay.bytecode.lookahead import last_inlets
+from raftoral.replay.bytecode.lookahead import SIGNAL, Inlet, last_inlets, may_end
 from raftoral.replay.rules import CURRENT, RELEASE_2_0
 
 NAME = "global"
@@ -75,6 +75,48 @@ def test_only_a_last_wait_is_found(branch, names):
     """Its name may be a literal, a variable or a topic."""
     next(generator := branch())
     assert {each.name for each in last_inlets(generator)} == names
+
+
+def _forever():
+    while True:
+        yield from _last()
+        yield from step()
+
+
+def _twice():
+    yield from _last()
+    yield from raftoral.ReceiveSignal("second")
+
+
+def _then_limited():
+    yield from _last()
+    yield from ReceiveSignal("second").timeout("1s")
+
+
+def _strict():
+    if (yield from ReceiveSignal("note")):
+        raise ValueError
+
+
+def _strict_forever():
+    while True:
+        yield from _strict()
+
+
+@pytest.mark.parametrize(
+    ("branch", "can_end"),
+    [
+        (_last, True),
+        (_forever, False),
+        (_twice, False),
+        (_then_limited, True),
+        (_strict_forever, True),
+    ],
+)
+def test_a_message_can_end_its_branch_unless_another_must_follow(branch, can_end):
+    """An error that the code raises is an end too."""
+    next(generator := branch())
+    assert may_end(generator, Inlet(SIGNAL, NAME)) is can_end
 
 
 def _key(path, rules=CURRENT, **fields):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.lang.boundary import DecisionType
 from raftoral.lang.evaluate import nodes
+from raftoral.lang.evaluate.branch_ends import parts
 from raftoral.lang.evaluate.effects import OpenCallback, require_positive
 from raftoral.replay.bytecode.lookahead import SIGNAL, UPDATE, Inlet
 from raftoral.replay.effects import Approval, Checkpoint
@@ -25,7 +26,7 @@ from raftoral.replay.effects.scopes import scope
 from raftoral.replay.keys import REQUEST
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection
 
     from raftoral.lang.evaluate.frames import Flow, Frame, Steps
     from raftoral.lang.evaluate.program import Compiler
@@ -35,7 +36,7 @@ def opening(compiler: Compiler, node: nodes.Approval, block: nodes.Block) -> Flo
     """Return the flow that opens an approval of ``block``, and records its request."""
     timeout, request = compiler.maybe(node.timeout), compiler.expr(node.request)
     kind = DecisionType(compiler.unit, node.result_type)
-    races = (each for each in _parts(block) if isinstance(each, nodes.Race))
+    races = (each for each in parts(block) if isinstance(each, nodes.Race))
     rivals = {
         _inlet(arm.source)
         for race in races
@@ -63,14 +64,7 @@ def last_waits(block: nodes.Block) -> dict[int, int]:
 
 
 def _awaited(node: object) -> set[int]:
-    return {each.callback_slot for each in _parts(node) if isinstance(each, nodes.CallbackSource)}
-
-
-def _parts(node: object) -> Iterator[object]:
-    if isinstance(node, tuple | list):
-        yield node
-        for part in node:
-            yield from _parts(part)
+    return {each.callback_slot for each in parts(node) if isinstance(each, nodes.CallbackSource)}
 
 
 def _inlet(source: nodes.SignalSource | nodes.UpdateSource | nodes.AcceptSource) -> Inlet:

@@ -375,9 +375,14 @@ def _has_other_inlets(reader: Reader, run: Run) -> bool:
 
 
 def append_unread_results(context: CommandContext, run: Run) -> Run:
-    """Append the results that no unread message precedes, so that a cancellation does not pass them."""
+    """Append the results that no rival can precede, so that a cancellation does not pass them.
+
+    Only the owner knows which unread messages are rivals, and it reads each result that none of those precedes.
+    """
     results = callback_results.of_run(context.txn, run.id)
     oldest = mail.oldest_unread(context.txn, run) if results else None
+    if oldest is not None and not _has_open_group(context.txn, run):
+        oldest = None
     for path, each in results.items():
         is_first = oldest is None or (each.at, each.log_index) < oldest
         event = callback_results.event_of(context.txn, run.id, path)
@@ -385,6 +390,14 @@ def append_unread_results(context: CommandContext, run: Run) -> Run:
             callback_results.remove(context.txn, run.id, path)
             run = append_events(context, run, run, [event])
     return run
+
+
+def _has_open_group(reader: Reader, run: Run) -> bool:
+    opened = 0
+    for data in runs.history(reader, run.id):
+        opened += history.is_kind(data, history.BranchesOpened)
+        opened -= history.is_kind(data, history.BranchesClosed)
+    return opened > 0
 
 
 def complete_step(

@@ -1,7 +1,8 @@
-"""Determine from its bytecode for which message a suspended branch will wait last.
+"""Determine from its bytecode for which message a suspended branch will wait last, and whether one can end it.
 
 A branch sends a reminder, and then waits for the signal ``withdraw``. While the reminder is being sent, the branch has
 no wait for that signal, but one that is in the mailbox will end it. A history cannot show that, and the code can.
+Another branch takes notes in a ``while True``. No note can end it, so none has to wait for anything.
 
 A *last* effect is one after which the function can end without another that blocks. Only the names in its expression
 are read, and nothing is called. So a name that the code computes is not found. No replay depends on the result: it only
@@ -19,12 +20,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftoral.introspection import read_global, read_member, stored_attribute
+from raftoral.replay.effects.branches import Parallel, Race
 from raftoral.replay.effects.topics import Topic
-from raftoral.replay.effects.waits import Pending, ReceiveSignal, Update
+from raftoral.replay.effects.waits import AwaitCallback, Pending, ReceiveSignal, Update
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from types import CodeType
+    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from types import CodeType, FrameType
 
 SIGNAL, UPDATE, CALLBACK = "signal", "update", "callback"
 
@@ -34,14 +36,19 @@ HELPERS_DEEP: Final = 4
 _ENDS: Final = frozenset({"RETURN_VALUE", "RAISE_VARARGS"})
 _JUMPS: Final = frozenset({"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"})
 _NOT_BLOCKING: Final = frozenset({"Log", "Checkpoint", "set", "Now", "respond"})
+_LISTENING: Final = frozenset({"ReceiveSignal", "Update", "Approval"})
 
 
 class Inlet(NamedTuple):
-    """A way by which a message reaches a wait. A callback's ``name`` is its path."""
+    """A way by which a message reaches a wait. A callback's ``name`` is its path.
+
+    If the wait is in a `Parallel`, ``beside`` has the possible inlets of each wait there. All of those need a message.
+    """
 
     kind: str
     name: str
     outbox: bool = False
+    beside: tuple[tuple[Inlet, ...], ...] = ()
 
 
 class _Load(NamedTuple):
@@ -51,32 +58,76 @@ class _Load(NamedTuple):
     argument: Any
 
 
+_WAIT: Final = _Load("LOAD_ATTR", "wait")
+_ENOUGH: Final = _Load("LOAD_ATTR", "enough")
+_METHODS: Final = {"wait": _WAIT, "enough": _ENOUGH}
+"""These stand for themselves among the values of an expression, since their object may be unknown."""
+
+
 class _Rest(NamedTuple):
-    """The last effects of a function from some point on, and whether it can end without any that blocks."""
+    """The last effects of a function from some point on, and whether it can end without any that blocks.
+
+    ``ends`` has the names of the instructions by which it can end without another message.
+    """
 
     last: tuple[tuple[_Load, ...], ...]
     may_pass: bool
+    may_block: bool
+    ends: frozenset[str]
 
 
-_DECLARED: Final[WeakKeyDictionary[Any, frozenset[Inlet]]] = WeakKeyDictionary()
+class Declared(NamedTuple):
+    """The results of `last_inlets` and `may_end` for a generator that interprets another language."""
+
+    last: frozenset[Inlet]
+    may_end: Callable[[Inlet], bool]
 
 
-def declare[G](generator: G, inlets: frozenset[Inlet]) -> G:
-    """State the last waits of a generator that interprets another language, and return it."""
-    _DECLARED[generator] = inlets
+_DECLARED: Final[WeakKeyDictionary[Any, Declared]] = WeakKeyDictionary()
+
+
+def declare[G](generator: G, declared: Declared) -> G:
+    """State what the bytecode of a generator does not show, and return the generator."""
+    _DECLARED[generator] = declared
     return generator
+
+
+def _frames(generator: object) -> list[FrameType] | Declared:
+    """Return the frames of a suspended generator, innermost first; or what it has declared."""
+    chain = []
+    while type(generator) is GeneratorType and generator.gi_frame is not None:
+        if (declared := _DECLARED.get(generator)) is not None:
+            return declared
+        chain.append(generator.gi_frame)
+        generator = generator.gi_yieldfrom
+    return chain[::-1]
+
+
+def may_end(generator: object, inlet: Inlet) -> bool:
+    """Return whether a generator that gets a message at ``inlet`` can end without another. Steps may come between."""
+    if isinstance(frames := _frames(generator), Declared):
+        return frames.may_end(inlet)
+    for frame in frames:
+        ends = _rest_of(frame.f_code, frame.f_lasti).ends
+        if ends != {"RETURN_VALUE"}:
+            return bool(ends)  # An error may end the callers too.
+    return True
+
+
+def is_last(generator: object) -> bool:
+    """Return whether a generator surely ends without another effect that blocks."""
+    if isinstance(frames := _frames(generator), Declared):
+        return False
+    rests = (_rest_of(frame.f_code, frame.f_lasti) for frame in frames)
+    return not any(rest.may_block for rest in rests)
 
 
 def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
     """Return the inlets of a generator's last waits. ``inner`` are those of the effect at which it is suspended."""
-    chain = []
-    while type(generator) is GeneratorType and generator.gi_frame is not None:
-        if (declared := _DECLARED.get(generator)) is not None:
-            return {*declared}
-        chain.append(generator.gi_frame)
-        generator = generator.gi_yieldfrom
+    if isinstance(frames := _frames(generator), Declared):
+        return {*frames.last}
     found = {*inner}
-    for frame in reversed(chain):
+    for frame in frames:
         rest = _rest_of(frame.f_code, frame.f_lasti)
         if not rest.may_pass:
             found.clear()
@@ -87,49 +138,83 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
 
 def _inlets(values: list[Any]) -> Iterator[Inlet]:
     """Yield the inlets that an expression with these values may wait at."""
+    starts = [n for n, each in enumerate(values) if _is_wait(each, values)]
+    needs_all = _has(values, Parallel) and not (_has(values, Race) or _has(values, _ENOUGH))
+    # In a `Parallel`, a wait's name must be its own, which follows it.
+    waits = tuple(
+        tuple(_inlets_of(values[n], values[n:stop] if needs_all else values))
+        for n, stop in zip(starts, [*starts[1:], None], strict=False)
+    )
+    for inlets in waits:
+        yield from (each._replace(beside=waits if needs_all else ()) for each in inlets)
+
+
+def _has(values: list[Any], wanted: object) -> bool:
+    return any(each is wanted for each in values)
+
+
+def _is_wait(value: object, values: list[Any]) -> bool:
+    if type(value) is Pending:
+        return _has(values, _WAIT)
+    return _has([ReceiveSignal, Update, AwaitCallback], type(value)) or _has(
+        [ReceiveSignal, Update], value
+    )
+
+
+def _inlets_of(wait: Any, values: list[Any]) -> Iterator[Inlet]:
+    """Yield the inlets of a wait. If it is still a class, its name is one of the ``values``."""
     names = [str.__str__(each) for each in values if issubclass(type(each), str)]
     names += [each.signal_name for each in values if type(each) is Topic]
-    # The only reason to name this keyword is to set it to False.
-    has_outbox = not any(type(each) is tuple and _names_outbox(each) for each in values)
-    for value in values:
-        if value is ReceiveSignal:
-            yield from (Inlet(SIGNAL, name, has_outbox) for name in names)
-        elif value is Update:
-            yield from (Inlet(UPDATE, name) for name in names)
-        elif type(value) is ReceiveSignal:
-            yield Inlet(SIGNAL, value.name, value.outbox)
-        elif type(value) is Update:
-            yield Inlet(UPDATE, value.name)
-        elif type(value) is Pending:
-            yield Inlet(CALLBACK, value.path)
+    if wait is ReceiveSignal:
+        # The only reason to name this keyword is to set it to False.
+        has_outbox = not any(_names(each, "outbox") for each in values)
+        yield from (Inlet(SIGNAL, name, has_outbox) for name in names)
+    elif wait is Update:
+        yield from (Inlet(UPDATE, name) for name in names)
+    elif type(wait) is ReceiveSignal:
+        yield Inlet(SIGNAL, wait.name, wait.outbox)
+    elif type(wait) is Update:
+        yield Inlet(UPDATE, wait.name)
+    else:
+        yield Inlet(CALLBACK, wait.path if type(wait) is Pending else wait.pending.path)
 
 
-def _names_outbox(keywords: tuple[object, ...]) -> bool:
-    return any(type(each) is str and each == "outbox" for each in keywords)
+def _names(keywords: object, name: str) -> bool:
+    return type(keywords) is tuple and any(type(each) is str and each == name for each in keywords)
 
 
 def _values(
-    loads: Iterable[_Load], names: Mapping[str, Any], variables: Mapping[str, Any], depth: int
+    loads: tuple[_Load, ...], names: Mapping[str, Any], variables: Mapping[str, Any], depth: int
 ) -> Iterator[Any]:
     """Yield what an expression names, and what the last effects of the generator functions among that name."""
     value: Any = None
-    for opname, argument in loads:
-        if opname == "LOAD_CONST":
-            value = argument
-        elif opname == "LOAD_GLOBAL":
-            value = read_global(names, argument)
-        elif opname != "LOAD_ATTR":
-            value = variables.get(argument)
-        elif type(value) is ModuleType:
-            value = read_member(value, argument)
-        else:
-            value = stored_attribute(value, argument)
-        yield value
+    for n, (opname, argument) in enumerate(loads, 1):
+        value = _loaded(loads[n - 1], value, names, variables)
+        if loads[n : n + 1] != (("LOAD_ATTR", "token"),) or type(value) is not Pending:
+            yield value
+        if opname == "LOAD_ATTR" and argument in _METHODS:
+            yield _METHODS[argument]
         helper: Any = value.__func__ if type(value) is MethodType else value
         is_flow = type(helper) is FunctionType and helper.__code__.co_flags & CO_GENERATOR
         if is_flow and depth < HELPERS_DEEP:
             for inner in _rest_of(helper.__code__, -1).last:
                 yield from _values(inner, helper.__globals__, {}, depth + 1)
+
+
+def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping[str, Any]) -> Any:
+    """Return the value of a load that follows the value ``last``; None if it is unknown."""
+    opname, argument = load
+    if opname == "LOAD_CONST":
+        return argument
+    if opname == "LOAD_GLOBAL":
+        return read_global(names, argument)
+    if opname != "LOAD_ATTR":
+        return variables.get(argument)
+    return (
+        read_member(last, argument)
+        if type(last) is ModuleType
+        else stored_attribute(last, argument)
+    )
 
 
 @lru_cache(maxsize=1024)
@@ -142,7 +227,21 @@ def _rest_of(code: CodeType, offset: int) -> _Rest:
         for n in sorted(reachable & graph.blocking)
         if graph.may_end(graph.following(n))
     ]
-    return _Rest(tuple(last), graph.may_end(graph.after(offset)))
+    listening = {n for n, loads in graph.loads.items() if _is_listening(loads)}
+    ends = graph.ends(graph.after(offset), listening)
+    return _Rest(
+        tuple(last), graph.may_end(graph.after(offset)), bool(reachable & graph.blocking), ends
+    )
+
+
+def _is_listening(loads: tuple[_Load, ...]) -> bool:
+    """Return whether an effect is a wait that only a message ends."""
+    if any(
+        name == "timeout" if op == "LOAD_ATTR" else _names(name, "timeout") for op, name in loads
+    ):
+        return False
+    first = loads[1:2] if loads[:1] == (("LOAD_GLOBAL", "raftoral"),) else loads[:1]
+    return any(op != "LOAD_CONST" and name in _LISTENING for op, name in first)
 
 
 class _Graph:
@@ -201,7 +300,11 @@ class _Graph:
 
     def may_end(self, starts: list[int]) -> bool:
         """Return whether the function can end before another effect that blocks."""
-        return any(self._all[n].opname in _ENDS for n in self.walk(starts, self.blocking))
+        return bool(self.ends(starts, self.blocking))
+
+    def ends(self, starts: list[int], stops: set[int]) -> frozenset[str]:
+        """Return the names of the instructions that can end the function before one of the ``stops``."""
+        return _ENDS.intersection(self._all[n].opname for n in self.walk(starts, stops))
 
 
 def _start_of(instruction: dis.Instruction) -> tuple[int, ...]:

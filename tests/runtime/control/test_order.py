@@ -1,7 +1,7 @@
 """What was acknowledged first arrives first. `tests.harness.runs.contests` has random stories of this."""
 
 import asyncio
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -14,11 +14,13 @@ from raftoral import (
     InvalidInput,
     Log,
     Race,
+    RaftoralError,
     ReceiveSignal,
     Registry,
     Subscribe,
     Topic,
     Unavailable,
+    UnknownDefinition,
     WorkflowFailed,
     activity,
     durable,
@@ -30,6 +32,7 @@ from raftoral.machines.runs import mail
 from raftoral.machines.topics import hubs
 from raftoral.replay import topic_ids
 from raftoral.replay.effects.queues import Queue
+from raftoral.runtime import engine
 from raftoral.runtime.control.delivery import send_queues
 from raftoral.storage.memory import MemoryNodeStore
 from raftoral.transactions.outbox import signal_message
@@ -330,6 +333,32 @@ async def test_a_keyed_start_returns_once_its_queue_has_it(monkeypatch):
     async with virtual_node(registry()) as node:
         await node.start_run(numbered, [0], id="r", queue="q", key="k")
         assert delivered
+
+
+@pytest.mark.parametrize("when", [{"delay": "1h"}, {"start_at": datetime(2040, 1, 1, tzinfo=UTC)}])
+@virtual
+async def test_a_delayed_keyed_start_does_not_wait_for_its_queue(when):
+    """It has no request yet."""
+    async with virtual_node(registry()) as node:
+        await node.start_run(numbered, [0], id="r", queue="q", key="k", **when)
+        assert (await node.show("r")).status == "paused"
+
+
+@virtual
+async def test_a_start_during_the_first_deploy_is_to_be_repeated(monkeypatch):
+    """The workflow is not unknown, as a misspelled one is."""
+    deploy_all, errors = engine.deploy_all, []
+
+    async def after_starts(workflows, definitions):
+        for name in (claim.name, "misspelled"):
+            with pytest.raises(RaftoralError) as caught:
+                await definitions.find(name, None, run_id="r")
+            errors.append(caught.type)
+        return await deploy_all(workflows, definitions)
+
+    monkeypatch.setattr(engine, "deploy_all", after_starts)
+    async with virtual_node(registry()):
+        assert errors == [Unavailable, UnknownDefinition]
 
 
 @virtual
