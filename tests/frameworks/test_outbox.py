@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from raftoral import Decision, InvalidInput, cli
+from raftoral import Decision, InvalidInput, Unavailable, cli
 from raftoral.owner import decisions
 from raftoral.replay.history import TimerStarted, is_kind
 from raftoral.runtime import engine
@@ -251,7 +251,7 @@ def test_a_run_parks_before_its_timer_in_a_long_outage(shop, tmp_path, monkeypat
 
 
 def test_the_limit_of_an_approval_or_a_callback_waits_for_the_outbox(shop, tmp_path, monkeypatch):
-    """It parks its run as a timer does. A decision or a direct signal ends that, also for the next sleep."""
+    """It parks its run as a timer does. A direct signal ends that, also for the next sleep. A decision cannot pass."""
     monkeypatch.setattr(outbox_questions, "CHECK_EVERY_S", 0.01)
     kinds = "approval", "callback", "heartbeat"
     others = "decided", "direct", "resumed", "silent"
@@ -262,10 +262,11 @@ def test_the_limit_of_an_approval_or_a_callback_waits_for_the_outbox(shop, tmp_p
         for run_id in (*kinds, *others):
             node.start(ask, run_id if run_id in kinds else "approval", id=run_id)
         until(lambda: all(is_parked(node, each) for each in (*kinds, *others)))
-        node.decide(node.show("decided").approvals[0].id, Decision(True))
+        with pytest.raises(Unavailable, match="an outbox or a topic may have an earlier message"):
+            node.decide(node.show("decided").approvals[0].id, Decision(True))
         node.signal("direct", "go", "direct")
         node.resume("resumed")
-        until(lambda: all(node.show(each).ended for each in others[:3]))
+        until(lambda: all(node.show(each).ended for each in others[1:3]))
         shop.is_cut_off = False
         until(lambda: all(node.show(each).ended for each in (*kinds, *others)))
         assert [node.show(each).result for each in kinds] == ["go"] * 3
@@ -274,6 +275,8 @@ def test_the_limit_of_an_approval_or_a_callback_waits_for_the_outbox(shop, tmp_p
 
 def test_a_limit_that_has_lost_its_race_holds_up_no_later_sleep(shop, tmp_path, monkeypatch):
     """The abandoned approval is still among the run's waits when the run is resumed."""
+    # As if the decision had passed the barrier just before the outage.
+    monkeypatch.setattr("raftoral.runtime.control.approvals._earlier_message", lambda *_: None)
     monkeypatch.setattr(outbox_questions, "CHECK_EVERY_S", 0.01)
     shop.is_cut_off = True
     with node_of([shop.sql], data=tmp_path / "data") as node:

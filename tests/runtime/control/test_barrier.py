@@ -218,7 +218,7 @@ async def test_a_listener_that_may_return_says_why_it_waits():
         await started(node, order, True, signals=["paid"])
         await node.signal("r", "note", "done")
         await asyncio.sleep(100)
-        assert "signal `note` may end its race" in (await node.show("r")).waiting_for
+        assert "signal `note` may end its race" in (await node.show("r")).reason
         await node.signal("r/0/race/main/pick", "picked")
         assert (await node.reaches("r", "completed")).result == "main"
 
