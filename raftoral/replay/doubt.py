@@ -31,7 +31,6 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.replay.effects import Ask, CallWorkflow, Compute, ContinueAsNew, Group, StartWorkflow
-from raftoral.replay.effects.compute import ONCE
 from raftoral.replay.effects.repetition import Repetition
 from raftoral.replay.effects.sagas import UNTIL_DONE, Compensate
 from raftoral.replay.errors.failures import HAS_READ_KEY, MISSING_REPETITION, UNPROBED
@@ -59,13 +58,14 @@ def may_repeat(wait: ComputeWait, declared: Repetition, *, is_transactional: boo
 def may_resume(wait: ComputeWait, declared: Repetition) -> bool:
     """Return whether a stop may end an attempt between two `remember` parts, and leave the rest to another.
 
-    The next attempt runs the code outside the parts again, such as a fee that is booked before the first. With any kind
-    of retry, the author has said that this is harmless. A cancelled step may get no next attempt.
+    The next attempt runs the code outside the parts again, such as a fee that is booked before the first. With a
+    retry of any error, the author has said that this is harmless. A cancelled step may get no next attempt.
     """
     options = wait.effect.options
     if options.once or wait.cancelling:
         return False
-    has_retry = options.policy is not ONCE and options.policy is not UNTIL_DONE
+    policy = options.policy
+    has_retry = policy.attempts > 1 and not policy.only and policy is not UNTIL_DONE
     return declared is not Repetition.NEVER or options.best_effort or has_retry
 
 

@@ -17,6 +17,7 @@ from raftoral.convert.annotations import signature_of
 from raftoral.errors import InvalidInput
 from raftoral.ids import RunId
 from raftoral.lang import compile as language
+from raftoral.owner import updates
 from raftoral.registry.definition import Definition
 from raftoral.replay.checking.what_if import Absent, Difference, Outcome, Past, WhatIf, what_if
 from raftoral.replay.display.text import short, visible
@@ -30,7 +31,9 @@ if TYPE_CHECKING:
 
     from raftoral.interface.views import HistoryView
     from raftoral.replay.effects import Invocation, Workflow
+    from raftoral.replay.history import UpdateAnswered
     from raftoral.replay.scheduler import Begin
+    from raftoral.replay.waits import UpdateWait
 
 RUNS: Final = 200
 """How many runs are compared by default."""
@@ -247,7 +250,7 @@ class Comparer:
         past = Past(RunId(view.run_id), view.events, view.times, self._own_code(view))
         try:
             with limit_steps(self._watchdog):
-                return what_if(past, self._begin, self._parameters)
+                return what_if(past, self._begin, self._parameters, _respond)
         except StepTooLong:
             return WhatIf(Outcome.PARKS, [], TOO_LONG)
         except Exception as error:
@@ -270,6 +273,11 @@ class Comparer:
         if view.ir not in self._own:
             self._own[view.ir] = begin_of(select_code(view, None))
         return self._own[view.ir]
+
+
+def _respond(wait: UpdateWait, old: UpdateAnswered) -> UpdateAnswered:
+    new = updates.respond(wait, old.update_id, old.value, omits_refusal=False, pace=lambda: None)
+    return new.event
 
 
 def _group_json(group: Group) -> dict[str, object]:

@@ -21,6 +21,7 @@ from raftoral import (
     ReceiveSignal,
     Registry,
     Sleep,
+    Update,
     activity,
     durable,
 )
@@ -97,6 +98,7 @@ def test_the_guides_example(command):
     [
         ("rate * area", "area * rate", "4 are the same", ""),
         ("30d", "29d", "4 differ", "permit.rwf:9 paid#0 time limit: 4 of 4\n      p-4  30d -> 29d"),
+        ("(amount: fee)", "(amount: fee) timeout 1s", "4 differ", "bill timeout: 4 of 4"),
         ("return bill", 'return "ok"', "4 differ", "result: 4 of 4\n      p-4  'billed' -> 'ok'"),
         ("rate * area", "rate * (area // (area - 20))", "1 would park", "WOULD PARK, 1 of 4"),
         (
@@ -232,6 +234,24 @@ def test_each_change_of_python_code_is_one_group(changes, expected):
     found = preview(invoicing(**changes), [finished(invoicing())])
     assert {what: group.total for (_, what), group in found.groups.items()} == expected
     assert found.is_same == (not expected)
+
+
+def test_another_response_to_an_update_is_a_difference():
+    def quoting(factor):
+        @durable("quote")
+        def quote() -> Flow[None]:
+            yield from Update("ask", int, lambda n: n * factor)
+
+        return quote
+
+    world = World(Registry.of(old := quoting(2)))
+    world.start(old)
+    world.update("run", "ask", 10)
+    world.run()
+    runs = [FinishedRun("run", [world.exported()])]
+    assert preview(quoting(2), runs).is_same
+    (group,) = preview(quoting(3), runs).groups.values()
+    assert group.examples == [("run", "20 -> 30")]
 
 
 def test_a_run_without_all_its_generations_is_not_the_same():

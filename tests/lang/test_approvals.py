@@ -88,6 +88,16 @@ def test_it_stays_open_while_a_wait_can_follow(body):
     assert made.status("run") == "completed"
 
 
+@pytest.mark.parametrize(
+    "arms", ["on fire {} branch b { await stop }", "branch b { await fire } on stop {}"]
+)
+def test_a_branch_of_a_later_race_is_a_rival_too(arms):
+    made, approval = at("1m", f"{OPEN} compute mail.send() race {{ {arms} }}")
+    made.signal("run", "stop", {})
+    with pytest.raises(Unavailable):
+        made.decide(approval, "Approve")
+
+
 @pytest.mark.parametrize("first", ["stop", "fire"])
 def test_the_earlier_of_a_signal_and_a_decision_wins_a_race_that_opens_later(first):
     body = f'{OPEN} compute mail.send() race {{ on fire {{ return "fire" }} on stop {{ return "stop" }} }}'

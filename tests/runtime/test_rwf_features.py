@@ -103,6 +103,19 @@ def test_a_decision_does_not_pass_an_earlier_signal_of_its_race():
     on_node(story)
 
 
+def test_a_bug_leaves_an_approval_in_the_inbox():
+    async def story(node):
+        await node.deploy(
+            'workflow bug version 1 (n: int) { approval ok: bool about n log "{1 // n}" await ok }'
+        )
+        await node.start_run("bug", {"n": 0}, id="b")
+        await node.reaches("b", "parked")
+        await asyncio.sleep(5)
+        assert len(await node.approvals()) == 1
+
+    on_node(story)
+
+
 def test_a_subscriber_reads_only_the_fields_that_it_declares():
     async def story(node):
         await node.start_run("invoice", {}, id="i")

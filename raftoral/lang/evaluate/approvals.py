@@ -15,18 +15,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.lang.boundary import DecisionType
 from raftoral.lang.evaluate import nodes
-from raftoral.lang.evaluate.branch_ends import parts
+from raftoral.lang.evaluate.branch_ends import last_inlets, parts
 from raftoral.lang.evaluate.effects import OpenCallback, require_positive
-from raftoral.replay.bytecode.lookahead import SIGNAL, UPDATE, Inlet
+from raftoral.lang.evaluate.pure import is_bug
 from raftoral.replay.effects import Approval, Checkpoint
 from raftoral.replay.effects.approvals import DecisionCallback
 from raftoral.replay.effects.scopes import scope
 from raftoral.replay.keys import REQUEST
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterator
 
     from raftoral.lang.evaluate.frames import Flow, Frame, Steps
     from raftoral.lang.evaluate.program import Compiler
@@ -36,19 +37,13 @@ def opening(compiler: Compiler, node: nodes.Approval, block: nodes.Block) -> Flo
     """Return the flow that opens an approval of ``block``, and records its request."""
     timeout, request = compiler.maybe(node.timeout), compiler.expr(node.request)
     kind = DecisionType(compiler.unit, node.result_type)
-    races = (each for each in parts(block) if isinstance(each, nodes.Race))
-    rivals = {
-        _inlet(arm.source)
-        for race in races
-        if node.slot in _awaited([arm.source for arm in race.arms if isinstance(arm, nodes.OnArm)])
-        for arm in race.arms
-        if isinstance(arm, nodes.OnArm) and not isinstance(arm.source, nodes.CallbackSource)
-    }
+    rival_waits = [*_rival_waits(node.slot, block)]
 
     def run(frame: Frame) -> Steps:
         approval = Approval(node.name, request(frame), kind)
         approval.within = require_positive(timeout(frame)) if timeout else None
         frame[0].left = frame[0].limit
+        rivals = {inlet for each in rival_waits for inlet in last_inlets(each, frame)}
         with scope(node.name):
             opened: Any = yield DecisionCallback(approval, rivals)
             frame[node.slot] = OpenCallback(opened.pending, node.result_type, opened)
@@ -67,9 +62,16 @@ def _awaited(node: object) -> set[int]:
     return {each.callback_slot for each in parts(node) if isinstance(each, nodes.CallbackSource)}
 
 
-def _inlet(source: nodes.SignalSource | nodes.UpdateSource | nodes.AcceptSource) -> Inlet:
-    is_signal = isinstance(source, nodes.SignalSource)
-    return Inlet(SIGNAL if is_signal else UPDATE, source.name, outbox=is_signal)
+def _rival_waits(slot: int, block: nodes.Block) -> Iterator[nodes.Block]:
+    """Yield what each other arm does until it wins, in the races that wait for an approval."""
+    for race in (each for each in parts(block) if isinstance(each, nodes.Race)):
+        arms: list[nodes.Block] = [
+            arm.body if isinstance(arm, nodes.Branch) else [nodes.Await(arm.source)]
+            for arm in race.arms
+            if not isinstance(arm, nodes.TimerArm)
+        ]
+        if slot in _awaited(arms):
+            yield from (each for each in arms if not _awaited(each))
 
 
 def runs_one_block(statement: nodes.Statement) -> bool:
@@ -91,16 +93,17 @@ def withdraw_before(run: Callable[[Frame], Any], slots: Collection[int]) -> Call
     return withdrawing
 
 
-def withdraw_after(block: Flow, slots: Collection[int]) -> Flow:
-    """Return a block that withdraws its own approvals, however it ends."""
+def withdraw_after(block: Flow, slots: Collection[int], raises: Collection[str]) -> Flow:
+    """Return a block that withdraws its own approvals when it ends. ``raises`` is that of the workflow."""
 
     def run(frame: Frame) -> Steps:
         try:
             outcome = yield from block(frame)
-        except GeneratorExit:  # The replay is closed, and the run continues elsewhere.
-            raise
-        except BaseException:
-            _withdraw(frame, slots)
+        except (WorkflowFailed, Cancelled) as error:
+            if not is_bug(
+                error, raises
+            ):  # Corrected code continues a parked run, and may still wait.
+                _withdraw(frame, slots)
             raise
         _withdraw(frame, slots)
         return outcome

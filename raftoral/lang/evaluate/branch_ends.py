@@ -40,7 +40,7 @@ def last_inlets(body: nodes.Block, frame: Frame) -> frozenset[lookahead.Inlet]:
             | [nodes.ReceiveWhere(name=name)]
         ):
             return frozenset({lookahead.Inlet(lookahead.SIGNAL, name, outbox=True)})
-        case [nodes.Await(nodes.UpdateSource(name))]:
+        case [nodes.Await(nodes.UpdateSource(name) | nodes.AcceptSource(name))]:
             return frozenset({lookahead.Inlet(lookahead.UPDATE, name)})
         case [nodes.Await(nodes.CallbackSource(callback_slot=slot))] if frame[slot]:
             return frozenset({lookahead.Inlet(lookahead.CALLBACK, frame[slot].pending.path)})

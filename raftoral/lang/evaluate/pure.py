@@ -12,12 +12,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.lang.definitions import EXPRESSION_ERRORS
+from raftoral.lang.evaluate.errors import ResultMismatch, has_handler
 from raftoral.lang.evaluate.expressions import items_of
-from raftoral.lang.evaluate.frames import BREAK, CONTINUE, GIVE, RETURN, Frame, Pure
+from raftoral.lang.evaluate.frames import BREAK, CONTINUE, FUEL_EXHAUSTED, GIVE, RETURN, Frame, Pure
 from raftoral.lang.evaluate.patterns import compile_pattern
 from raftoral.replay.origins import origin_of
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from raftoral.lang.ir import Node
 
 _DELIBERATE: Final = "_is_deliberate"
@@ -165,3 +168,12 @@ def case(pattern: Node, slot: int, guard: Pure | None) -> Pure:
     if guard is None:
         return lambda frame: test(frame, frame[slot])
     return lambda frame: test(frame, frame[slot]) and guard(frame)
+
+
+def is_bug(error: BaseException, raises: Collection[str]) -> bool:
+    """Return whether an error parks the run of a workflow that declares ``raises``."""
+    if not isinstance(error, WorkflowFailed):
+        return not isinstance(error, Cancelled)
+    if isinstance(error, ResultMismatch) or error.name == FUEL_EXHAUSTED:
+        return True
+    return is_of_expression(error) and not (error.name in raises or has_handler(error))

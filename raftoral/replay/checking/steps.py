@@ -73,11 +73,15 @@ from raftoral.replay.waits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from raftoral.ids import RunId
     from raftoral.replay.effects import Invocation
+    from raftoral.replay.effects.compute import Options
     from raftoral.replay.scheduler import Begin
+
+    type Respond = Callable[[UpdateWait, UpdateAnswered], UpdateAnswered]
+    """Runs the handler of a wait on a recorded update."""
 
 END: Final = ""
 """The path of the step that ends a run."""
@@ -107,7 +111,7 @@ class Step:
     ``path`` and ``count`` identify it. ``count`` is the number of earlier steps with that path, since a
     checkpoint can be set many times. ``arguments`` holds its arguments, for comparison, and ``text`` describes it for
     display. A recorded step has ``position``, that of its first event; a yielded step has ``line``, its location
-    in the code, its ``limit``, which no replay compares, and an activity's ``call``.
+    in the code, its ``limit``, which no replay compares, and an activity's ``call`` and ``options``.
     """
 
     kind: str
@@ -119,6 +123,7 @@ class Step:
     line: str = ""
     limit: Limit | None = None
     call: Invocation | None = None
+    options: Options | None = None
 
     @property
     def name(self) -> tuple[str, int]:
@@ -170,7 +175,7 @@ def _next_count(step: Step, counts: defaultdict[str, int]) -> int:
 def _with_location(step: Step, position: int, count: int, line: str = "") -> Step:
     """Return a copy of a step with its history position, count and source line."""
     head = step.kind, step.path, step.arguments, step.text
-    return Step(*head, count, position, line, step.limit, step.call)
+    return Step(*head, count, position, line, step.limit, step.call, step.options)
 
 
 def _step_of(event: Event) -> Step | None:
@@ -250,28 +255,36 @@ class Yielded(NamedTuple):
     """The ``steps`` that code yields, and whether it ran to its end.
 
     ``bugs`` holds the description and the exception of each bug that stopped a branch, by the branch's path.
-    ``stop`` says why the code could not go on otherwise.
+    ``stop`` says why the code could not go on otherwise. ``responses`` has what the handlers have responded, by the
+    position of the recorded response.
     """
 
     steps: list[Step]
     ended: bool
     bugs: dict[str, tuple[str, BaseException]]
     stop: str = ""
+    responses: Sequence[tuple[int, UpdateAnswered]] = ()
 
 
-def yielded_steps(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Yielded:
+def yielded_steps(
+    run_id: RunId, begin: Begin, history: Sequence[bytes], respond: Respond | None = None
+) -> Yielded:
     """Return the steps that the code yields now.
 
     Each step gets the answer recorded under its path, even if its arguments have changed. The code stops at the
-    first step that has no recorded answer.
+    first step that has no recorded answer. With ``respond``, updates are handled anew.
     """
-    return _Lookahead(run_id, begin, history).walk()
+    return _Lookahead(run_id, begin, history, respond).walk()
 
 
 class _Lookahead:
     """Runs the code past the point where it diverges from the history."""
 
-    def __init__(self, run_id: RunId, begin: Begin, history: Sequence[bytes]) -> None:
+    def __init__(
+        self, run_id: RunId, begin: Begin, history: Sequence[bytes], respond: Respond | None
+    ) -> None:
+        self._respond = respond
+        self._responses: list[tuple[int, UpdateAnswered]] = []
         events = [decode(data) for data in history]
         self._replay = Replay(run_id, begin, known=history)
         self._answers: defaultdict[str, deque[tuple[int, Event]]] = defaultdict(deque)
@@ -318,9 +331,8 @@ class _Lookahead:
         # A wait that lost can have an event after the winner's, such as the start of its timer.
         recorded = self._answered | {step.path for step in recorded_steps(self._events)}
         dropped = self._waited - recorded - still_open
-        return Yielded(
-            [each for each in self._steps if each.path not in dropped], ended, bugs, stop
-        )
+        steps = [each for each in self._steps if each.path not in dropped]
+        return Yielded(steps, ended, bugs, stop, self._responses)
 
     def _unanswered(self) -> str:
         path = next(iter(self._replay.waits), None)
@@ -382,6 +394,9 @@ class _Lookahead:
             recorded, event = event, as_called(event, wait.call)
             if isinstance(recorded, ActivityEnded) and isinstance(event, ActivityEnded):
                 event = event._replace(fields=recorded.fields)  # They shape its compensation.
+        elif self._respond and isinstance(wait, UpdateWait) and isinstance(event, UpdateAnswered):
+            event = self._respond(wait, event)
+            self._responses.append((position, event))
         self._replay.feed(encode(event, floats=True))
         return True
 
@@ -430,7 +445,7 @@ def _step_of_wait(wait: Wait) -> Step | None:
     match wait:
         case ComputeWait(path, effect, call):
             text = f"compute {path} = {describe_call(call)}"
-            return Step("compute", path, call, text, call=effect.call)
+            return Step("compute", path, call, text, call=effect.call, options=effect.options)
         case AskWait(path, _, call):
             return Step("ask", path, call, f"{path} = {describe_call(call)}")
         case TimerWait(path):

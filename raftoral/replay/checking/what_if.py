@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from raftoral.ids import RunId
+    from raftoral.replay.checking.steps import Respond, Yielded
     from raftoral.replay.effects import Invocation
     from raftoral.replay.history import Event
     from raftoral.replay.scheduler import Begin
@@ -50,6 +51,8 @@ SETTLING_MS: Final = 2_000
 
 _INDEX: Final = re.compile(r"\[[^\]]*\]")
 _TIMED: Final = ("sleep", "receive", "callback", "compute")
+_OPTIONS: Final = {"within": "timeout", "heartbeat": "heartbeat", "policy": "retry", "token": "key"}
+"""The options of a step that no history has, with their clauses."""
 
 
 class Outcome(StrEnum):
@@ -97,11 +100,11 @@ class Past(NamedTuple):
     own: Begin | None = None
 
 
-def what_if(past: Past, begin: Begin, parameters: Parameters) -> WhatIf:
+def what_if(past: Past, begin: Begin, parameters: Parameters, respond: Respond) -> WhatIf:
     """Compare a finished run with what the code that ``begin`` starts would have done. No activity is called."""
     events = [*map(decode, past.history)]
     old = {step.name: step for step in recorded_steps(events)}
-    now = yielded_steps(past.run_id, begin, past.history)
+    now = yielded_steps(past.run_id, begin, past.history, respond)
     limits = _Limits(past, events)
     found: list[Difference] = []
     position = 0
@@ -115,6 +118,7 @@ def what_if(past: Past, begin: Begin, parameters: Parameters) -> WhatIf:
         found += _changed_values(before, step, parameters)
         found += limits.compare(before, step)
     found += _moved(old, now.steps)
+    found += _changed_responses(events, now)
     if now.bugs:
         return WhatIf(Outcome.PARKS, found, next(iter(now.bugs.values()))[0])
     if not now.ended:
@@ -131,6 +135,16 @@ def what_if(past: Past, begin: Begin, parameters: Parameters) -> WhatIf:
 
 def _name(step: Step) -> str:
     return "result" if step.path == END else _INDEX.sub("[]", step.path)
+
+
+def _changed_responses(events: Sequence[Any], now: Yielded) -> Iterator[Difference]:
+    """Yield the changes in what the senders of updates have got. Of a refusal, only the error's name counts."""
+    steps = {step.path: step for step in now.steps}
+    for position, new in now.responses:
+        step, old = steps[new.path], events[position]
+        sides = (each.answer if each.ok else f"refused: {each.answer[0]}" for each in (old, new))
+        for field, was, is_now in _leaves(*sides, " response"):
+            yield Difference(step.line, _name(step) + field, position, was, is_now)
 
 
 def _changed_values(old: Step, new: Step, parameters: Parameters) -> Iterator[Difference]:
@@ -213,25 +227,35 @@ class _Limits:
             if isinstance(event, TimerStarted | CallbackOpened) and event.due:
                 self._timers.setdefault(event.path, position)
             self._last[getattr(event, "path", END)] = position
-        self._own: dict[tuple[str, int], Limit | None] | None = None
+        self._own: dict[tuple[str, int], Step] | None = None
         self.doubt = ""
         """Why one of them cannot be compared."""
 
     def compare(self, old: Step, new: Step) -> Iterator[Difference]:
         """Yield the change of a step's time limit, if any."""
-        if new.kind not in _TIMED or (new.limit is None and old.path not in self._timers):
+        if new.kind not in _TIMED:
             return
-        own = self._own_limits()
-        was = own[old.name] if old.name in own else self._recorded(old, new)
+        own = self._own_steps().get(old.name)
+        if own and own.options and new.options:
+            for field, word in _OPTIONS.items():
+                before, now = getattr(own.options, field), getattr(new.options, field)
+                if before != now:
+                    sides = (Absent, Absent) if field == "policy" else (before, now)
+                    yield Difference(
+                        new.line, f"{_name(new)} {word}", old.position, *sides, is_limit=True
+                    )
+        if new.limit is None and old.path not in self._timers:
+            return
+        was = own.limit if own else self._recorded(old, new)
         if was != new.limit:
             what = _name(new) if new.kind == "sleep" else f"{_name(new)} time limit"
             yield Difference(new.line, what, old.position, _shown(was), _shown(new.limit), True)
 
-    def _own_limits(self) -> dict[tuple[str, int], Limit | None]:
+    def _own_steps(self) -> dict[tuple[str, int], Step]:
         if self._own is None:
             run_id, history, _, own = self._past
             steps = yielded_steps(run_id, own, history).steps if own else ()
-            self._own = {step.name: step.limit for step in steps}
+            self._own = {step.name: step for step in steps}
         return self._own
 
     def _recorded(self, old: Step, new: Step) -> Limit | None:
