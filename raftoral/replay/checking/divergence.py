@@ -119,7 +119,7 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
         hints = getattr(error, "__notes__", ())  # Comparing the steps explains the rest better.
         # But each branch may take the same steps, and only a race have another winner.
         unexplained = Divergence("other", str(error), (), (), 0, error.where, ended=False)
-    yielded, ended, bugs, _ = yielded_steps(run_id, begin, history)
+    yielded, ended, bugs, *_ = yielded_steps(run_id, begin, history)
     found = compare(recorded_steps(events), yielded, ended=ended, bugs=bugs)
     return replace(found, words="; ".join((found.words, *hints))) if found else unexplained
 

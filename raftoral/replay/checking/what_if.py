@@ -142,9 +142,12 @@ def _changed_responses(events: Sequence[Any], now: Yielded) -> Iterator[Differen
     steps = {step.path: step for step in now.steps}
     for position, new in now.responses:
         step, old = steps[new.path], events[position]
-        sides = (each.answer if each.ok else f"refused: {each.answer[0]}" for each in (old, new))
-        for field, was, is_now in _leaves(*sides, " response"):
+        for field, was, is_now in _leaves(_response(old), _response(new), " response"):
             yield Difference(step.line, _name(step) + field, position, was, is_now)
+
+
+def _response(event: Any) -> Any:
+    return event.answer if event.ok else f"refused: {event.answer[0]}"
 
 
 def _changed_values(old: Step, new: Step, parameters: Parameters) -> Iterator[Difference]:
@@ -240,10 +243,10 @@ class _Limits:
             for field, word in _OPTIONS.items():
                 before, now = getattr(own.options, field), getattr(new.options, field)
                 if before != now:
-                    sides = (Absent, Absent) if field == "policy" else (before, now)
-                    yield Difference(
-                        new.line, f"{_name(new)} {word}", old.position, *sides, is_limit=True
-                    )
+                    if field == "policy":
+                        before = now = Absent
+                    what = f"{_name(new)} {word}"
+                    yield Difference(new.line, what, old.position, before, now, is_limit=True)
         if new.limit is None and old.path not in self._timers:
             return
         was = own.limit if own else self._recorded(old, new)
