@@ -22,7 +22,9 @@ Code yields *effects*, a history holds *events*, and a replay matches the two. A
 - `current`, `muting`: which of the application's code is running; muting its log lines in a replay.
 - `slips/`: handles that are used as values, activities that are called directly, and effects that are never yielded.
 - `display/`, `waiting`: events, values and waits as text.
-- `bytecode/`: whether a suspended generator is cleaning up.
+- `bytecode/`: whether a suspended generator is cleaning up, and for which message it will wait last.
+- `rivalry`: the messages that could end a race first.
+- `sealed_texts`: the encrypted form of a reason.
 - `keys`: the rules for the keys of steps.
 - `legacy`, `earlier_code`: the events of release 0.1.0; what workflow code did before release 2.0.
 """

@@ -65,7 +65,7 @@ CALLERS_FIELDS = {
 """The marker that stands for each argument of an operation which can hold the application's data."""
 
 WITHOUT_DATA = """
-    published_at
+    published_at unset
     after at caller cancel_after catch_up checked_against checks code definition definitions delay digest end expires
     grace ids instead_of kind name node overlap parameters path per policy query queue queue_limits scopes serial signal
     signature start start_at started_after started_before state status step to topic update verdict version wait what

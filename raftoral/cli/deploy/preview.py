@@ -52,7 +52,7 @@ def preview(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Show what a version would have decided differently in the newest finished runs.
+    """Show what a version would have decided in finished runs.
 
     Each step gets its recorded result. No activity is called, and nothing is stored.
     """

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import chain, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.codec import (
     Encoded,
@@ -226,11 +226,20 @@ def known_id(context: CommandContext, run_id: RunId, signal_id: str) -> str:
     return signal_id if is_own or SIGNAL.find(txn, run_id, other) is None else other
 
 
-def forget_read_signals(txn: Transaction, run_id: RunId) -> None:
-    """Free the ids of the signals that a run has read, since the run that replaces it waits for them again."""
-    prefix = SIGNAL.seen_key(run_id, "")
+def forget_read_signals(txn: Transaction, run: Run) -> None:
+    """Free the ids of the signals that a run has read, since the run that replaces it waits for them again.
+
+    A signal with start that an earlier generation has read is work that is done, so its id stays taken.
+    """
+    run_id, prefix = run.id, SIGNAL.seen_key(run.id, "")
+    received = (each for each in runs.history(txn, run_id) if history.is_kind(each, SignalReceived))
+    last_read = {
+        cast("SignalReceived", history.decode_lightly(each)).signal_id for each in received
+    }
     for key, data in [*txn.scan(prefix)]:
         seen = _MessageRecord(*unpack_record(data))
+        if seen.with_start and key[len(prefix) :].decode() not in last_read:
+            continue
         is_unread = txn.get(SIGNAL.mail_key(run_id, seen.name, seen.number)) is not None
         if not is_unread and txn.get(_aside_prefix(run_id) + key[len(prefix) :]) is None:
             txn.delete(key)

@@ -176,7 +176,7 @@ async def test_a_replacement_takes_over_the_signals(node):
     """It receives the unread ones in order, restarts for them, and drops duplicates."""
     await fail_with_unread_signals(node)
     await node.start_run(take, id="r", policy="retry_failed")
-    for item in (1, -1, 2):
+    for item in (1, 2):  # The item -1 has failed, so it could be sent again.
         await node.signal("r", "item", item, id=f"s{item}", start=take)
     view = await node.wait("r")
     assert (view.status, view.generation, view.result, view.unread) == ("completed", 3, 3, [])
