@@ -14,7 +14,8 @@ Meanwhile nothing happens that is right only if it had not worked:
 - No fallback. Where there is nothing to undo, the step ends in doubt, and clean-up and the run's end go on. But the
   branch's next work waits for a verdict (`relies_on`).
 
-A ``best_effort`` step is exempt, since its author has said that its work may be repeated or lost.
+A ``best_effort`` step is exempt, since its author has said that its work may be repeated or lost. The notification of
+an approval leaves no doubt once it has ended, since that approval is then withdrawn.
 
 These functions are pure, so nodes, the test world and the debugger agree. Other modules only carry them out:
 
@@ -35,6 +36,7 @@ from raftoral.replay.effects.repetition import Repetition
 from raftoral.replay.effects.sagas import UNTIL_DONE, Compensate
 from raftoral.replay.errors.failures import HAS_READ_KEY, MISSING_REPETITION, UNPROBED
 from raftoral.replay.history import AttemptOutcome
+from raftoral.replay.keys import NOTIFY
 from raftoral.replay.stored_failures import failure_details
 
 if TYPE_CHECKING:
@@ -91,10 +93,14 @@ class Halt(IntEnum):
     """The same, but a thread that keeps running is left behind."""
 
 
+def may_be_lost(wait: ComputeWait) -> bool:
+    """Return whether nobody needs to know what became of a cancelled step's work."""
+    return wait.effect.options.best_effort or wait.effect.key == NOTIFY
+
+
 def is_final_work(wait: ComputeWait) -> bool:
     """Return whether a step's work can neither be undone nor be lost."""
-    options = wait.effect.options
-    return options.undo is None and not options.best_effort
+    return wait.effect.options.undo is None and not may_be_lost(wait)
 
 
 def has_work_to_undo(saga: Undo | None) -> bool:

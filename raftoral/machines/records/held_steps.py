@@ -146,11 +146,11 @@ def on_checked_again(txn: Transaction, run: Run, hold: Hold) -> Run:
     return summarized(txn, run)
 
 
-def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded) -> Run:
-    """Remove the record of a step whose outcome is now known, and otherwise keep it as ended."""
+def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded, *, matters: bool) -> Run:
+    """Remove the record of a step, or keep it as ended if its outcome is unknown and ``matters``."""
     for path in dict.fromkeys((event.path, _subject(event.path))):
         if (hold := find(txn, run, path)) is not None:
-            _end(txn, run, hold, in_doubt=event.outcome == AttemptOutcome.UNKNOWN)
+            _end(txn, run, hold, in_doubt=matters and event.outcome == AttemptOutcome.UNKNOWN)
             run = summarized(txn, run)
     return run
 

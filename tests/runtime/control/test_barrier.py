@@ -15,6 +15,7 @@ from raftoral import (
     Race,
     ReceiveSignal,
     Registry,
+    Saga,
     Sleep,
     Update,
     activity,
@@ -152,6 +153,29 @@ def quorum():
     return len((yield from Parallel("votes", *asks).enough(2)).values())
 
 
+@activity
+async def mail(_approval_id: str, seconds: int) -> None:
+    """Take some time, or fail with an unknown outcome."""
+    await asyncio.sleep(seconds)
+    if not seconds:
+        raise TimeoutError
+
+
+def _notified(seconds, in_saga):
+    if in_saga:
+        yield from Compute("book", work, "book").compensate(work, "undo")
+    yield from Approval("manager", "c-1").notify(mail, seconds)
+
+
+@durable
+def claim(seconds: int, in_saga: bool = False):
+    """Race an approval that notifies against a withdrawal, and go on."""
+    approved = Saga(_notified(seconds, in_saga))
+    won = yield from Race("race", approved=approved, withdrawn=ReceiveSignal("withdraw"))
+    yield from _step("next")
+    return won.name
+
+
 RWF = """
 activity work(note: string, seconds: int) idempotent
 workflow order_rwf version 1 () {
@@ -173,8 +197,8 @@ NOTE = 'await note\n compute work("note", 0) best_effort retry 2\n'
 def registry():
     """Return all of these workflows."""
     SEEN.clear()
-    workflows = [picker, order, polling, signed, payment, votes, quorum]
-    return Registry(workflows=workflows, activities=[work], lint=False)
+    workflows = [picker, order, polling, signed, payment, votes, quorum, claim]
+    return Registry(workflows=workflows, activities=[work, mail], lint=False)
 
 
 async def started(node, workflow, *args, signals=()):
@@ -336,3 +360,17 @@ async def test_an_approval_in_a_contest_can_notify():
             await node.decide(approval_id, Decision(True))
         assert (await node.reaches("r", "completed")).result == 2
         assert (len(SEEN), await node.approvals()) == (3, [])
+
+
+@pytest.mark.parametrize("in_saga", [False, True])
+@pytest.mark.parametrize("seconds", [5, 0], ids=["in flight", "held"])
+@virtual
+async def test_the_notification_of_a_losing_approval_leaves_no_doubt(seconds, in_saga):
+    """Its link leads to a withdrawn approval, so nobody has anything to check."""
+    async with virtual_node(registry()) as node:
+        await started(node, claim, seconds, in_saga)
+        assert bool((await node.show("r")).holds) is (seconds == 0)
+        await node.signal("r", "withdraw")
+        view = await node.reaches("r", "completed", 30)
+        assert (view.result, view.holds, (await node.attention()).causes) == ("withdrawn", [], [])
+        assert ("undo" in SEEN) is in_saga
