@@ -119,6 +119,16 @@ def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:
     return (join, join.plan.enough - join.done) if is_last(branch.generator) else (None, 0)
 
 
+def why_too_early(replay: Replay, wait: CallbackWait) -> str:
+    """Return why a later message or timer could still win against a decision; empty if none could."""
+    if replay.callbacks.is_awaited(wait) or not any(rival_branches(replay, wait.path)):
+        return ""
+    return (
+        f"run {replay.run_id} has yet to wait for this approval, as while its notification is running or held, "
+        "so a decision could still lose its race"
+    )
+
+
 def later_rivals(replay: Replay, path: str) -> set[Inlet]:
     """Return the rivals that an open approval will have, while its run has yet to reach a wait for it."""
     wait = replay.waits.get(path)

@@ -17,12 +17,14 @@ from raftoral import (
     Registry,
     Saga,
     Sleep,
+    Unavailable,
     Update,
     activity,
     durable,
 )
 from raftoral.owner.barrier import Barrier
 from raftoral.owner.core import RunOwner
+from raftoral.testing import World
 from tests.runtime.control.asks import virtual
 from tests.runtime.virtual_node import virtual_node
 
@@ -374,3 +376,27 @@ async def test_the_notification_of_a_losing_approval_leaves_no_doubt(seconds, in
         view = await node.reaches("r", "completed", 30)
         assert (view.result, view.holds, (await node.attention()).causes) == ("withdrawn", [], [])
         assert ("undo" in SEEN) is in_saga
+
+
+@pytest.mark.parametrize("winner", ["approved", "withdrawn"])
+@virtual
+async def test_a_decision_in_a_race_is_refused_until_the_notification_has_ended(winner):
+    """Until then, a later signal would win against it."""
+    async with virtual_node(registry()) as node:
+        await started(node, claim, 6)
+        (approval,) = await node.approvals()
+        with pytest.raises(Unavailable, match="yet to wait for this approval"):
+            await node.decide(approval.id, Decision(True))
+        if winner == "approved":
+            await node.decide(approval.id, Decision(True))
+        await node.signal("r", "withdraw")
+        assert (await node.reaches("r", "completed", 30)).result == winner
+
+
+def test_a_world_refuses_that_decision_too():
+    """Here the notification is held."""
+    world = World(Registry(workflows=[claim], activities=[work, mail], lint=False), real=True)
+    world.start(claim, 0)
+    world.run()
+    with pytest.raises(Unavailable, match="yet to wait for this approval"):
+        world.decide(world.approvals()[0].id, Decision(True))
