@@ -55,6 +55,15 @@ def _either(is_topic=True):
     return (yield Update("update"))
 
 
+def _listen(name):
+    yield from ReceiveSignal(name)
+
+
+def _by_argument():
+    yield from step()
+    yield from _listen("argument")
+
+
 def _followed():
     yield from _literal()
     yield from step()
@@ -68,6 +77,7 @@ def _followed():
         (_in_a_loop, {"local"}),
         (_in_a_helper, {"global"}),
         (_either, {"moves", "update"}),
+        (_by_argument, {"argument"}),
         (_followed, set()),
     ],
 )

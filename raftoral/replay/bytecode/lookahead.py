@@ -64,6 +64,12 @@ _METHODS: Final = {"wait": _WAIT, "enough": _ENOUGH}
 """These stand for themselves among the values of an expression, since their object may be unknown."""
 
 
+class _Helper(NamedTuple):
+    """A generator function among the values of an expression, with the values of each of its last effects."""
+
+    last: list[list[Any]]
+
+
 class _Rest(NamedTuple):
     """The last effects of a function from some point on, and whether it can end without any that blocks.
 
@@ -145,8 +151,16 @@ def _inlets(values: list[Any]) -> Iterator[Inlet]:
         tuple(_inlets_of(values[n], values[n:stop] if needs_all else values))
         for n, stop in zip(starts, [*starts[1:], None], strict=False)
     )
+    # A helper without a wait only takes steps.
+    needed = [
+        each
+        for n, each in zip(starts, waits, strict=True)
+        if each or type(values[n]) is not _Helper
+    ]
     for inlets in waits:
-        yield from (each._replace(beside=waits if needs_all else ()) for each in inlets)
+        yield from (
+            each._replace(beside=(*each.beside, *needed)) if needs_all else each for each in inlets
+        )
 
 
 def _has(values: list[Any], wanted: object) -> bool:
@@ -156,7 +170,7 @@ def _has(values: list[Any], wanted: object) -> bool:
 def _is_wait(value: object, values: list[Any]) -> bool:
     if type(value) is Pending:
         return _has(values, _WAIT)
-    return _has([ReceiveSignal, Update, AwaitCallback], type(value)) or _has(
+    return _has([ReceiveSignal, Update, AwaitCallback, _Helper], type(value)) or _has(
         [ReceiveSignal, Update], value
     )
 
@@ -171,6 +185,10 @@ def _inlets_of(wait: Any, values: list[Any]) -> Iterator[Inlet]:
         yield from (Inlet(SIGNAL, name, has_outbox) for name in names)
     elif wait is Update:
         yield from (Inlet(UPDATE, name) for name in names)
+    elif type(wait) is _Helper:
+        arguments = [*names, *(each for each in values if type(each) is Pending)]
+        for last in wait.last:
+            yield from _inlets([*last, *arguments])
     elif type(wait) is ReceiveSignal:
         yield Inlet(SIGNAL, wait.name, wait.outbox)
     elif type(wait) is Update:
@@ -186,7 +204,7 @@ def _names(keywords: object, name: str) -> bool:
 def _values(
     loads: tuple[_Load, ...], names: Mapping[str, Any], variables: Mapping[str, Any], depth: int
 ) -> Iterator[Any]:
-    """Yield what an expression names, and what the last effects of the generator functions among that name."""
+    """Yield what an expression names, with a `_Helper` after each generator function."""
     value: Any = None
     for n, (opname, argument) in enumerate(loads, 1):
         value = _loaded(loads[n - 1], value, names, variables)
@@ -194,11 +212,17 @@ def _values(
             yield value
         if opname == "LOAD_ATTR" and argument in _METHODS:
             yield _METHODS[argument]
-        helper: Any = value.__func__ if type(value) is MethodType else value
-        is_flow = type(helper) is FunctionType and helper.__code__.co_flags & CO_GENERATOR
-        if is_flow and depth < HELPERS_DEEP:
-            for inner in _rest_of(helper.__code__, -1).last:
-                yield from _values(inner, helper.__globals__, {}, depth + 1)
+        if (helper := _flow_of(value)) and depth < HELPERS_DEEP:
+            last = _rest_of(helper.__code__, -1).last
+            yield _Helper([[*_values(each, helper.__globals__, {}, depth + 1)] for each in last])
+
+
+def _flow_of(value: Any) -> FunctionType | None:
+    """Return the generator function that a value is; None if it is something else."""
+    helper: Any = value.__func__ if type(value) is MethodType else value
+    if type(helper) is FunctionType and helper.__code__.co_flags & CO_GENERATOR:
+        return helper
+    return None
 
 
 def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping[str, Any]) -> Any:

@@ -1,6 +1,7 @@
 """The barrier delays only what could win against an earlier message. `test_order` shows that it does delay that."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
@@ -118,6 +119,28 @@ def signed():
     return (yield from Race("race", branch=_both(), stop=ReceiveSignal("stop"))).name
 
 
+def _finish(needs_both):
+    if needs_both:
+        yield from Parallel("both", ReceiveSignal("legal"), ReceiveSignal("finance"))
+    else:
+        yield from ReceiveSignal("withdraw")
+
+
+def _either():
+    yield from _step("remind", 20)
+    yield from _finish(needs_both=False)
+
+
+def _approves():
+    yield from Approval("manager", "c-1")
+
+
+@durable
+def contested():
+    """Race an approval against a busy branch that ends in a helper."""
+    return (yield from Race("race", approved=_approves(), withdrawn=_either())).name
+
+
 @durable
 def payment(races: bool = True):
     """Refund what was paid before a cancellation."""
@@ -199,7 +222,7 @@ NOTE = 'await note\n compute work("note", 0) best_effort retry 2\n'
 def registry():
     """Return all of these workflows."""
     SEEN.clear()
-    workflows = [picker, order, polling, signed, payment, votes, quorum, claim]
+    workflows = [picker, order, polling, signed, payment, votes, quorum, claim, contested]
     return Registry(workflows=workflows, activities=[work, mail], lint=False)
 
 
@@ -400,3 +423,16 @@ def test_a_world_refuses_that_decision_too():
     world.run()
     with pytest.raises(Unavailable, match="yet to wait for this approval"):
         world.decide(world.approvals()[0].id, Decision(True))
+
+
+@pytest.mark.parametrize(
+    ("early", "is_refused"),
+    [(["withdraw"], True), (["legal", "finance"], True), (["legal"], False)],
+)
+@virtual
+async def test_each_last_effect_of_a_helper_counts_by_itself(early, is_refused):
+    """The `Parallel` of one alternative does not need the message of the other."""
+    async with virtual_node(registry()) as node:
+        await started(node, contested, signals=early)
+        with pytest.raises(Unavailable) if is_refused else nullcontext():
+            await node.decide((await node.approvals())[0].id, Decision(True))
