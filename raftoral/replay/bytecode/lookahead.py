@@ -23,6 +23,7 @@ from raftoral.introspection import read_global, read_member, stored_attribute
 from raftoral.replay.effects.branches import Parallel, Race
 from raftoral.replay.effects.topics import Topic
 from raftoral.replay.effects.waits import AwaitCallback, Pending, ReceiveSignal, Update
+from raftoral.replay.keys import DECISION
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -73,13 +74,15 @@ class _Helper(NamedTuple):
 class _Rest(NamedTuple):
     """The last effects of a function from some point on, and whether it can end without any that blocks.
 
-    ``ends`` has the names of the instructions by which it can end without another message.
+    ``ends`` has the names of the instructions by which it can end without another message, and ``ever_ends``
+    those by which it can end at all.
     """
 
     last: tuple[tuple[_Load, ...], ...]
     may_pass: bool
     may_block: bool
     ends: frozenset[str]
+    ever_ends: frozenset[str]
 
 
 class Declared(NamedTuple):
@@ -110,11 +113,16 @@ def _frames(generator: object) -> list[FrameType] | Declared:
 
 
 def may_end(generator: object, inlet: Inlet) -> bool:
-    """Return whether a generator that gets a message at ``inlet`` can end without another. Steps may come between."""
+    """Return whether a generator that gets a message at ``inlet`` can end without another. Steps may come between.
+
+    After a decision, other messages may too: the steps that it permits must not follow an earlier withdrawal.
+    """
     if isinstance(frames := _frames(generator), Declared):
         return frames.may_end(inlet)
+    is_decision = inlet.kind == CALLBACK and inlet.name.endswith(DECISION)
     for frame in frames:
-        ends = _rest_of(frame.f_code, frame.f_lasti).ends
+        rest = _rest_of(frame.f_code, frame.f_lasti)
+        ends = rest.ever_ends if is_decision else rest.ends
         if ends != {"RETURN_VALUE"}:
             return bool(ends)  # An error may end the callers too.
     return True
@@ -245,16 +253,20 @@ def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping
 def _rest_of(code: CodeType, offset: int) -> _Rest:
     """Analyze a function that is suspended at ``offset``; -1 is its start. Exceptions are not followed."""
     graph = _Graph(code)
-    reachable = graph.walk(graph.after(offset), stops=set())
+    starts = graph.after(offset)
+    reachable = graph.walk(starts, stops=set())
     last = [
         graph.loads[n]
         for n in sorted(reachable & graph.blocking)
         if graph.may_end(graph.following(n))
     ]
     listening = {n for n, loads in graph.loads.items() if _is_listening(loads)}
-    ends = graph.ends(graph.after(offset), listening)
     return _Rest(
-        tuple(last), graph.may_end(graph.after(offset)), bool(reachable & graph.blocking), ends
+        tuple(last),
+        graph.may_end(starts),
+        bool(reachable & graph.blocking),
+        graph.ends(starts, listening),
+        graph.ends(starts, set()),
     )
 
 

@@ -135,10 +135,17 @@ def _approves():
     yield from Approval("manager", "c-1")
 
 
+def _pays_until_receipt():
+    yield from _approves()
+    yield from _step("pay")
+    yield from ReceiveSignal("receipt")
+
+
 @durable
-def contested():
+def contested(pays: bool = False):
     """Race an approval against a busy branch that ends in a helper."""
-    return (yield from Race("race", approved=_approves(), withdrawn=_either())).name
+    approved = _pays_until_receipt() if pays else _approves()
+    return (yield from Race("race", approved=approved, withdrawn=_either())).name
 
 
 @durable
@@ -436,3 +443,14 @@ async def test_each_last_effect_of_a_helper_counts_by_itself(early, is_refused):
         await started(node, contested, signals=early)
         with pytest.raises(Unavailable) if is_refused else nullcontext():
             await node.decide((await node.approvals())[0].id, Decision(True))
+
+
+@virtual
+async def test_a_decision_waits_although_its_branch_needs_another_message():
+    """It would start the payment of a claim that was withdrawn."""
+    async with virtual_node(registry()) as node:
+        await started(node, contested, True, signals=["withdraw"])
+        with pytest.raises(Unavailable, match="an earlier message `withdraw`"):
+            await node.decide((await node.approvals())[0].id, Decision(True))
+        assert (await node.reaches("r", "completed", 30)).result == "withdrawn"
+        assert SEEN == ["remind"]
