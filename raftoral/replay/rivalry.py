@@ -86,8 +86,11 @@ def rivals_of(replay: Replay, own: MessageWait, has_mail: Callable[[Inlet], bool
     path, inlet = own.path, inlet_of(own)
 
     def ends(branch: Branch) -> bool:
-        # If the branch needs another message that is there already, this one completes it.
-        return may_end(branch.generator, inlet) or any(map(has_mail, last_inlets(branch.generator)))
+        # If the branch needs another message that is there already, this one completes it. One of the same name is
+        # newer than this one, and waits when its turn comes.
+        return may_end(branch.generator, inlet) or any(
+            has_mail(each) for each in last_inlets(branch.generator) if each[:2] != inlet[:2]
+        )
 
     open_now, ahead, is_subscribing = set[Inlet](), later_rivals(replay, path), False
     for rival in rival_branches(replay, path, ends):

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.evaluate.frames import Frame
 
-_EXITS = (nodes.Give, nodes.Return, nodes.Fail, nodes.Require, nodes.Break, nodes.ContinueAsNew)
+_EXITS = (nodes.Give, nodes.Return, nodes.Fail, nodes.Require, nodes.ContinueAsNew)
 _NAMED = (
     nodes.SignalSource,
     nodes.UpdateSource,
@@ -64,8 +64,8 @@ def may_end(body: nodes.Block) -> Callable[[lookahead.Inlet], bool]:
 def _is_endless(statement: nodes.Statement) -> bool:
     """Return whether a statement that has no exit never ends."""
     match statement:
-        case nodes.While(condition=[_, True]):
-            return True
+        case nodes.While(condition=[_, True], body=body):
+            return not _breaks(body)
         case nodes.Saga(body) | nodes.Try(body, []):
             return any(map(_is_endless, body))
         case nodes.Parallel(limits=nodes.Limits(least=None), branches=branches):
@@ -75,7 +75,14 @@ def _is_endless(statement: nodes.Statement) -> bool:
 
 
 def _has_exit(statement: nodes.Statement) -> bool:
-    return any(isinstance(each, _EXITS) for each in parts(statement))
+    return _breaks(statement) or any(isinstance(each, _EXITS) for each in parts(statement))
+
+
+def _breaks(node: object) -> bool:
+    """Return whether a node has a `break` that leaves it, and not just a loop inside it."""
+    if isinstance(node, nodes.While | nodes.For) or not isinstance(node, tuple | list):
+        return False
+    return isinstance(node, nodes.Break) or any(map(_breaks, node))
 
 
 def _names(block: nodes.Block) -> set[str]:

@@ -75,7 +75,7 @@ class _Rest(NamedTuple):
     """The last effects of a function from some point on, and whether it can end without any that blocks.
 
     ``ends`` has the names of the instructions by which it can end without another message, and ``ever_ends``
-    those by which it can end at all.
+    those by which it can end at all. ``callees`` has the first load of each effect that can follow, by its index.
     """
 
     last: tuple[tuple[_Load, ...], ...]
@@ -83,6 +83,7 @@ class _Rest(NamedTuple):
     may_block: bool
     ends: frozenset[str]
     ever_ends: frozenset[str]
+    callees: dict[int, _Load]
 
 
 class Declared(NamedTuple):
@@ -121,11 +122,21 @@ def may_end(generator: object, inlet: Inlet) -> bool:
         return frames.may_end(inlet)
     is_decision = inlet.kind == CALLBACK and inlet.name.endswith(DECISION)
     for frame in frames:
-        rest = _rest_of(frame.f_code, frame.f_lasti)
-        ends = rest.ever_ends if is_decision else rest.ends
+        ends = _rest_of(frame.f_code, frame.f_lasti).ever_ends if is_decision else _ends_of(frame)
         if ends != {"RETURN_VALUE"}:
             return bool(ends)  # An error may end the callers too.
     return True
+
+
+def _ends_of(frame: FrameType) -> frozenset[str]:
+    """Return `_Rest.ends` of a frame, where a helper that needs a message counts as a wait."""
+    waits = frozenset(
+        n
+        for n, load in _rest_of(frame.f_code, frame.f_lasti).callees.items()
+        if (helper := _flow_of(_loaded(load, None, frame.f_globals, frame.f_locals)))
+        and not _rest_of(helper.__code__, -1).ends
+    )
+    return _rest_of(frame.f_code, frame.f_lasti, waits).ends
 
 
 def is_last(generator: object) -> bool:
@@ -250,8 +261,11 @@ def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping
 
 
 @lru_cache(maxsize=1024)
-def _rest_of(code: CodeType, offset: int) -> _Rest:
-    """Analyze a function that is suspended at ``offset``; -1 is its start. Exceptions are not followed."""
+def _rest_of(code: CodeType, offset: int, waits: frozenset[int] = frozenset()) -> _Rest:
+    """Analyze a function that is suspended at ``offset``; -1 is its start. Exceptions are not followed.
+
+    ``waits`` are further effects that only a message ends.
+    """
     graph = _Graph(code)
     starts = graph.after(offset)
     reachable = graph.walk(starts, stops=set())
@@ -260,13 +274,14 @@ def _rest_of(code: CodeType, offset: int) -> _Rest:
         for n in sorted(reachable & graph.blocking)
         if graph.may_end(graph.following(n))
     ]
-    listening = {n for n, loads in graph.loads.items() if _is_listening(loads)}
+    listening = {n for n, loads in graph.loads.items() if n in waits or _is_listening(loads)}
     return _Rest(
         tuple(last),
         graph.may_end(starts),
         bool(reachable & graph.blocking),
         graph.ends(starts, listening),
         graph.ends(starts, set()),
+        {n: loads[0] for n, loads in graph.loads.items() if loads and n in reachable},
     )
 
 
@@ -322,6 +337,8 @@ class _Graph:
         each = self._all[n]
         if each.opname in _ENDS or each.opname == "RERAISE":
             return []
+        if each.opname == "LOAD_COMMON_CONSTANT" and "AssertionError" in each.argrepr:
+            return []  # A failed `assert` is a bug, which parks the run and ends no branch.
         targets = [self._index[each.argval]] if each.opcode in dis.hasjump else []
         return targets if each.opname in _JUMPS or each.opname == "SEND" else [*targets, n + 1]
 

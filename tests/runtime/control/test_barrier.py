@@ -27,6 +27,7 @@ from raftoral.owner.barrier import Barrier
 from raftoral.owner.core import RunOwner
 from raftoral.testing import World
 from tests.runtime.control.asks import virtual
+from tests.runtime.control.asserting import asserting
 from tests.runtime.virtual_node import virtual_node
 
 SEEN = []
@@ -75,6 +76,31 @@ def _approvals():
 def _notes_until_done():
     while (note := (yield from ReceiveSignal("note", str))) != "done":
         yield from _step(note)
+
+
+def _twice():
+    yield from ReceiveSignal("note")
+    yield from _step("note")
+    yield from ReceiveSignal("note")
+
+
+def _confirmed():
+    yield from ReceiveSignal("confirm")
+
+
+def _then_helper():
+    yield from ReceiveSignal("note")
+    yield from _step("note")
+    yield from _confirmed()
+
+
+LISTENERS = {"twice": _twice, "asserting": lambda: asserting(_step), "then_helper": _then_helper}
+
+
+@durable
+def listening(listener: str):
+    """Race the main flow against one listener."""
+    return (yield from Race("race", main=_main(), notes=LISTENERS[listener]())).name
 
 
 @durable
@@ -229,7 +255,18 @@ NOTE = 'await note\n compute work("note", 0) best_effort retry 2\n'
 def registry():
     """Return all of these workflows."""
     SEEN.clear()
-    workflows = [picker, order, polling, signed, payment, votes, quorum, claim, contested]
+    workflows = [
+        picker,
+        order,
+        polling,
+        signed,
+        payment,
+        votes,
+        quorum,
+        claim,
+        contested,
+        listening,
+    ]
     return Registry(workflows=workflows, activities=[work, mail], lint=False)
 
 
@@ -251,6 +288,19 @@ async def test_a_listener_waits_for_no_busy_branch():
         await node.decide((await node.approvals())[0].id, Decision(True))
         await asyncio.sleep(1)
         assert SEEN == ["fragile", "approved"]
+
+
+@pytest.mark.parametrize(
+    ("listener", "early", "is_read"),
+    [*((each, [], True) for each in LISTENERS), ("then_helper", ["confirm"], False)],
+)
+@virtual
+async def test_a_note_that_cannot_end_its_branch_is_read(listener, early, is_read):
+    """It can if the message that must follow is there already."""
+    async with virtual_node(registry()) as node:
+        await started(node, listening, listener, signals=[*early, "paid", "note"])
+        await asyncio.sleep(5)
+        assert ("note" in SEEN) is is_read
 
 
 @virtual
@@ -285,6 +335,8 @@ async def test_a_listener_that_may_return_says_why_it_waits():
         (f"while true max 99 {{ {NOTE} }}", True),
         (f"{NOTE} await confirm", True),
         (f"while true max 99 {{ {NOTE} break }}", False),
+        (f"while true max 99 {{ {NOTE} for x in [1, 2] {{ if x == 1 {{ break }} }} }}", True),
+        (f"while true max 99 {{ {NOTE} break }} await confirm", True),
         (NOTE, False),
     ],
 )
