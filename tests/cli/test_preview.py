@@ -18,6 +18,7 @@ from raftoral import (
     ContinueAsNew,
     Flow,
     ForEach,
+    Race,
     ReceiveSignal,
     Registry,
     Sleep,
@@ -236,11 +237,13 @@ def test_each_change_of_python_code_is_one_group(changes, expected):
     assert found.is_same == (not expected)
 
 
-def test_another_response_to_an_update_is_a_difference():
+@pytest.mark.parametrize("is_arm", [False, True])
+def test_another_response_to_an_update_is_a_difference(is_arm):
     def quoting(factor):
         @durable("quote")
         def quote() -> Flow[None]:
-            yield from Update("ask", int, lambda n: n * factor)
+            ask = Update("ask", int, lambda n: n * factor)
+            yield from Race("race", ask=ask, stop=ReceiveSignal("stop")) if is_arm else ask
 
         return quote
 
@@ -250,7 +253,8 @@ def test_another_response_to_an_update_is_a_difference():
     world.run()
     runs = [FinishedRun("run", [world.exported()])]
     assert preview(quoting(2), runs).is_same
-    (group,) = preview(quoting(3), runs).groups.values()
+    (((line, _), group),) = preview(quoting(3), runs).groups.items()
+    assert line.startswith(f"{__file__}:")
     assert group.examples == [("run", "20 -> 30")]
 
 
