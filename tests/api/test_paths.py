@@ -144,6 +144,7 @@ SOME = Some()
                     "start": NINE,
                     "end": None,
                     "catch_up": timedelta(hours=1),
+                    "edit": False,
                 },
             ),
             SCHEDULE,

@@ -66,7 +66,7 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
                     "start": NINE,
                     "end": None,
                     "catch_up": timedelta(hours=1),
-                    "labels": {}, "cancel_after": None,
+                    "labels": {}, "cancel_after": None, "edit": True,
                 },
             ),
             "schedule nightly fires next at 1970-01-01T00:00:09Z",
@@ -83,7 +83,7 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
         (["queues"], ("queues", (), {}), "emails  10       590      10           100 in 1m"),
         (
             ["queues", "set", "emails", "--concurrency", "0", "--per-key", "none"],
-            ("put_queue", (Queue("emails", 0, 100, "1m"),), {}),
+            ("put_queue", (Queue("emails", 0),), {}),
             "queue emails has new limits",
         ),
     ],

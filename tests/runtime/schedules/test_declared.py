@@ -18,6 +18,7 @@ from raftoral import (
     durable,
 )
 from raftoral.advice import slips
+from raftoral.replay.history import decode
 from raftoral.runtime.schedules.declared import DeclaredSchedules
 from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
 from raftoral.testing import World
@@ -91,6 +92,22 @@ async def test_a_time_during_the_downtime_of_a_release_follows_that_release(monk
     monkeypatch.setattr(DeclaredSchedules, "start", after_a_check)
     async with release() as node:
         assert len(await node.list()) <= before + 1  # One may have started during the stop.
+
+
+@pytest.mark.long
+@in_virtual_time
+@pytest.mark.parametrize("down_s", [1.5, 3, 20])
+async def test_a_time_during_the_downtime_takes_the_new_input(down_s):
+    """Whether it has just passed, or long ago."""
+    release = releases()
+    async with release(Schedule("s", report, ["old"], when="every 2s")) as node:
+        await asyncio.sleep(0.5)
+        before = {each.id for each in await node.list()}
+    await asyncio.sleep(down_s)
+    async with release(Schedule("s", report, ["new"], when="every 2s")) as node:
+        await asyncio.sleep(10)
+        later = [await node.history(each.id) for each in await node.list() if each.id not in before]
+        assert {decode(each.events[0]).input["team"] for each in later} == {"new"}
 
 
 @pytest.mark.long
