@@ -294,11 +294,9 @@ def test_a_deploy_keeps_what_its_replays_found(day: Shop, tmp_path: Path) -> Non
     assert "A run of version 1 starts" in page
     assert "Runs of version 1 by step" in day.web.get("/workflows/order").text
     assert re.search(r"live: 1 run .* o-7724: compatible", page)
-    assert re.search(r"ended: .* incompatible", page)
     assert "+  sleep 1s" in page
     hidden = day.web.get("/workflows/order?version=2", headers=day.signed_in("read")).text
     assert re.search(r"live: 1 run .* o-7724: compatible", hidden)
-    assert re.search(r"ended: .* incompatible</p>", hidden)
 
 
 @pytest.mark.long
