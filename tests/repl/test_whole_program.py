@@ -348,13 +348,13 @@ def test_a_script_has_a_change_whose_output_was_interrupted(monkeypatch):
 
 def test_the_work_of_record_test_is_proportional(monkeypatch):
     """Each step has its own result and its own call, so the test has two lines for each."""
-    counts, value = [], blocks._TrialRunner.value
+    counts, value = [], blocks.BlockValues.value
 
     def counted(*arguments):
         counts[-1] += 1
         return value(*arguments)
 
-    monkeypatch.setattr(blocks._TrialRunner, "value", counted)
+    monkeypatch.setattr(blocks.BlockValues, "value", counted)
     for size in (10, 40):
         session = opened(
             "desk.rwf", f"new many({size})", *[f'answer result = "{n}"' for n in range(size)]
