@@ -67,10 +67,11 @@ class Signalled:
 
 @dataclass(frozen=True, slots=True)
 class CallbackMarked:
-    """A callback was marked as abandoned, or the mark was removed."""
+    """A callback was marked as abandoned, or the mark was removed, or it has an unread result, which ``is_large``."""
 
     run_id: RunId
     path: str
+    is_large: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,9 +8,9 @@ An operation without a target takes none. So no list is filtered, and no check r
 
 from __future__ import annotations
 
-from difflib import get_close_matches
 from typing import TYPE_CHECKING, Final
 
+from raftoral.advice.wording import similar_names
 from raftoral.errors import UsageError
 from raftoral.interface.operations import arguments
 from raftoral.interface.operations.base import BY_NAME
@@ -52,7 +52,7 @@ def _check_narrow(grant: str) -> None:
         targeted = ", ".join(each for each, kind in BY_NAME.items() if kind.spec.target)
         raise UsageError(f"the scope {name} takes no target; these do: {targeted}")
     else:
-        similar = get_close_matches(name, [*SCOPES, *BY_NAME], 1)
+        similar = similar_names(name, [*SCOPES, *BY_NAME], 0.6)[:1]
         raise UsageError(
             f"name some of the scopes {', '.join(SCOPES)}, or all, or operations such as publish_event:TOPIC; "
             f"not {grant!r:.60}" + "".join(f". Did you mean {each}?" for each in similar)

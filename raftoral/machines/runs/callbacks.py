@@ -16,7 +16,7 @@ from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.codec import normalize_packed, pack_record, unpack_record
+from raftoral.codec import VALUE_BYTES_MAX, normalize_packed, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Millis, Position, RunId
 from raftoral.machines import keyspace
@@ -437,7 +437,7 @@ def complete_step(
     )
     callback_results.add(context.txn, run.id, path, accepted, history.encode(event, floats=True))
     idle_runs.wake(context.txn, run)
-    context.events.append(CallbackMarked(run.id, path))
+    context.events.append(CallbackMarked(run.id, path, len(data) > VALUE_BYTES_MAX))
     return ok_result("completed")
 
 

@@ -65,6 +65,7 @@ class WithoutFrames(logging.Filter):
     """Turns logged exceptions into text, because error trackers export the variables of frames."""
 
     _LOGGERS: tuple[str, ...] = (
+        "raftoral.alerts",
         "raftoral.api",
         "raftoral.groups.host",
         "raftoral.interceptors",

@@ -318,7 +318,6 @@ def test_times_that_have_not_come_are_not_used_up(client):
         client.trigger_schedule("ahead", at=datetime.fromtimestamp(view.next_at / 1000, UTC))
 
 
-@pytest.mark.warns("returned to their defaults")
 def test_a_schedule_counts_runs_from_before_its_rule(nodes):
     """Also those of a dropped schedule with its id."""
     for node in nodes:
@@ -326,7 +325,7 @@ def test_a_schedule_counts_runs_from_before_its_rule(nodes):
         id = node.trigger_schedule("sync")
         if node is nodes[1]:
             node.drop_schedule("sync")
-        assert node.put_schedule("sync", idle, when="@yearly").current == id
+        assert node.put_schedule("sync", idle, when="@yearly", overlap="skip").current == id
         node.terminate(id)
         until(lambda node=node: not node.schedule("sync").current)
 

@@ -58,7 +58,7 @@ async def on_loop(secret: str = "") -> str:
     return threading.current_thread().name
 
 
-@activity("pages", process=True)
+@activity("pages", process=True, retry=True)
 def pages(ledger: str) -> int:
     """Record parts until the first attempt is ended. The next one adds none that is in the ledger."""
 
