@@ -29,6 +29,7 @@ from raftoral.registry.apps import load_app
 from raftoral.replay import history as h
 from raftoral.replay import pending_events
 from raftoral.replay.activity.context import current
+from raftoral.replay.keys import without_decision
 from raftoral.replay.waits import ComputeWait
 from raftoral.values import instant_of
 from raftoral_repl.commands.change import go_to_end
@@ -54,7 +55,7 @@ OF_QUEUES = (h.AttemptClaimed, h.Paused, h.Resumed)
 """A node adds these events for queued work, even if that does not wait."""
 WITH_VALUES = (h.Logged, h.ValueRecorded, h.UpdateAnswered, h.ChildEnded, h.RunEnded)
 COMMANDS_MAX = 14
-ASKING_SEEDS = range(1_001, 2**64, 5)
+ASKING_SEEDS = range(1_007, 2**64, 7)
 """The stories with an approval and a topic."""
 FAILURES_MAX = 3
 """The delays of so many retries end before the next command."""
@@ -239,7 +240,7 @@ class Story:
         if value is None:
             line, event = 'publish paid("k") with (2)', 2 if self.is_python else {"n": 2}
             return line, lambda: run(calls.publish("paid", "k", event))
-        line = f"answer {opened[-1].path} result = {value}"
+        line = f"answer {without_decision(opened[-1].path)} result = {value}"
         return line, lambda: run(calls.decide(opened[-1].approval, eval(str(value))))
 
     def perform(self, line, action):
