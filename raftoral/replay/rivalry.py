@@ -20,6 +20,7 @@ from raftoral.replay.bytecode.lookahead import (
 )
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.joins import Join, live_branches
+from raftoral.replay.keys import NOTIFY, without_decision
 from raftoral.replay.waits import (
     AskWait,
     CallbackWait,
@@ -126,8 +127,10 @@ def why_too_early(replay: Replay, wait: CallbackWait) -> str:
     """Return why a later message or timer could still win against a decision; empty if none could."""
     if replay.callbacks.is_awaited(wait) or not any(rival_branches(replay, wait.path)):
         return ""
+    if f"{without_decision(wait.path)}/{NOTIFY}" not in replay.waits:
+        return ""  # A `.rwf` branch may await its approvals in any order, days apart.
     return (
-        f"run {replay.run_id} has yet to wait for this approval, as while its notification is running or held, "
+        f"run {replay.run_id} has yet to wait for this approval, since its notification is running or held, "
         "so a decision could still lose its race"
     )
 

@@ -229,7 +229,7 @@ def known_id(context: CommandContext, run_id: RunId, signal_id: str) -> str:
 def forget_read_signals(txn: Transaction, run: Run) -> None:
     """Free the ids of the signals that a run has read, since the run that replaces it waits for them again.
 
-    A signal with start that an earlier generation has read is work that is done, so its id stays taken.
+    In a run that signals start, what an earlier generation has read is work that is done, so its id stays taken.
     """
     run_id, prefix = run.id, SIGNAL.seen_key(run.id, "")
     received = (each for each in runs.history(txn, run_id) if history.is_kind(each, SignalReceived))
@@ -238,7 +238,7 @@ def forget_read_signals(txn: Transaction, run: Run) -> None:
     }
     for key, data in [*txn.scan(prefix)]:
         seen = _MessageRecord(*unpack_record(data))
-        if seen.with_start and key[len(prefix) :].decode() not in last_read:
+        if (seen.with_start or run.restartable) and key[len(prefix) :].decode() not in last_read:
             continue
         is_unread = txn.get(SIGNAL.mail_key(run_id, seen.name, seen.number)) is not None
         if not is_unread and txn.get(_aside_prefix(run_id) + key[len(prefix) :]) is None:
