@@ -357,7 +357,11 @@ async def canary(player, action):
 @performs("amend")
 async def amend(player, _action):
     """Correct version 1 under its live runs."""
-    await player.ask("amend", "", player.amend())
+    player.amending += 1
+    try:
+        await player.ask("amend", "", player.amend())
+    finally:
+        player.amending -= 1
 
 
 @performs("set_version")

@@ -34,6 +34,8 @@ def python_path(path):
 def _python_event(event):
     if isinstance(event, h.MailReceived) or (isinstance(event, h.RunAsked) and event.name):
         event = event._replace(value=event.value["value"])
+    if isinstance(event, h.RunEnded | h.ContinuedAsNew) and event.kept:
+        event = event._replace(kept=[[python_path(path), name] for path, name in event.kept])
     return event._replace(path=python_path(event.path)) if hasattr(event, "path") else event
 
 

@@ -14,6 +14,7 @@ from raftoral import RunConflict, UnknownRun, UpdateRefused, UsageError, Workflo
 from raftoral.machines.commands import Resume, Terminate
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
+from raftoral.owner.terminations import report
 from raftoral.replay.activity.context import current
 from raftoral.replay.history import AttemptFailed, RunStarted
 from raftoral.runtime.control.update_outcomes import stored_outcome
@@ -58,7 +59,8 @@ class _Owner:
         return ""
 
     def pending_steps(self, run, **_options):
-        return pending_steps_of(self.cached[run].core.replay)
+        live = self.cached.get(run)  # A child whose version is not deployed has no replay.
+        return pending_steps_of(live.core.replay) if live else []
 
 
 class _Calls:
@@ -163,7 +165,15 @@ class _Calls:
 
     async def terminate(self, run, **_options):
         """End a run for the calm. A world has no method for it."""
-        self.world().propose(Terminate(run, ""))
+        world = self.world()
+        live = world._live.get(run)
+        replay = live and live.core.replay
+        waits = [*replay.waits.values()] if replay else []
+        world.propose(Terminate(run, ""))
+        # As a node does, list what the termination has cut off.
+        ended = runs.find(world.reader, run)
+        if note := waits and report(ended, replay, waits, lambda _: False, lambda _: False):
+            world.propose(note)
 
     async def resume(self, run, **_options):
         """Continue a run that has parked after many crashes, for the calm."""
