@@ -357,11 +357,7 @@ async def canary(player, action):
 @performs("amend")
 async def amend(player, _action):
     """Correct version 1 under its live runs."""
-    player.amending += 1
-    try:
-        await player.ask("amend", "", player.amend())
-    finally:
-        player.amending -= 1
+    await player.ask("amend", "", player.amend())
 
 
 @performs("set_version")

@@ -353,9 +353,6 @@ class Player:
         self.declared_catch_up_s ^= 1
         await self.restart(crash=crash)
 
-    amending = 0
-    """How many corrections are under way."""
-
     async def amend(self):
         """Restart on the corrected version 1. Raises `DefinitionRefused` if the node is back on the earlier code."""
         if self.workflows[1] is V1:

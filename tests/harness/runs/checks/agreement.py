@@ -211,8 +211,6 @@ async def _cluster(player, _views):
     for version, view in deployed.items():
         definition = await node.definition(FLOW, version)
         code = player.definition(player.workflows[version])
-        if player.amending:  # The player has the new code before the node has restarted on it.
-            continue
         if not view.meaning_hash == definition.meaning_hash == code.meaning_hash:
             yield "agreement/a definition differs from its code", view
         if any((await node.missing([code]))[0].values()):
