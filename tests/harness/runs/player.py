@@ -223,6 +223,7 @@ class Player:
 
     async def _collect(self):
         record = self.record
+        await asyncio.sleep(0 if record.is_exact else agreement.STALE_S)  # A list may be stale.
         for listed in await self.views():
             if view := await self.show(listed.id):
                 record.views[view.id] = view

@@ -123,8 +123,13 @@ async def _shown(player, views):
         closed = tuple(f"{each.path}[" for each in history.of(h.BranchesClosed))
         over = _ended_steps(history)
         detached = {each.path for each in history.of(h.AskDetached)}  # They outlive their groups.
+        resolved = {each.path for each in history.of(h.StepResolved)}
         for wait in view.standing if view.status == "running" else ():
-            if (wait.path.startswith(closed) and wait.path not in detached) or wait.path in over:
+            is_over = (
+                wait.path.startswith(closed) and wait.path not in detached
+            ) or wait.path in over
+            # The wait for a verdict only begins once its step's group has closed.
+            if wait.path in resolved if wait.kind == "verdict" else is_over:
                 yield (
                     f"agreement/show waits for a {wait.kind} that is over",
                     f"{view.id} {wait.path}",
