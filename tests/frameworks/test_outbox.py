@@ -276,7 +276,7 @@ def test_the_limit_of_an_approval_or_a_callback_waits_for_the_outbox(shop, tmp_p
 def test_a_limit_that_has_lost_its_race_holds_up_no_later_sleep(shop, tmp_path, monkeypatch):
     """The abandoned approval is still among the run's waits when the run is resumed."""
     # As if the decision had passed the barrier just before the outage.
-    monkeypatch.setattr("raftoral.runtime.control.approvals._earlier_message", lambda *_: None)
+    monkeypatch.setattr("raftoral.runtime.control.approvals._why_wait", lambda *_: None)
     monkeypatch.setattr(outbox_questions, "CHECK_EVERY_S", 0.01)
     shop.is_cut_off = True
     with node_of([shop.sql], data=tmp_path / "data") as node:

@@ -49,6 +49,9 @@ DATES = {
 LOG_TIMES = {
     "owner.overdue_dates._has_passed": "converts it to the run's time",
     "owner.settlements.count_refusal": "converts it to the run's time",
+    "runtime.control.approvals._pass_barrier": "compares it with the log times of messages",
+    "runtime.visibility.lookup._with_key_delay": "compares it with the log time of a delay",
+    "runtime.execution.driver.outages.on_start": "takes the difference of two log times",
     "runtime.execution.driver.driver._is_up_to_date": "converts it to the run's time",
     "runtime.transactions.row_guard.on_settled": "converts it to the run's time",
     "runtime.visibility.lookup._attempts": "converts it to the run's time",
