@@ -9,7 +9,7 @@ from raftoral.storage.engine import ROCKSDB, SQLITE, VARIABLE, has_rocksdb
 from raftoral.storage.opening import FolderStore
 
 
-@pytest.mark.skipif(not has_rocksdb(), reason="needs rocksdict")
+@pytest.mark.skipif(not has_rocksdb(), reason="rocksdict has no wheel for this Python")
 @pytest.mark.parametrize(("named", "engine"), [(None, SQLITE), (ROCKSDB, ROCKSDB)])
 def test_a_rocksdb_folder_is_converted_unless_storage_names_it(
     tmp_path, monkeypatch, named, engine
