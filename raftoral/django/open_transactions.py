@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 _OUTBOX_FORMS: Final = {
     "start": "start_in_transaction",
     "start_run": "start_in_transaction",
+    "start_many": "start_in_transaction",
     "signal": "signal_in_transaction",
     "publish": "publish_in_transaction",
 }
@@ -30,7 +31,7 @@ _CHANGING_A_RUN: Final = frozenset(
         "start", "start_run", "run", "signal", "update", "complete_callback", "fail_callback", "cancel", "terminate",
         "skip", "resolve", "pause", "resume", "retry", "fork", "migrate", "delete", "trigger_schedule",
         "backfill_schedule", "put_schedule", "drop_schedule", "pause_schedule", "resume_schedule", "decide",
-        "publish",
+        "publish", "start_many",
     }
 )  # fmt: skip
 """The methods of nodes and handles whose effect a rollback cannot take back."""

@@ -3,6 +3,7 @@
 Nothing here imports the node (`raftoral.runtime`). The modules of each item import only those of later items.
 
 - `blocking`, `facade`, `run_handle`: the public methods, without and with an event loop; the handle of one run.
+- `many_starts`: the batches of ``start_many``.
 - `operations/`: one declaration for each call, from which HTTP, gRPC and the clients are derived.
 - `explanations`, `pagination`: the state of a run in words; pages of runs and their cursors.
 - `views`, `canary_views`, `worker_views`: results as plain values.

@@ -13,11 +13,12 @@ from raftoral.interface.operations import (
     deletion,
     runs,
     schedules,
+    start_batches,
     streams,
     work,
 )
 from raftoral.interface.operations.base import declared_in
 
 OPERATIONS: Final = declared_in(
-    runs, approvals, streams, schedules, definitions, cluster, deletion, work
+    runs, approvals, streams, schedules, definitions, cluster, deletion, work, start_batches
 )

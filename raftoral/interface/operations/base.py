@@ -58,7 +58,7 @@ SENDER: Final = "raftoral-sender"
 
 
 BY_NAME: Final[dict[str, type[Call]]] = {}
-"""The declared operations, by `Spec.name`."""
+"""The operations that a grant can name, by `Spec.name`."""
 
 
 class Need(NamedTuple):
@@ -218,6 +218,8 @@ class Call:
     """The bytes of its `arguments.Payload`, if that is long but not large. This is no field."""
     audited: ClassVar[bool] = True
     """Whether a request other than GET is written to the audit log."""
+    is_grant: ClassVar[bool] = True
+    """Whether a token can name this operation. False for one that only carries others."""
 
     def __init_subclass__(
         cls,
@@ -237,7 +239,8 @@ class Call:
             cls.spec = Spec(
                 cls, method, path, scope, response, body or f"{cls.__name__}Request", target
             )
-            BY_NAME.setdefault(cls.spec.name, cls)
+            if cls.is_grant:
+                BY_NAME.setdefault(cls.spec.name, cls)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         values = vars(self)
@@ -415,6 +418,11 @@ class Put(Operation[R]):
 def lacks_field(error: InvalidInput, name: str) -> bool:
     """Return whether a node of release 2.0 has refused a request for its field ``name``."""
     return str(error).startswith(f"unknown field {name!r}")
+
+
+def lacks_path(error: Exception) -> bool:
+    """Return whether a node of release 2.0 has refused a request for its route. That error has no class."""
+    return str(error).startswith("this path does not exist")
 
 
 class Stream(Call, Generic[R]):
