@@ -37,7 +37,10 @@ RAW = FOLDER / "figures.json"
 PAGE = Path("docs/start/comparison.md")
 README = Path("README.md")
 MARK = "<!-- make bench RIVALS=1 -->\n"
-SYSTEMS = {1: ("Raftoral", "Restate", "DBOS"), 3: ("Raftoral", "Restate")}
+NEWEST = "Python 3.15"
+ON_NEWEST = "Raftoral-newest"
+"""Raftoral on `NEWEST`, where SQLite is its only engine."""
+SYSTEMS = {1: ("Raftoral", ON_NEWEST, "Restate", "DBOS"), 3: ("Raftoral", ON_NEWEST, "Restate")}
 """The systems that take turns, by number of nodes."""
 
 SHAPES = {
@@ -85,6 +88,19 @@ def restate_server() -> Path:
     return next(folder.glob(program))
 
 
+def newest_python() -> Path:
+    """Return a `NEWEST` that runs this tree."""
+    if not (base := shutil.which(program := NEWEST.lower().replace(" ", ""))):
+        sys.exit(f"this needs {program}: uv python install {NEWEST.split()[1]}")
+    packages = (
+        "--constraint=constraints.txt",
+        "--editable=.[sqlalchemy]",
+        "psycopg[binary]",
+        PYDANTIC,
+    )
+    return environment(FOLDER / "newest", *packages, base=base)
+
+
 def postgres_programs() -> Path:
     """Return the folder with ``initdb`` and ``postgres``."""
     initdb = shutil.which("initdb") or max(
@@ -125,6 +141,8 @@ def started(system: str, nodes: int, python: Path) -> Iterator[Program]:
         env = {}
         if system == "Raftoral":
             python = Path(sys.executable)
+        elif system == ON_NEWEST:
+            system, python = "Raftoral", newest_python()
         elif system == "Restate":
             env["RESTATE_SERVER"] = str(restate_server())
         else:
@@ -212,10 +230,12 @@ def row(label: str, rounds: list[Round], figure: str, system: str) -> list[str]:
     return [label, *(spread(each, FIGURES[figure][1]) for each in columns)]
 
 
-def ratio_row(label: str, rounds: list[Round], figure: str, rival: str) -> list[str]:
+def ratio_row(
+    label: str, rounds: list[Round], figure: str, rival: str, ours: str = "Raftoral"
+) -> list[str]:
     """Return Raftoral's figure divided by the rival's, within each round, since the machine's speed drifts."""
     names = [f"{figure} {shape}" for shape in SHAPES]
-    columns = ([each["Raftoral"][name] / each[rival][name] for each in rounds] for name in names)
+    columns = ([each[ours][name] / each[rival][name] for each in rounds] for name in names)
     return [label, *(spread(each, ".2f") for each in columns)]
 
 
@@ -245,9 +265,13 @@ def tables(seen: list[Round], hardware: str) -> str:
             rounds = of_size(seen, nodes)
             for system in systems:
                 place = "PostgreSQL" if system == "DBOS" else size(nodes)
-                label = f"{system} {rounds[0][system]['version']}, {place}"
+                place += f", {NEWEST} with SQLite" if system == ON_NEWEST else ""
+                label = f"{system.partition('-')[0]} {rounds[0][system]['version']}, {place}"
                 figures.append(row(label, rounds, figure, system))
-                if system != "Raftoral":
+                if system == ON_NEWEST:
+                    label = f"Raftoral on {NEWEST} divided by Restate, {size(nodes)}"
+                    ratios.append(ratio_row(label, rounds, figure, "Restate", system))
+                elif system != "Raftoral":
                     label = f"Raftoral divided by {system}, {size(nodes)}"
                     ratios.append(ratio_row(label, rounds, figure, system))
         parts.append(table(title, figures + ratios))
@@ -300,6 +324,7 @@ def main() -> None:
         parser.error(f"--rounds must be at least {ROUNDS}, or 1 with --no-write")
     postgres_programs()  # What is missing is reported before anything is measured.
     restate_server()
+    newest_python()
     python = environment(FOLDER / "venv", *PACKAGES, PYDANTIC)
     seen: list[Round] = json.loads(RAW.read_text()) if args.resume and RAW.exists() else []
     if seen and seen[0]["seconds"] != args.seconds:

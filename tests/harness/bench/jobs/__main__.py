@@ -1,4 +1,4 @@
-"""Writes the table of short jobs in docs/start/comparison.md. It needs PostgreSQL, and Valkey or Redis."""
+"""Writes the tables of short jobs in docs/start/comparison.md. It needs PostgreSQL, and Valkey or Redis."""
 
 import argparse
 import os
@@ -9,18 +9,20 @@ import sys
 import time
 from collections import defaultdict
 from contextlib import ExitStack, suppress
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
 from tests.harness.bench import rivals
-from tests.harness.bench.jobs.ledger import CALLERS
+from tests.harness.bench.jobs.ledger import CALLERS, CHUNK, IN_BULK
 from tests.harness.bench.processes import free_port
 from tests.harness.bench.ten import environment
 from tests.waiting import until
 
 MARK = "<!-- python -m tests.harness.bench.jobs -->\n"
+BULK_MARK = "<!-- python -m tests.harness.bench.jobs --only bulk -->\n"
 VERSIONS = {
     "django-tasks-db": "0.13.0",
     "procrastinate": "3.10.0",
@@ -30,6 +32,7 @@ VERSIONS = {
 REUSE = {"CONN_MAX_AGE": "600"}
 ROWS = {
     "Raftoral, a task over HTTP": ("raftoral", {}),
+    f"Raftoral, a task over HTTP, {rivals.NEWEST}": ("raftoral", {}),
     "Raftoral, a task through the outbox": ("raftoral", {"OUTBOX": "1"}),
     "Raftoral, a task of Django with one query": ("django", {}),
     "Raftoral, a task of Django with one query, `CONN_MAX_AGE`": ("django", REUSE),
@@ -44,6 +47,18 @@ ROWS = {
     ),
 }
 """The program of each row, and its variables."""
+BULK_ROWS = {
+    "Raftoral, `start_many`": ("raftoral", {}),
+    f"Raftoral, `start_many`, {rivals.NEWEST}": ("raftoral", {}),
+    "Procrastinate, `batch_defer`, 4 jobs at once": ("procrastinate", {}),
+    "DBOS, `dbos.enqueue_workflow` in SQL": ("dbos", {}),
+    "Celery, 4 processes, results, late acknowledgements, synced broker": (
+        "celery",
+        {"DURABLE": "1"},
+    ),
+}
+"""Each of these syncs a job and its end."""
+BULK = 10_000
 COLUMNS = ("ms until a single job starts", "jobs a second", "ms of CPU time a job")
 WARM_UP, BURST, BURSTS, SINGLES, PAUSE_MS = 40, 400, 3, 30, 200
 SETTLE_S = 0.3
@@ -107,6 +122,16 @@ class System:
         time.sleep(SETTLE_S)
         return self._times("sent")[first:], self._times("started")[first:]
 
+    def send_in_bulk(self, count):
+        """Send jobs in the system's best way, and return the seconds until all have ended. Each must start once."""
+        first, self._count = self._count, self._count + count
+        seconds = self._folder / "bulks"
+        seconds.write_text("")
+        print(first, self._count, IN_BULK, file=self._processes[-1].stdin, flush=True)
+        self._wait(lambda: seconds.read_text().endswith("\n"))
+        self._times("started")
+        return float(seconds.read_text())
+
     def _times(self, event):
         lines = map(str.split, (self._folder / event).read_text().splitlines())
         jobs, times = zip(*sorted((int(job), float(at)) for job, at in lines), strict=True)
@@ -127,6 +152,30 @@ def measure(system):
     return [rivals.spread(delays, ",.0f"), rivals.spread(rates, ",.0f"), f"{median(costs):.1f}"]
 
 
+def measure_bulk(system, count):
+    """Return the jobs a second and the CPU time of a job."""
+    system.send_in_bulk(WARM_UP)
+    before = descendants_cpu_ms()
+    seconds = system.send_in_bulk(count)
+    return count / seconds, (descendants_cpu_ms() - before) / count
+
+
+def bulk_figures(measured, count):
+    """Return the table of jobs in bulk, and its method."""
+    best = max(rate for title, (rate, _) in measured.items() if not title.startswith("Raftoral"))
+    rows = [
+        [title, f"{rate:,.0f}", f"{rate / best:.2f}", f"{cost:.1f}"]
+        for title, (rate, cost) in measured.items()
+    ]
+    columns = ("jobs a second", "divided by the best peer", "ms of CPU time a job")
+    return (
+        f"{rivals.table(f'{count:,} jobs in bulk', rows, columns)}\n"
+        f"One run on {rivals.machine()}, from the first call in another process until the end of each job is stored.\n"
+        f"Procrastinate and DBOS commit {CHUNK} jobs at a time.\n"
+        f"Celery has no call that stores many, so {CALLERS} threads send.\n"
+    )
+
+
 def method():
     """Describe the measurement."""
     versions = ", ".join(f"{name.partition('[')[0]} {number}" for name, number in VERSIONS.items())
@@ -145,6 +194,8 @@ def main():
     """Measure each row, print the table, and put it into the documentation."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--no-write", action="store_true", help="leave the documentation as it is")
+    parser.add_argument("--only", choices=("single", "bulk"), help="measure one of the tables")
+    parser.add_argument("--jobs", type=int, default=BULK, help="the number of jobs in bulk")
     args = parser.parse_args()
     if not (broker := shutil.which("valkey-server") or shutil.which("redis-server")):
         sys.exit("this needs valkey-server or redis-server: apt-get install redis-server")
@@ -153,15 +204,30 @@ def main():
     }
     pins = (f"{name}=={number}" for name, number in (VERSIONS | shared).items())
     with_rivals = environment(rivals.FOLDER / "jobs", *pins)
-    addresses, rows = {"BROKER": broker, "BROKER_PORT": str(free_port())}, []
-    for title, (program, variables) in ROWS.items():
-        python = sys.executable if title.startswith("Raftoral") else with_rivals
-        with ExitStack() as stack:
-            rows.append([title, *measure(System(stack, python, program, variables | addresses))])
-        print(*rows[-1], sep=" | ", flush=True)
+    addresses = {"BROKER": broker, "BROKER_PORT": str(free_port())}
+
+    def each_row(rows, measure):
+        for title, (program, variables) in rows.items():
+            if title.endswith(rivals.NEWEST):
+                python = rivals.newest_python()
+            else:
+                python = sys.executable if title.startswith("Raftoral") else with_rivals
+            with ExitStack() as stack:
+                cells = measure(System(stack, python, program, variables | addresses))
+            print(title, *cells, sep=" | ", flush=True)
+            yield title, cells
+
+    texts = {}
+    if args.only != "bulk":
+        rows = [[title, *cells] for title, cells in each_row(ROWS, measure)]
+        texts[MARK] = f"{rivals.table('a job of one step', rows, COLUMNS)}\n{method()}"
+    if args.only != "single":
+        measured = dict(each_row(BULK_ROWS, partial(measure_bulk, count=args.jobs)))
+        texts[BULK_MARK] = bulk_figures(measured, args.jobs)
+    print("", *texts.values(), sep="\n")
     if not args.no_write:
-        figures = f"{rivals.table('a job of one step', rows, COLUMNS)}\n{method()}"
-        rivals.PAGE.write_text(rivals.with_figures(rivals.PAGE.read_text(), figures, MARK))
+        for mark, figures in texts.items():
+            rivals.PAGE.write_text(rivals.with_figures(rivals.PAGE.read_text(), figures, mark))
 
 
 if __name__ == "__main__":

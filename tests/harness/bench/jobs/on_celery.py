@@ -3,8 +3,10 @@
 With ``DURABLE``, results are stored, a task is acknowledged after its end, and the broker syncs each write.
 """
 
+import math
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import ledger
@@ -38,4 +40,17 @@ def send():
         ledger.note("sent", number)
         job.delay(number)
 
-    ledger.send_on_request(delay)
+    def publish(numbers):
+        with app.producer_or_acquire() as producer:
+            for each in numbers:
+                job.apply_async([each], producer=producer)
+
+    def publish_many(numbers):
+        """Each job is a command of the broker, and those of several connections share a sync."""
+        with ThreadPoolExecutor(ledger.CALLERS) as threads:
+            [*threads.map(publish, (numbers[n :: ledger.CALLERS] for n in range(ledger.CALLERS)))]
+
+    def count_ended():
+        return len(app.backend.client.keys("celery-task-meta-*")) if IS_DURABLE else math.inf
+
+    ledger.send_on_request(delay, publish_many, count_ended)

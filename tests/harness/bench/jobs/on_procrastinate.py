@@ -1,5 +1,6 @@
 """A job of Procrastinate."""
 
+from itertools import batched
 from pathlib import Path
 
 import ledger
@@ -29,5 +30,13 @@ def send():
         ledger.note("sent", number)
         job.defer(number=number)
 
+    def defer_many(numbers):
+        for chunk in batched(numbers, ledger.CHUNK, strict=False):
+            job.batch_defer(*({"number": each} for each in chunk))
+
+    def count_ended():
+        query = "select count(*) from procrastinate_jobs where status = 'succeeded'"
+        return app.connector.get_sync_connector().execute_query_one(query)["count"]
+
     with app.open():
-        ledger.send_on_request(defer)
+        ledger.send_on_request(defer, defer_many, count_ended)

@@ -6,7 +6,7 @@ from pathlib import Path
 import ledger
 from sqlalchemy import create_engine
 
-from raftoral import BlockingNode, Registry, activity, cli
+from raftoral import BlockingNode, NewRun, Registry, activity, cli
 from raftoral.sqlalchemy import Transactions
 
 engine = create_engine(ledger.ENGINE_URL)
@@ -46,8 +46,14 @@ def send():
         ledger.note("sent", number)
         node.start(job.task, number)
 
+    def start_many(numbers):
+        node.start_many(NewRun(job.task, [each], id=f"job-{each}") for each in numbers)
+
+    def count_ended():
+        return sum(each.runs for each in node.count("status") if each.status == "completed")
+
     if HAS_OUTBOX:
         ledger.send_on_request(insert)
     else:
         with BlockingNode(registry, data="data", role="client") as node:
-            ledger.send_on_request(call)
+            ledger.send_on_request(call, start_many, count_ended)

@@ -117,12 +117,12 @@ def in_turn(programs: Sequence[Program], request: str, seconds: float) -> list[l
     return seen
 
 
-def environment(folder: Path, *requirements: str) -> Path:
+def environment(folder: Path, *requirements: str, base: str = sys.executable) -> Path:
     """Return the Python of a virtual environment with these packages, which is made once."""
     python, stamp = folder.absolute() / "bin/python", folder / "requirements"
     if not stamp.exists() or stamp.read_text() != str(requirements):
         print(f"installing {' '.join(requirements)} into {folder} ...", flush=True)
-        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        subprocess.run([base, "-m", "venv", folder], check=True)
         pip = [str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
         subprocess.run([*pip, *requirements], check=True)
         stamp.write_text(str(requirements))
