@@ -16,6 +16,7 @@ import pytest
 from raftoral import Client, Interceptor, Money, Queue, errors
 from raftoral.codec import unpack
 from raftoral.interface.operations import OPERATIONS
+from raftoral.interface.operations.start_batches import StartMany
 from raftoral.runtime.handlers import Handlers
 from tests.api.paths import PATHS, Parcel, keep, label, lease, member, mirror, paths, send
 
@@ -49,8 +50,8 @@ def new():
 
 @pytest.mark.long
 def test_each_operation_has_a_handler(callers):
-    """The type checker compares their types."""
-    assert {*Handlers(callers["node"].node._engine).table} == {*OPERATIONS}
+    """The type checker compares their types. A server takes a batch apart."""
+    assert {*Handlers(callers["node"].node._engine).table} == {*OPERATIONS} - {StartMany}
 
 
 # ------------------------------------------------------------------ arguments and results

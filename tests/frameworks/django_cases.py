@@ -29,6 +29,7 @@ from raftoral import (
     Compute,
     Flow,
     InvalidInput,
+    NewRun,
     Registry,
     RunParked,
     Unavailable,
@@ -576,6 +577,19 @@ def test_starts_are_recorded_without_a_node(project_node):
         ("order", {"item": "a", "attempts": 1, "timeout": "60s"}, "pending"),
         ("other", {"n": 1}, "direct"),
     ]
+
+
+def test_many_starts_are_recorded_and_refused_in_a_transaction(project_node):
+    """Like single ones."""
+    runs = [NewRun("other", {"n": n}, id=f"many-{n}") for n in range(2)]
+    with app.record_starts() as starts:
+        assert project_node.start_many(runs) == 2
+    assert starts == [("other", {"n": n}, f"many-{n}") for n in range(2)]
+    with (
+        transaction.atomic(),
+        pytest.raises(UsageError, match="`start_many` would take effect"),
+    ):
+        project_node.start_many(runs)
 
 
 def test_an_asgi_server_starts_and_stops_the_node(project_node):

@@ -15,7 +15,8 @@ import pytest
 from raftoral import Approval, Client, Flow, Forbidden, Queue, Registry, UsageError, durable
 from raftoral.api import access, serving
 from raftoral.cli import main
-from raftoral.interface.operations import OPERATIONS, grants, runs
+from raftoral.interface import operations
+from raftoral.interface.operations import grants, runs
 from raftoral.interface.operations.base import BY_NAME, REQUIRED
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 
     from raftoral.interface.operations.base import Call
 
+OPERATIONS = [*BY_NAME.values()]
+"""All but `start_many`, whose items need the grants of `start`."""
 MINE = "workflow mine version 1 () { }"
 CODE = rwf_definition(compile_source(Source("mine.rwf", MINE)).units[0])
 DAY = datetime(2030, 1, 1, tzinfo=UTC)
@@ -121,6 +124,7 @@ def test_each_operation_says_whether_it_has_a_target() -> None:
     """Enter a new one above, and if it does the work of another, give it `Call.further_needs`."""
     assert sorted(each.spec.name for each in OPERATIONS) == sorted([*TARGETED, *UNTARGETED])
     assert sorted(each.spec.name for each in OPERATIONS if each.spec.target) == sorted(TARGETED)
+    assert {each.spec.name for each in operations.OPERATIONS} - {*BY_NAME} == {"start_many"}
     assert {*BY_NAME} & {*SCOPES, "all"} == {"work"}
 
 

@@ -71,6 +71,7 @@ EXEMPT = {
     "ClusterCalls.set_time_back": "needs wrong clocks; see `make soak LAYER=health`",
     "RunCalls.list(checkpoints)": "an alias of `attributes`",
     "RunCalls.handle": "sends no request, and returns what `start` does",
+    "RunCalls.start_many": "each of its starts is a `start_run`; see tests/api/test_many_starts.py",
     "ClusterCalls.undelivered_tasks": "reads no run",
     "ClusterCalls.workers": "reads no run",
     "ClusterCalls.check_workers": "reads no run",
