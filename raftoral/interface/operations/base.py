@@ -180,13 +180,27 @@ class Spec:
             name, kind or arguments.DEFAULT_KINDS[hint], default, segment or wire.name, place
         )
 
+    @cached_property
+    def defaults(self) -> dict[str, Any]:
+        """The default of each field, or `REQUIRED`."""
+        return {each.name: each.default for each in self.fields}
+
+    @cached_property
+    def _by_place(self) -> dict[str, list[Field]]:
+        places = "path", "query", "body", "header"
+        return {place: [each for each in self.fields if each.place == place] for place in places}
+
     def at(self, place: str) -> list[Field]:
         """Return the fields that are sent in one ``place`` of a request."""
-        return [each for each in self.fields if each.place == place]
+        return self._by_place[place]
+
+    @cached_property
+    def _path_format(self) -> str:
+        return re.sub(r"{\w+}", "{}", self.path)
 
     def path_of(self, segments: Sequence[str]) -> str:
         """Return the route with its placeholders replaced by ``segments``."""
-        return re.sub(r"{\w+}", "{}", self.path).format(*segments)
+        return self._path_format.format(*segments)
 
 
 @dataclass_transform(frozen_default=True, eq_default=False)
@@ -298,9 +312,9 @@ class Call:
 
     def to_request(self) -> Request:
         """Convert to a request. Defaults are omitted, so that a node needs to know only the fields in use."""
-        request = Request([], {}, {}, {})
+        request, values = Request([], {}, {}, {}), vars(self)
         for field in self.spec.fields:
-            value = vars(self)[field.name]
+            value = values[field.name]
             if field.place == "path":
                 request.path.append(str(field.kind.write(value)))
             elif field.place and value != field.default:
@@ -314,21 +328,24 @@ class Call:
         """Build the operation from a request. Raises `InvalidInput` for an unknown, missing or invalid field."""
         spec = cls.spec
         for noun, place in ("query parameter", "query"), ("field", "body"):
+            if not (given := getattr(request, place)):
+                continue
             allowed = [field.wire for field in spec.at(place)]
-            if unknown := sorted(getattr(request, place).keys() - {*allowed}):
+            if unknown := sorted(given.keys() - allowed):
                 hint = (
                     f"the known ones are: {', '.join(allowed)}" if allowed else "this path has none"
                 )
                 raise InvalidInput(f"unknown {noun} {unknown[0]!r:.60}; {hint}")
         self, segments = cls.__new__(cls), iter(request.path)
+        places = {"query": request.query, "body": request.body, "header": request.header, "": {}}
+        values = vars(self)
+        values.update(spec.defaults)
         for field in spec.fields:
-            if field.place == "path":
-                value = next(segments)
-            else:
-                value = getattr(request, field.place, {}).get(field.wire, REQUIRED)
-            is_omitted = value is REQUIRED is not field.default
-            value = field.default if is_omitted else field.read(value)
-            vars(self)[field.name] = self._unwrap(value) if type(value) is Checked else value
+            place = field.place
+            value = next(segments) if place == "path" else places[place].get(field.wire, REQUIRED)
+            if value is not REQUIRED or field.default is REQUIRED:
+                value = field.read(value)
+                values[field.name] = self._unwrap(value) if type(value) is Checked else value
         return self
 
 
