@@ -32,6 +32,7 @@ SLOW_PARTS = (
     "stored",
     "backlog",
     "calls",
+    "features",
     "growth",
     "sizes",
     "streams",
