@@ -12,7 +12,7 @@ time is when it was due, or was acknowledged. An earlier message for a rival bra
 - In the mailbox of a wait that a busy branch has yet to reach (`raftoral.replay.rivalry`). The contender waits for that
   branch's steps, unless it is a timer, whose purpose is to limit them.
 
-A run without such a rival asks nothing, and neither does a message that cannot end its branch.
+A run without such a rival asks nothing, and neither does a message for a branch that never ends, such as a listener.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.machines.topics import subscriptions
 from raftoral.owner import mailboxes
-from raftoral.replay import rivalry
 from raftoral.replay.bytecode.lookahead import CALLBACK, SIGNAL
 
 if TYPE_CHECKING:
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
     from raftoral.machines.runs.mail import Arrival
     from raftoral.replay.bytecode.lookahead import Inlet
     from raftoral.replay.interpreter import Replay
-    from raftoral.replay.rivalry import MessageWait, Rivals
+    from raftoral.replay.rivalry import Rivals
 
 
 class Sources(Flag):
@@ -52,30 +51,34 @@ class Behind(Enum):
 
 
 class Barrier(NamedTuple):
-    """How a node asks the sources. Both functions return until which of a run's times it has all their messages.
+    """How a node asks the sources. Two functions return until which of a run's times it has all their messages.
 
     If that is before the given time, the run is processed again once this has changed, or once the outbox
-    ``is_overdue``; see `raftoral.owner.outbox_timers`. ``clear_until`` is None on a node without an outbox.
+    ``is_overdue``; see `raftoral.owner.outbox_timers`.
     """
 
-    clear_until: Callable[[Run, int], int] | None = None
+    has_outbox: Callable[[], bool] = lambda: False
+    clear_until: Callable[[Run, int], int] = lambda _run, at: at
     delivered_until: Callable[[Run, int], int] = lambda _run, at: at
     is_overdue: Callable[[], bool] = lambda: False
 
     def sources(self, reader: Reader, run: Run, inlets: Iterable[Inlet]) -> Sources:
         """Return the sources that may have a message for one of these inlets."""
-        found = Sources.NONE
-        for kind, name, has_outbox, _ in inlets if self.clear_until or run.subscribes else ():
-            if has_outbox and self.clear_until:
+        found, has_outbox = Sources.NONE, self.has_outbox()
+        for inlet in inlets if has_outbox or run.subscribes else ():
+            if inlet.outbox and has_outbox:
                 found |= Sources.OUTBOX
-            if kind == SIGNAL and run.subscribes and subscriptions.has_topic(reader, run.id, name):
+            may_be_event = inlet.kind == SIGNAL and run.subscribes
+            if may_be_event and (
+                inlet.is_prefix or subscriptions.has_topic(reader, run.id, inlet.name)
+            ):
                 found |= Sources.TOPICS
         return found
 
     def passed(self, run: Run, sources: Sources, times: Collection[int]) -> list[int]:
         """Return those of a run's ``times`` by which the ``sources`` have nothing more for it."""
         passed = [*times]
-        if passed and Sources.OUTBOX in sources and self.clear_until:
+        if passed and Sources.OUTBOX in sources:
             until = self.clear_until(run, max(passed))
             passed = [at for at in passed if at <= until]
         if passed and Sources.TOPICS in sources and run.subscribes:
@@ -119,10 +122,3 @@ def earlier_at(
         if is_earlier(inlet) and all(any(map(is_earlier, each)) for each in inlet.beside):
             return inlet
     return None
-
-
-def rivals_of(reader: Reader, run: Run, replay: Replay, wait: MessageWait) -> Rivals | None:
-    """Return by which messages that of a wait can be beaten; None if there are none, or if it cannot win."""
-    return rivalry.rivals_of(
-        replay, wait, lambda inlet: mailboxes.arrival_at(reader, run.id, inlet) is not None
-    )

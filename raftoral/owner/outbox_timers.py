@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Final
 from raftoral.machines.records import park_kinds
 from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner import mailboxes, restored_timers
-from raftoral.owner.barrier import Sources, rivals_of, time_before
+from raftoral.owner.barrier import Sources, time_before
 from raftoral.owner.decisions import due_time, is_overdue
 from raftoral.owner.obstacles import Obstacle
+from raftoral.replay.rivalry import rivals_of
 from raftoral.replay.waits import CallbackWait, SignalWait, UpdateWait
 
 if TYPE_CHECKING:
@@ -83,6 +84,6 @@ def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
     if not arrivals or not restored_timers.is_at_rest(core, reader, replay, others):
         return False
     arrival, oldest = min(arrivals, key=lambda each: each[0])
-    rivals = rivals_of(reader, run, replay, oldest)
+    rivals = rivals_of(replay, oldest)
     has_outbox = rivals is not None and any(inlet.outbox for inlet in rivals.open)
     return has_outbox and arrival.at > 0 and not _is_clear(core, time_before(run, arrival))

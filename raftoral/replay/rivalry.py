@@ -1,7 +1,7 @@
 """Finds the messages that could end a race before the branch of some wait does.
 
 A *contest* is a group that ends once some of its branches have succeeded, such as a race. The *rivals* of a wait are in
-the other branches of the contests around it. A message has rivals only as far out as it can end its own branch.
+the other branches of the contests around it. A message has rivals only as far out as its own branch can end.
 """
 
 from __future__ import annotations
@@ -82,19 +82,11 @@ def rival_waits(replay: Replay, path: str) -> Iterator[MessageWait]:
                 yield wait
 
 
-def rivals_of(replay: Replay, own: MessageWait, has_mail: Callable[[Inlet], bool]) -> Rivals | None:
-    """Return by which messages a wait can be beaten; None if there are none, or if its message cannot win."""
-    path, inlet = own.path, inlet_of(own)
-
-    def ends(branch: Branch) -> bool:
-        # If the branch needs another message that is there already, this one completes it. One of the same name is
-        # newer than this one, and waits when its turn comes.
-        return may_end(branch.generator, inlet) or any(
-            has_mail(each) for each in last_inlets(branch.generator) if each[:2] != inlet[:2]
-        )
-
+def rivals_of(replay: Replay, own: MessageWait) -> Rivals | None:
+    """Return by which messages a wait can be beaten; None if there are none, or if its branch cannot win."""
+    path = own.path
     open_now, ahead, is_subscribing = set[Inlet](), later_rivals(replay, path), False
-    for rival in rival_branches(replay, path, ends):
+    for rival in rival_branches(replay, path, lambda branch: may_end(branch.generator)):
         waits = [branch.blocked for branch in live_branches(rival)]
         for wait in waits:
             if isinstance(wait, SignalWait | UpdateWait | CallbackWait) and wait.path != path:

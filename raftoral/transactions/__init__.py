@@ -12,6 +12,7 @@
 | `worker` | background calls of a database, with a deadline |
 | `abandoned` | ending this process's transactions of abandoned attempts |
 | `outbox`, `relay` | starts and signals as rows, and their delivery |
+| `watermarks` | reporting how far an outbox is delivered |
 | `purging` | deleting the rows that are no longer needed |
 
 docs/design/transactions.md has the reasons.

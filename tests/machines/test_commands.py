@@ -143,6 +143,7 @@ EVERY: list[Command] = [
     commands.AddOffers(["charge"], ["digest"], [b"offer"]),
     commands.ForgetOffers("charge"),
     commands.MarkOutboxes([b"digest"], "cluster"),
+    commands.NoteRelay("outbox:shop.raftoral_outbox", True),
     commands.Reopen(),
     commands.ClaimOutbox(b"digest", "default"),
     commands.Emit(RunId("r-1"), Epoch(3), 7, 2, b"batch"),

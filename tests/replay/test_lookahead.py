@@ -5,7 +5,7 @@ import pytest
 import raftoral
 from raftoral import Compute, Log, ReceiveSignal, Topic, Update
 from raftoral.replay.activity.context import ActivityContext
-from raftoral.replay.bytecode.lookahead import SIGNAL, Inlet, last_inlets, may_end
+from raftoral.replay.bytecode.lookahead import last_inlets, may_end
 from raftoral.replay.rules import CURRENT, RELEASE_2_0
 
 NAME = "global"
@@ -87,6 +87,56 @@ def test_only_a_last_wait_is_found(branch, names):
     assert {each.name for each in last_inlets(generator)} == names
 
 
+def _formatted(claim=7):
+    yield from step()
+    yield from ReceiveSignal(f"withdraw-{claim}-now", int | None).timeout("1h")
+
+
+def _added(claim="7"):
+    yield from step()
+    yield from Update("withdraw-" + claim + "-now")
+
+
+def _by_method(claim=7):
+    yield from step()
+    yield from ReceiveSignal("withdraw-{}".format(claim))  # noqa: UP032
+
+
+def _from_step(name="stale"):
+    yield from step()
+    name = yield from step()
+    yield from ReceiveSignal(name)
+
+
+def _for_helper(claim=7):
+    yield from step()
+    yield from _listen(f"withdraw-{claim}")
+
+
+def _from_call():
+    yield from step()
+    yield from _listen(str(7))
+
+
+def _typed():
+    yield from step()
+    yield from ReceiveSignal("typed", list[int] | None).timeout("1h")
+
+
+@pytest.mark.parametrize(
+    ("branch", "prefixes"),
+    [
+        *((each, {"withdraw-"}) for each in (_formatted, _added, _for_helper)),
+        *((each, {""}) for each in (_by_method, _from_step, _from_call)),
+        *((each, set()) for each in (_typed, _literal, _by_argument, _in_a_loop, _either)),
+    ],
+)
+def test_a_computed_name_is_known_by_its_prefix(branch, prefixes):
+    """A name that is not computed has none."""
+    next(generator := branch())
+    assert {each.name for each in last_inlets(generator) if each.is_prefix} == prefixes
+
+
 def _forever():
     while True:
         yield from _last()
@@ -96,11 +146,6 @@ def _forever():
 def _twice():
     yield from _last()
     yield from raftoral.ReceiveSignal("second")
-
-
-def _then_limited():
-    yield from _last()
-    yield from ReceiveSignal("second").timeout("1s")
 
 
 def _strict():
@@ -118,15 +163,14 @@ def _strict_forever():
     [
         (_last, True),
         (_forever, False),
-        (_twice, False),
-        (_then_limited, True),
+        (_twice, True),
         (_strict_forever, True),
     ],
 )
-def test_a_message_can_end_its_branch_unless_another_must_follow(branch, can_end):
+def test_only_a_loop_without_an_exit_never_ends(branch, can_end):
     """An error that the code raises is an end too."""
     next(generator := branch())
-    assert may_end(generator, Inlet(SIGNAL, NAME)) is can_end
+    assert may_end(generator) is can_end
 
 
 def _key(path, rules=CURRENT, **fields):

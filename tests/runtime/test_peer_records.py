@@ -167,7 +167,7 @@ A response whose length has a meaning can gain a field only in its longest form.
 """
 
 WITHOUT_FIELDS = """
-    alerts.open alerts.watching
+    alerts.open alerts.watching outbox.watermarks
     run.due run.ahead run.restored run.retried_on run.queued run.reacted node.symptoms run.awaiting
     access.confirm backup.chunk backup.digest backup.drop backup.renew backup.take cluster.id
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input

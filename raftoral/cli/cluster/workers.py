@@ -64,12 +64,15 @@ def forget(
     """Forget an activity that workers will not have again.
 
     Unless a node has it, its runs then park instead of waiting. They continue if a worker starts with it.
+    Given an outbox's name, as a node's log prints it, timers no longer wait for that outbox.
     """
     with client(node) as http:
-        if not any(each.offered and each.name == activity for each in http.workers().activities):
+        is_outbox = activity.startswith("outbox:")  # The node checks that name.
+        offered = {each.name for each in http.workers().activities if each.offered}
+        if not is_outbox and activity not in offered:
             print_error(
                 f"no worker has offered an activity {activity!r:.100}; `raftoral workers` lists them"
             )
             raise typer.Exit(3)
         http.forget_activity(activity)
-    report_success(f"activity {activity} is forgotten", as_json)
+    report_success(f"{'' if is_outbox else 'activity '}{activity} is forgotten", as_json)

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.lang.boundary import DecisionType
-from raftoral.lang.evaluate import nodes
-from raftoral.lang.evaluate.branch_ends import last_inlets, parts
+from raftoral.lang.evaluate import branch_ends, nodes
+from raftoral.lang.evaluate.branch_ends import parts
 from raftoral.lang.evaluate.effects import OpenCallback, require_positive
 from raftoral.lang.evaluate.pure import is_bug
 from raftoral.replay.effects import Approval, Checkpoint
@@ -37,13 +37,14 @@ def opening(compiler: Compiler, node: nodes.Approval, block: nodes.Block) -> Flo
     """Return the flow that opens an approval of ``block``, and records its request."""
     timeout, request = compiler.maybe(node.timeout), compiler.expr(node.request)
     kind = DecisionType(compiler.unit, node.result_type)
-    rival_waits = [*_rival_waits(node.slot, block)]
+    arms = _rival_waits(node.slot, block)
+    rival_waits = [wait for arm in arms for wait in branch_ends.last_waits(arm)]
 
     def run(frame: Frame) -> Steps:
         approval = Approval(node.name, request(frame), kind)
         approval.within = require_positive(timeout(frame)) if timeout else None
         frame[0].left = frame[0].limit
-        rivals = {inlet for each in rival_waits for inlet in last_inlets(each, frame)}
+        rivals = branch_ends.inlets(rival_waits, frame)
         with scope(node.name):
             opened: Any = yield DecisionCallback(approval, rivals)
             frame[node.slot] = OpenCallback(opened.pending, node.result_type, opened)

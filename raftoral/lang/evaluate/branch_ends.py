@@ -9,56 +9,107 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.lang.evaluate import nodes
+from raftoral.lang.evaluate.effects import OpenCallback
 from raftoral.replay.bytecode import lookahead
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from raftoral.lang.evaluate.frames import Frame
 
 _EXITS = (nodes.Give, nodes.Return, nodes.Fail, nodes.Require, nodes.ContinueAsNew)
-_NAMED = (
-    nodes.SignalSource,
-    nodes.UpdateSource,
-    nodes.AcceptSource,
-    nodes.Receive,
-    nodes.ReceiveWhere,
+_NOT_BLOCKING = (
+    nodes.Let,
+    nodes.Log,
+    nodes.Checkpoint,
+    nodes.SetCheckpoint,
+    nodes.Now,
+    nodes.Answer,
+    nodes.Break,
+    *_EXITS,
 )
 
 
-def last_inlets(body: nodes.Block, frame: Frame) -> frozenset[lookahead.Inlet]:
-    """Return where a branch waits last, if it ends with an `await`."""
-    waits = [
-        each
-        for each in body
-        if not isinstance(each, nodes.Let | nodes.Give | nodes.Return | nodes.Fail)
-    ]
-    match waits[-1:]:
-        case (
-            [nodes.Await(nodes.SignalSource(name))]
-            | [nodes.Receive(name=name)]
-            | [nodes.ReceiveWhere(name=name)]
-        ):
-            return frozenset({lookahead.Inlet(lookahead.SIGNAL, name, outbox=True)})
-        case [nodes.Await(nodes.UpdateSource(name) | nodes.AcceptSource(name))]:
-            return frozenset({lookahead.Inlet(lookahead.UPDATE, name)})
-        case [nodes.Await(nodes.CallbackSource(callback_slot=slot))] if frame[slot]:
-            return frozenset({lookahead.Inlet(lookahead.CALLBACK, frame[slot].pending.path)})
+def last_waits(body: nodes.Block) -> list[object]:
+    """Return the waits after which a branch can end without another statement that blocks."""
+    leaving = (
+        block
+        for statement in body
+        for block in _blocks_within(statement)
+        if block and isinstance(block[-1], _EXITS)
+    )
+    return [wait for block in (body, *leaving) for wait in _at_end(block)] if may_end(body) else []
+
+
+def inlets(waits: list[object], frame: Frame) -> frozenset[lookahead.Inlet]:
+    """Return where some `last_waits` get their messages. A callback counts only if it is open in ``frame``."""
+    found = set()
+    for wait in waits:
+        match wait:
+            case (
+                nodes.SignalSource(name) | nodes.Receive(name=name) | nodes.ReceiveWhere(name=name)
+            ):
+                found.add(lookahead.Inlet(lookahead.SIGNAL, name, outbox=True))
+            case nodes.UpdateSource(name) | nodes.AcceptSource(name):
+                found.add(lookahead.Inlet(lookahead.UPDATE, name))
+            case nodes.CallbackSource(callback_slot=slot) if isinstance(frame[slot], OpenCallback):
+                found.add(lookahead.Inlet(lookahead.CALLBACK, frame[slot].pending.path))
+    return frozenset(found)
+
+
+def _at_end(block: nodes.Block) -> Iterator[object]:
+    for statement in reversed(block):
+        match statement:
+            case nodes.Await(source):
+                yield source
+            case nodes.Receive() | nodes.ReceiveWhere():
+                yield statement
+            case nodes.Race(arms=arms):
+                on_arms = (arm for arm in arms if isinstance(arm, nodes.OnArm))
+                yield from (arm.source for arm in on_arms if all(map(_may_pass, arm.body)))
+        for inner in _blocks(statement):
+            yield from _at_end(inner)
+        if not _may_pass(statement):
+            return
+
+
+def _may_pass(statement: nodes.Statement) -> bool:
+    """Return whether a statement can be executed without blocking."""
+    if isinstance(statement, nodes.If) and statement.otherwise is None:
+        return True
+    if isinstance(statement, nodes.If | nodes.Match):
+        return any(all(map(_may_pass, block)) for block in _blocks(statement))
+    return isinstance(statement, _NOT_BLOCKING)
+
+
+def _blocks(statement: nodes.Statement) -> list[nodes.Block]:
+    """Return the blocks with whose end a statement can end."""
+    match statement:
+        case nodes.If(arms, otherwise):
+            return [*(arm.body for arm in arms), *([] if otherwise is None else [otherwise])]
+        case nodes.Match(cases=arms) | nodes.Race(arms=arms):
+            return [arm.body for arm in arms]
+        case nodes.For(body=body) | nodes.While(body=body) | nodes.Saga(body) | nodes.Try(body):
+            return [body]
         case _:
-            return frozenset()
+            return []
 
 
-def may_end(body: nodes.Block) -> Callable[[lookahead.Inlet], bool]:
-    """Return whether the message at an inlet can end a branch without another."""
-    passing: set[str] = set()
-    for at, statement in enumerate(body):
+def _blocks_within(statement: nodes.Statement) -> Iterator[nodes.Block]:
+    for block in _blocks(statement):
+        yield block
+        for each in block:
+            yield from _blocks_within(each)
+
+
+def may_end(body: nodes.Block) -> bool:
+    """Return whether a branch can ever end."""
+    for statement in body:
         if _has_exit(statement):
-            break
+            return True
         if _is_endless(statement):
-            return lambda _inlet: False
-        if isinstance(statement, nodes.Await) and isinstance(statement.source, _NAMED):
-            passing = _names(body[:at]) - _names(body[at:])
-    return lambda inlet: inlet.kind == lookahead.CALLBACK or inlet.name not in passing
+            return False
+    return True
 
 
 def _is_endless(statement: nodes.Statement) -> bool:
@@ -83,10 +134,6 @@ def _breaks(node: object) -> bool:
     if isinstance(node, nodes.While | nodes.For) or not isinstance(node, tuple | list):
         return False
     return isinstance(node, nodes.Break) or any(map(_breaks, node))
-
-
-def _names(block: nodes.Block) -> set[str]:
-    return {each.name for each in parts(block) if isinstance(each, _NAMED)}
 
 
 def parts(node: object) -> Iterator[object]:

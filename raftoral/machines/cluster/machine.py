@@ -21,6 +21,7 @@ from raftoral.machines.cluster import (
     membership,
     offers,
     outbox_claims,
+    outbox_relays,
     reopening,
     schedule_votes,
     token_secret,
@@ -148,9 +149,13 @@ class Management:
                     return ok_result(), (TopologyChanged(),)
                 case commands.ForgetOffers(name):
                     offers.forget_for_workers(txn, name)
+                    outbox_relays.forget(txn, name)
                     return ok_result(), (TopologyChanged(),)
                 case commands.MarkOutboxes() as marked:
                     worker_outboxes.mark(txn, marked)
+                    return ok_result(), ()
+                case commands.NoteRelay() as relay:
+                    outbox_relays.add(txn, relay)
                     return ok_result(), ()
                 case commands.Reopen():
                     reopening.reopen(txn, now)

@@ -29,11 +29,6 @@ def standing(reader: Reader, digest: bytes) -> str:
     return HELD if label else OWN
 
 
-def has_any(reader: Reader) -> bool:
-    """Return whether a relay has ever found a row in an outbox."""
-    return next(reader.scan(PREFIX), None) is not None
-
-
 def held_labels(reader: Reader) -> list[str]:
     """Return the databases whose outboxes are held."""
     return [label.decode() for _, label in reader.scan(PREFIX) if label]

@@ -683,6 +683,12 @@ def oldest_arrival(reader: Reader, run_id: RunId, mailbox: str) -> Arrival | Non
     return None if oldest is None else Arrival(oldest.at, oldest.log_index)
 
 
+def oldest_with_prefix(reader: Reader, run_id: RunId, kind: _Kind, prefix: str) -> Arrival | None:
+    """Return the arrival of the oldest unread message whose name starts with ``prefix``; None if there is none."""
+    unread = (seen for _, seen in kind.pending(reader, run_id) if seen.name.startswith(prefix))
+    return min((Arrival(seen.at, seen.log_index) for seen in unread), default=None)
+
+
 def has_had_any(reader: Reader, run_id: RunId) -> bool:
     """Return whether a run has ever been sent a signal, an update or an event."""
     return next(reader.scan(keyspace.run_prefix(run_id) + b"f/"), None) is not None

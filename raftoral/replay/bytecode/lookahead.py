@@ -1,12 +1,13 @@
-"""Determine from its bytecode for which message a suspended branch will wait last, and whether one can end it.
+"""Determine from its bytecode for which message a suspended branch will wait last, and whether it can end at all.
 
 A branch sends a reminder, and then waits for the signal ``withdraw``. While the reminder is being sent, the branch has
 no wait for that signal, but one that is in the mailbox will end it. A history cannot show that, and the code can.
 Another branch takes notes in a ``while True``. No note can end it, so none has to wait for anything.
 
 A *last* effect is one after which the function can end without another that blocks. Only the names in its expression
-are read, and nothing is called. So a name that the code computes is not found. No replay depends on the result: it only
-makes an owner delay a message (`raftoral.owner.barrier`).
+are read, and nothing is called. So of a name that the code computes, such as ``f"withdraw-{claim}"``, only the constant
+prefix is known, and any message with that prefix counts. No replay depends on the result: it only makes an owner delay
+a message (`raftoral.owner.barrier`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import dis
 from bisect import bisect_right
 from functools import lru_cache
 from inspect import CO_GENERATOR
+from itertools import takewhile
 from types import FunctionType, GeneratorType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -23,10 +25,9 @@ from raftoral.introspection import read_global, read_member, stored_attribute
 from raftoral.replay.effects.branches import Parallel, Race
 from raftoral.replay.effects.topics import Topic
 from raftoral.replay.effects.waits import AwaitCallback, Pending, ReceiveSignal, Update
-from raftoral.replay.keys import DECISION
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
     from types import CodeType, FrameType
 
 SIGNAL, UPDATE, CALLBACK = "signal", "update", "callback"
@@ -37,26 +38,44 @@ HELPERS_DEEP: Final = 4
 _ENDS: Final = frozenset({"RETURN_VALUE", "RAISE_VARARGS"})
 _JUMPS: Final = frozenset({"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"})
 _NOT_BLOCKING: Final = frozenset({"Log", "Checkpoint", "set", "Now", "respond"})
-_LISTENING: Final = frozenset({"ReceiveSignal", "Update", "Approval"})
+_OPERATORS: Final = frozenset(
+    {"BUILD_STRING", "FORMAT_SIMPLE", "FORMAT_WITH_SPEC", "BINARY_OP", "BINARY_SLICE"}
+)
+_STORES: Final = ("STORE_FAST", "STORE_DEREF")
+_VARIABLES: Final = ("LOAD_FAST", "LOAD_DEREF")
 
 
 class Inlet(NamedTuple):
     """A way by which a message reaches a wait. A callback's ``name`` is its path.
 
     If the wait is in a `Parallel`, ``beside`` has the possible inlets of each wait there. All of those need a message.
+    If ``is_prefix``, the code computes the name, and ``name`` is what it starts with.
     """
 
     kind: str
     name: str
     outbox: bool = False
     beside: tuple[tuple[Inlet, ...], ...] = ()
+    is_prefix: bool = False
 
 
 class _Load(NamedTuple):
-    """A constant, a variable or an attribute in an expression."""
+    """A constant, a variable or an attribute in an expression; the end of a call; or a `_Computed` constant."""
 
     opname: str
     argument: Any
+
+
+class _Computed(NamedTuple):
+    """Precedes the loads of a value that is not known yet. If that is a text, it starts with ``prefix``."""
+
+    prefix: str = ""
+
+
+class _UnknownName(NamedTuple):
+    """Follows the class of a wait whose name is computed, or else is an argument of its helper."""
+
+    computed: _Computed | None
 
 
 _WAIT: Final = _Load("LOAD_ATTR", "wait")
@@ -74,23 +93,20 @@ class _Helper(NamedTuple):
 class _Rest(NamedTuple):
     """The last effects of a function from some point on, and whether it can end without any that blocks.
 
-    ``ends`` has the names of the instructions by which it can end without another message, and ``ever_ends``
-    those by which it can end at all. ``callees`` has the first load of each effect that can follow, by its index.
+    ``ends`` has the names of the instructions by which it can end at all.
     """
 
     last: tuple[tuple[_Load, ...], ...]
     may_pass: bool
     may_block: bool
     ends: frozenset[str]
-    ever_ends: frozenset[str]
-    callees: dict[int, _Load]
 
 
 class Declared(NamedTuple):
     """The results of `last_inlets` and `may_end` for a generator that interprets another language."""
 
     last: frozenset[Inlet]
-    may_end: Callable[[Inlet], bool]
+    may_end: bool
 
 
 _DECLARED: Final[WeakKeyDictionary[Any, Declared]] = WeakKeyDictionary()
@@ -113,30 +129,14 @@ def _frames(generator: object) -> list[FrameType] | Declared:
     return chain[::-1]
 
 
-def may_end(generator: object, inlet: Inlet) -> bool:
-    """Return whether a generator that gets a message at ``inlet`` can end without another. Steps may come between.
-
-    After a decision, other messages may too: the steps that it permits must not follow an earlier withdrawal.
-    """
+def may_end(generator: object) -> bool:
+    """Return whether a generator can ever return or raise."""
     if isinstance(frames := _frames(generator), Declared):
-        return frames.may_end(inlet)
-    is_decision = inlet.kind == CALLBACK and inlet.name.endswith(DECISION)
+        return frames.may_end
     for frame in frames:
-        ends = _rest_of(frame.f_code, frame.f_lasti).ever_ends if is_decision else _ends_of(frame)
-        if ends != {"RETURN_VALUE"}:
+        if (ends := _rest_of(frame.f_code, frame.f_lasti).ends) != {"RETURN_VALUE"}:
             return bool(ends)  # An error may end the callers too.
     return True
-
-
-def _ends_of(frame: FrameType) -> frozenset[str]:
-    """Return `_Rest.ends` of a frame, where a helper that needs a message counts as a wait."""
-    waits = frozenset(
-        n
-        for n, load in _rest_of(frame.f_code, frame.f_lasti).callees.items()
-        if (helper := _flow_of(_loaded(load, None, frame.f_globals, frame.f_locals)))
-        and not _rest_of(helper.__code__, -1).ends
-    )
-    return _rest_of(frame.f_code, frame.f_lasti, waits).ends
 
 
 def is_last(generator: object) -> bool:
@@ -201,11 +201,11 @@ def _inlets_of(wait: Any, values: list[Any]) -> Iterator[Inlet]:
     if wait is ReceiveSignal:
         # The only reason to name this keyword is to set it to False.
         has_outbox = not any(_names(each, "outbox") for each in values)
-        yield from (Inlet(SIGNAL, name, has_outbox) for name in names)
+        yield from _named(Inlet(SIGNAL, "", has_outbox), names, values)
     elif wait is Update:
-        yield from (Inlet(UPDATE, name) for name in names)
+        yield from _named(Inlet(UPDATE, ""), names, values)
     elif type(wait) is _Helper:
-        arguments = [*names, *(each for each in values if type(each) is Pending)]
+        arguments = [*names, *(each for each in values if type(each) in (Pending, _Computed))]
         for last in wait.last:
             yield from _inlets([*last, *arguments])
     elif type(wait) is ReceiveSignal:
@@ -214,6 +214,16 @@ def _inlets_of(wait: Any, values: list[Any]) -> Iterator[Inlet]:
         yield Inlet(UPDATE, wait.name)
     else:
         yield Inlet(CALLBACK, wait.path if type(wait) is Pending else wait.pending.path)
+
+
+def _named(inlet: Inlet, names: list[str], values: list[Any]) -> Iterator[Inlet]:
+    """Yield an inlet with each name that it may have."""
+    yield from (inlet._replace(name=name) for name in names)
+    arguments = [each for each in values if type(each) is _Computed]
+    for unknown in (each for each in values if type(each) is _UnknownName):
+        sources = [unknown.computed] if unknown.computed else arguments
+        for source in sources or ([] if names else [_Computed()]):
+            yield inlet._replace(name=source.prefix, is_prefix=True)
 
 
 def _names(keywords: object, name: str) -> bool:
@@ -229,11 +239,30 @@ def _values(
         value = _loaded(loads[n - 1], value, names, variables)
         if loads[n : n + 1] != (("LOAD_ATTR", "token"),) or type(value) is not Pending:
             yield value
+        if value is ReceiveSignal or value is Update:
+            yield from _unknown_name(loads[n:], names, variables)
         if opname == "LOAD_ATTR" and argument in _METHODS:
             yield _METHODS[argument]
         if (helper := _flow_of(value)) and depth < HELPERS_DEEP:
             last = _rest_of(helper.__code__, -1).last
             yield _Helper([[*_values(each, helper.__globals__, {}, depth + 1)] for each in last])
+
+
+def _unknown_name(
+    loads: tuple[_Load, ...], names: Mapping[str, Any], variables: Mapping[str, Any]
+) -> Iterator[_UnknownName]:
+    """Yield a mark, unless the first argument of a wait is a known name. ``loads`` start with that argument."""
+    first, *others = loads or (_Load("CALL", None),)
+    attributes = [*takewhile(lambda load: load.opname == "LOAD_ATTR", others)]
+    value = None
+    for load in (first, *attributes):
+        value = _loaded(load, value, names, variables)
+    if type(value) is _Computed:
+        yield _UnknownName(value)
+    elif first.opname in _VARIABLES and first.argument not in variables and not attributes:
+        yield _UnknownName(None)
+    elif not (issubclass(type(value), str) or type(value) is Topic):
+        yield _UnknownName(_Computed())
 
 
 def _flow_of(value: Any) -> FunctionType | None:
@@ -247,7 +276,7 @@ def _flow_of(value: Any) -> FunctionType | None:
 def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping[str, Any]) -> Any:
     """Return the value of a load that follows the value ``last``; None if it is unknown."""
     opname, argument = load
-    if opname == "LOAD_CONST":
+    if opname in ("LOAD_CONST", "CALL"):
         return argument
     if opname == "LOAD_GLOBAL":
         return read_global(names, argument)
@@ -261,38 +290,27 @@ def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping
 
 
 @lru_cache(maxsize=1024)
-def _rest_of(code: CodeType, offset: int, waits: frozenset[int] = frozenset()) -> _Rest:
-    """Analyze a function that is suspended at ``offset``; -1 is its start. Exceptions are not followed.
-
-    ``waits`` are further effects that only a message ends.
-    """
+def _rest_of(code: CodeType, offset: int) -> _Rest:
+    """Analyze a function that is suspended at ``offset``; -1 is its start. Exceptions are not followed."""
     graph = _Graph(code)
     starts = graph.after(offset)
     reachable = graph.walk(starts, stops=set())
+    assigned = graph.assigned(reachable)
     last = [
-        graph.loads[n]
+        tuple(_mark_assigned(graph.loads[n], assigned))
         for n in sorted(reachable & graph.blocking)
         if graph.may_end(graph.following(n))
     ]
-    listening = {n for n, loads in graph.loads.items() if n in waits or _is_listening(loads)}
-    return _Rest(
-        tuple(last),
-        graph.may_end(starts),
-        bool(reachable & graph.blocking),
-        graph.ends(starts, listening),
-        graph.ends(starts, set()),
-        {n: loads[0] for n, loads in graph.loads.items() if loads and n in reachable},
-    )
+    may_block = bool(reachable & graph.blocking)
+    return _Rest(tuple(last), graph.may_end(starts), may_block, graph.ends(starts, set()))
 
 
-def _is_listening(loads: tuple[_Load, ...]) -> bool:
-    """Return whether an effect is a wait that only a message ends."""
-    if any(
-        name == "timeout" if op == "LOAD_ATTR" else _names(name, "timeout") for op, name in loads
-    ):
-        return False
-    first = loads[1:2] if loads[:1] == (("LOAD_GLOBAL", "raftoral"),) else loads[:1]
-    return any(op != "LOAD_CONST" and name in _LISTENING for op, name in first)
+def _mark_assigned(loads: tuple[_Load, ...], assigned: set[str]) -> Iterator[_Load]:
+    """Mark the variables as computed that may get another value before the effect."""
+    for load in loads:
+        if load.opname in _VARIABLES and load.argument in assigned:
+            yield _Load("LOAD_CONST", _Computed())
+        yield load
 
 
 class _Graph:
@@ -308,24 +326,39 @@ class _Graph:
             if each.opname == "SEND"
             or (each.opname == "YIELD_VALUE" and instructions[n - 1].opname != "SEND")
         ]
-        self.loads = {n: tuple(self._loads_of(n)) for n in self._yields}
+        self.loads = {n: self._loads_of(n) for n in self._yields}
         self.blocking = {
             n
             for n, loads in self.loads.items()
             if _NOT_BLOCKING.isdisjoint(name for op, name in loads if op != "LOAD_CONST")
         }
 
-    def _loads_of(self, n: int) -> Iterator[_Load]:
-        """Yield the loads in the expression of a yield. They directly precede it."""
+    def _loads_of(self, n: int) -> tuple[_Load, ...]:
+        """Return the loads in the expression of a yield. They directly precede it."""
         first, start = n, _start_of(self._all[n])
         while first and (_start_of(self._all[first - 1]) or start) >= start:
             first -= 1
+        found: list[tuple[tuple[int, ...], _Load]] = []
         for each in self._all[first:n]:
+            at = _start_of(each)
             if each.opname in ("LOAD_CONST", "LOAD_GLOBAL", "LOAD_ATTR", "LOAD_DEREF"):
-                yield _Load(each.opname, each.argval)
+                found.append((at, _Load(each.opname, each.argval)))
             elif each.opname.startswith("LOAD_FAST"):
-                names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
-                yield from (_Load("LOAD_FAST", name) for name in names)
+                found += ((at, _Load("LOAD_FAST", name)) for name in _variables_of(each))
+            elif each.opname in ("CALL", "CALL_KW", "CALL_FUNCTION_EX"):
+                found.append((at, _Load("CALL", None)))
+            elif each.opname in _OPERATORS:
+                operand = next((k for k, (place, _) in enumerate(found) if place >= at), len(found))
+                prefix = _prefix_of(each, found[operand][1]) if found[operand:] else ""
+                operands = [it for it in found[operand:] if type(it[1].argument) is not _Computed]
+                found[operand:] = [(at, _Load("LOAD_CONST", _Computed(prefix))), *operands]
+        return tuple(load for _, load in found)
+
+    def assigned(self, reachable: set[int]) -> set[str]:
+        """Return the variables that some of the instructions assign."""
+        instructions = (self._all[n] for n in reachable)
+        stores = (each for each in instructions if each.opname.startswith(_STORES))
+        return {name for each in stores for name in _variables_of(each)}
 
     def after(self, offset: int) -> list[int]:
         """Return where a frame continues that is suspended at ``offset``."""
@@ -358,6 +391,19 @@ class _Graph:
     def ends(self, starts: list[int], stops: set[int]) -> frozenset[str]:
         """Return the names of the instructions that can end the function before one of the ``stops``."""
         return _ENDS.intersection(self._all[n].opname for n in self.walk(starts, stops))
+
+
+def _variables_of(instruction: dis.Instruction) -> tuple[str, ...]:
+    return instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+
+
+def _prefix_of(operator: dis.Instruction, first: _Load) -> str:
+    """Return what the text starts with that an operator builds, given the first load of its operands."""
+    is_joined = operator.opname == "BUILD_STRING" or operator.argrepr == "+"
+    if not (is_joined and first.opname == "LOAD_CONST"):
+        return ""
+    text = first.argument.prefix if type(first.argument) is _Computed else first.argument
+    return text if type(text) is str else ""
 
 
 def _start_of(instruction: dis.Instruction) -> tuple[int, ...]:

@@ -14,7 +14,13 @@ from raftoral.errors import CorruptionError, InvalidInput, Unavailable
 from raftoral.ids import MANAGEMENT, GroupId, RunId
 from raftoral.interface.peer_records import read_response
 from raftoral.machines.children import lineage
-from raftoral.machines.cluster import management, outbox_claims, reopening, worker_outboxes
+from raftoral.machines.cluster import (
+    management,
+    outbox_claims,
+    outbox_relays,
+    reopening,
+    worker_outboxes,
+)
 from raftoral.machines.commands import ClaimOutbox, MarkOutboxes
 from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
@@ -23,6 +29,7 @@ from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.runtime.base.routing import rerouted
 from raftoral.runtime.transactions import database_notes
 from raftoral.runtime.transactions.lost_rows import Restores, receiver_of, resent_id
+from raftoral.runtime.transactions.remote_outboxes import RemoteOutboxes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -65,6 +72,7 @@ class Receipts:
         self._receipt_method = routing.serve_plain("run.receipt", self._serve_receipt)
         self._restores_method = routing.serve_plain("group.restores", self._serve_restores)
         self._lost_periods = lost_periods
+        self.remote_outboxes = RemoteOutboxes(routing)
 
     async def count_tasks(self) -> int:
         """Return the number of Django's tasks that wait in the outboxes of this node."""
@@ -129,6 +137,10 @@ class Receipts:
             return
         await routing.propose(MANAGEMENT, MarkOutboxes([digest], cluster).encode())
 
+    async def report_watermark(self, name: str, watermark: int) -> None:
+        """See `RemoteOutboxes.report`."""
+        await self.remote_outboxes.report(name, watermark, by_worker=False)
+
     async def is_closed(self) -> bool:
         """Return whether the cluster is closed after a restore."""
         return reopening.read(self._routing.topology).is_closed
@@ -178,6 +190,9 @@ class Receipts:
                     result = await self.restored_at()
                 case ["pass", str(label), str(cluster)]:
                     await self.record_pass(label, cluster, by_worker=True)
+                    result = None
+                case ["watermark", str(name), int(watermark)] if outbox_relays.is_name(name):
+                    await self.remote_outboxes.report(name, watermark, by_worker=True)
                     result = None
                 case ["is_closed"]:
                     result = await self.is_closed()

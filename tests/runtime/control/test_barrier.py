@@ -290,17 +290,14 @@ async def test_a_listener_waits_for_no_busy_branch():
         assert SEEN == ["fragile", "approved"]
 
 
-@pytest.mark.parametrize(
-    ("listener", "early", "is_read"),
-    [*((each, [], True) for each in LISTENERS), ("then_helper", ["confirm"], False)],
-)
+@pytest.mark.parametrize("listener", LISTENERS)
 @virtual
-async def test_a_note_that_cannot_end_its_branch_is_read(listener, early, is_read):
-    """It can if the message that must follow is there already."""
+async def test_a_note_waits_unless_its_branch_never_ends(listener):
+    """The step between two waits might be a payment, which must not follow the earlier message."""
     async with virtual_node(registry()) as node:
-        await started(node, listening, listener, signals=[*early, "paid", "note"])
+        await started(node, listening, listener, signals=["paid", "note"])
         await asyncio.sleep(5)
-        assert ("note" in SEEN) is is_read
+        assert ("note" in SEEN) is (listener == "asserting")
 
 
 @virtual
@@ -333,15 +330,15 @@ async def test_a_listener_that_may_return_says_why_it_waits():
     ("body", "is_read"),
     [
         (f"while true max 99 {{ {NOTE} }}", True),
-        (f"{NOTE} await confirm", True),
+        (f"{NOTE} await confirm", False),
         (f"while true max 99 {{ {NOTE} break }}", False),
         (f"while true max 99 {{ {NOTE} for x in [1, 2] {{ if x == 1 {{ break }} }} }}", True),
-        (f"while true max 99 {{ {NOTE} break }} await confirm", True),
+        (f"while true max 99 {{ {NOTE} break }} await confirm", False),
         (NOTE, False),
     ],
 )
 @virtual
-async def test_a_message_of_rwf_waits_only_if_it_can_end_its_branch(body, is_read):
+async def test_a_message_of_rwf_waits_only_if_its_branch_can_end(body, is_read):
     """The compiler states that."""
     async with virtual_node(registry()) as node:
         await node.deploy(RWF.replace("BODY", body))

@@ -96,6 +96,24 @@ def busy(ends_there: bool, asks: bool = False):
     return (yield from Race("race", rival=rival, branch=branch)).name
 
 
+def _remind_and_listen_for(claim):
+    yield from Compute("remind", work, 20).best_effort()
+    yield from ReceiveSignal(f"withdraw-{claim}")
+
+
+def _pay_until_receipt():
+    yield from ReceiveSignal("approved")
+    yield from Compute("pay", work, 0, "paid").best_effort()
+    yield from ReceiveSignal("receipt")
+
+
+@durable
+def paying(claim: int):
+    """Race a payment between two waits against a busy branch that computes its signal's name."""
+    won = yield from Race("race", paid=_pay_until_receipt(), gone=_remind_and_listen_for(claim))
+    return won.name
+
+
 @durable
 def render():
     """Wait for a holder that sends heartbeats."""
@@ -144,7 +162,7 @@ def registry():
     """Return all of these workflows."""
     TOKENS.clear()
     BROKEN.clear()
-    workflows = [claim, checked, busy, render, numbered, watch, PRICES]
+    workflows = [claim, checked, busy, paying, render, numbered, watch, PRICES]
     return Registry(workflows=workflows, activities=[work], queues=[Queue("q", per_key=1)])
 
 
@@ -240,11 +258,33 @@ async def test_a_message_waits_only_for_a_branch_that_an_earlier_one_ends(ends_t
         assert (await node.reaches("r", "completed", 30 if ends_there else 8)).result == winner
 
 
+@pytest.mark.parametrize(("first", "is_paid"), [("withdraw-7", False), ("receipt", True)])
 @virtual
-async def test_a_message_waits_for_a_busy_branch_of_rwf():
-    """The compiler states the branch's last wait."""
+async def test_no_step_follows_an_earlier_message_with_a_computed_name(first, is_paid):
+    """Another earlier signal delays nothing."""
     async with virtual_node(registry()) as node:
-        await node.deploy(RWF)
+        await started(node, paying, 7)
+        await node.signal("r", first)
+        await node.signal("r", "approved")
+        view = await node.reaches("r", "completed", 8 if is_paid else 30)
+        assert (view.result, TOKENS["last"]) == (("paid", "paid") if is_paid else ("gone", None))
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        "await withdraw",
+        'await withdraw\n log "gone"',
+        "if 1 < 2 { await withdraw } else { sleep 1s }",
+        "race {\n on withdraw { }\n after 1h { }\n }",
+        "while true max 9 {\n await withdraw\n if 1 < 2 { break }\n }",
+    ],
+)
+@virtual
+async def test_a_message_waits_for_a_busy_branch_of_rwf(wait):
+    """The compiler states the branch's last waits."""
+    async with virtual_node(registry()) as node:
+        await node.deploy(RWF.replace("await withdraw", wait))
         await started(node, "busy_rwf")
         await node.signal("r", "withdraw")
         await node.signal("r", "stop")

@@ -1,0 +1,47 @@
+"""The outboxes that some process delivers, stored in group 0; see `raftoral.runtime.transactions.remote_outboxes`.
+
+Storage key: ``relays`` a list of pairs: an outbox's name, and whether a worker has delivered it. It is one key, since
+an owner reads it for each timer that fires.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack_record, unpack_record
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import NoteRelay
+
+KEY: Final = b"relays"
+NAME_PREFIX: Final = "outbox:"
+NAME_LENGTH_MAX: Final = 200
+
+
+def is_name(name: str) -> bool:
+    """Return whether a name is that of an outbox."""
+    return name.startswith(NAME_PREFIX) and len(name) <= NAME_LENGTH_MAX
+
+
+def read(reader: Reader) -> dict[str, bool]:
+    """Return whether a worker has delivered each outbox, by name."""
+    data = reader.get(KEY)
+    return {} if data is None else dict(unpack_record(data))
+
+
+def add(txn: Transaction, command: NoteRelay) -> None:
+    """Record an outbox."""
+    known = read(txn)
+    _put(txn, known | {command.name: command.by_worker or known.get(command.name, False)})
+
+
+def forget(txn: Transaction, name: str) -> None:
+    """Delete the record of an outbox, if there is one."""
+    if name in (known := read(txn)):
+        del known[name]
+        _put(txn, known)
+
+
+def _put(txn: Transaction, known: dict[str, bool]) -> None:
+    txn.put(KEY, pack_record([[*each] for each in sorted(known.items())]))

@@ -1,0 +1,128 @@
+"""Lets the owner of a run wait for an outbox that only other processes deliver.
+
+The nodes run `.rwf` files, and only the workers can reach the application's database. A customer's `withdraw` is
+committed to the outbox at 11:59, while the workers are being deployed. At 12:00 the timer of that wait is due. The
+run's owner cannot query the outbox, and without this code the timer would win.
+
+So after each pass, a relay reports a *watermark* to its node: the date until which it has delivered every signal. The
+first report also records the outbox in group 0, so that nodes still wait for it when no relay is running. An owner that
+lacks a recorded outbox polls all nodes for its watermark, and so answers the questions of
+`raftoral.runtime.transactions.outbox_questions`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import RaftoralError
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.cluster import outbox_relays
+from raftoral.machines.commands import ForgetOffers, NoteRelay
+from raftoral.replay.history import DUE_MAX
+from raftoral.runtime.transactions.outbox_questions import CHECK_EVERY_S, Questions
+from raftoral.system.loggers import OwnLogger
+
+if TYPE_CHECKING:
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.transactions.outbox_questions import Question
+
+log = OwnLogger("raftoral.node")
+
+POLL_S: Final = 0.1
+
+
+class RemoteOutboxes(Questions):
+    """The questions of one node to all the outboxes that it lacks. Call all methods on the node's loop."""
+
+    def __init__(self, routing: Routing) -> None:
+        super().__init__()
+        self._routing = routing
+        self.own_count = 0
+        """How many outboxes this node's registry has."""
+        self._own: set[str] = set()
+        self._watermarks: dict[str, int] = {}
+        """What this node's relays and its workers have reported, by the outbox's name."""
+        self._watermarks_method = routing.serve_plain("outbox.watermarks", self._serve_watermarks)
+        self._task: asyncio.Task[None] | None = None
+
+    async def report(self, name: str, watermark: int, *, by_worker: bool) -> None:
+        """Record that an outbox has no pending signal that was written by the date ``watermark``."""
+        self._watermarks[name] = watermark
+        if not by_worker:
+            self._own.add(name)
+        recorded = outbox_relays.read(self._routing.topology).get(name)
+        is_new = recorded is None or (by_worker and not recorded)
+        if is_new and self._routing.supports("ordered_inlets"):
+            await self._routing.propose(MANAGEMENT, NoteRelay(name, by_worker).encode())
+
+    async def _serve_watermarks(self) -> list[Any]:
+        """Return whether all of this node's own relays have reported, and the watermarks."""
+        return [len(self._own) >= self.own_count, [[*each] for each in self._watermarks.items()]]
+
+    def lacking(self) -> list[str]:
+        """Return the recorded outboxes that this node does not deliver."""
+        return [
+            each for each in outbox_relays.read(self._routing.topology) if each not in self._own
+        ]
+
+    def is_awaited(self) -> bool:
+        """See `Questions.is_awaited`."""
+        return bool(self.lacking()) and super().is_awaited()
+
+    def add(self, question: Question) -> None:
+        """Poll until a question is answered."""
+        self.open.add(question)
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._answer())
+
+    def close(self) -> None:
+        """Stop polling."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _answer(self) -> None:
+        watching, last, is_logged = asyncio.create_task(self.watch()), 0, False
+        try:
+            while self.open:
+                # A question that is added during the poll is as well answered by it, since watermarks are dates.
+                watermarks = await self._poll()
+                until = min(watermarks.values(), default=DUE_MAX)
+                if until > last:
+                    last, is_logged = until, False
+                    self.note_progress()
+                self._close([each for each in self.open if each.until <= until], until)
+                if self.is_overdue and not is_logged:
+                    is_logged = True
+                    _log_outage(min(watermarks, key=watermarks.__getitem__))
+                if self.open:
+                    await asyncio.sleep(CHECK_EVERY_S if self.is_overdue else POLL_S)
+        finally:
+            watching.cancel()
+
+    async def _poll(self) -> dict[str, int]:
+        """Return the latest watermark of each outbox that this node lacks; 0 if no node has one."""
+        responses = await self._watermarks_method.on_all()
+        is_whole = len(responses) == len(self._routing.nodes())
+        latest: dict[str, int] = {}
+        for has_all, watermarks, *_ in responses.values():
+            is_whole &= has_all
+            for name, watermark in watermarks:
+                latest[name] = max(watermark, latest.get(name, 0))
+        for name, by_worker in outbox_relays.read(self._routing.topology).items():
+            # Only nodes have had this outbox, and a release has removed it from all of them.
+            if is_whole and not by_worker and name not in latest:
+                with suppress(RaftoralError):  # The next poll repeats it.
+                    await self._routing.propose(MANAGEMENT, ForgetOffers(name).encode())
+        return {name: latest.get(name, 0) for name in self.lacking()}
+
+
+def _log_outage(name: str) -> None:
+    log.warning(
+        "timers and messages wait for %r, which this node lacks and no other process is delivering. Start a worker "
+        "or a node that has it. If it is no longer in use, run `raftoral workers forget %s`",
+        name,
+        shlex.quote(name),
+    )
