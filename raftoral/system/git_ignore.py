@@ -22,11 +22,16 @@ def ignore(folder: Path, *patterns: str) -> None:
             out.writelines(line + b"\n" for line in new)
 
 
+def is_in_repository(folder: Path) -> bool:
+    """Return whether a folder is inside a working tree."""
+    resolved = folder.resolve()
+    return any((each / ".git").exists() for each in (resolved, *resolved.parents))
+
+
 def ignore_in_repository(folder: Path, *patterns: str) -> bool:
     """Like `ignore`, but only inside a working tree; return whether it is. An error is left to the file's own write."""
     with suppress(OSError, ValueError):
-        resolved = folder.resolve()
-        if any((each / ".git").exists() for each in (resolved, *resolved.parents)):
+        if is_in_repository(folder):
             ignore(folder, *patterns)
             return True
     return False

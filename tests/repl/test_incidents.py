@@ -112,6 +112,21 @@ def passes(file):
     return True
 
 
+def test_real_values_reach_a_working_tree_only_when_asked(incident, file):
+    """The advice for private values leads to a test without them."""
+    _, session = incident(http_error(503))
+    (file.parent / ".git").mkdir()
+    before = file.read_text() if file.exists() else None
+    typed(session, 'resolve payment returns "p-secret"')
+    with pytest.raises(UsageError, match="repeat the command with --real-values"):
+        typed(session, f'record-test "kept" {file}')
+    assert (file.read_text() if file.exists() else None) == before
+    typed(session, "export safe.rhx --redact payment", f"open safe.rhx on {file}")
+    typed(session, f'record-test "kept" {file} --real-values')
+    assert "kept" in file.read_text()
+    assert "p-secret" not in file.read_text()
+
+
 def test_each_verdict_is_tried_and_one_is_kept(incident, file):
     """The test fails without the handler, and the node's run is left alone."""
     node, session = incident(http_error(503))
