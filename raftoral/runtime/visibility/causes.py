@@ -15,6 +15,7 @@ from raftoral.interface.explanations import (
     main_step,
 )
 from raftoral.interface.views import CauseView
+from raftoral.machines import keyspace
 from raftoral.machines.records import held_steps, runs
 from raftoral.machines.records.counters import DELAYED, OVERDUE, UNREAD, Cause
 from raftoral.machines.records.held_steps import HELD, IN_DOUBT
@@ -99,6 +100,27 @@ def held_cause(
         hold.since,
         run_id,
     )
+
+
+class HeldCauses:
+    """Remembers `held_cause`, which scans a run's holds. An open alert asks for each held run every few seconds."""
+
+    RUNS_MAX: Final = 50_000
+
+    def __init__(self) -> None:
+        self._known: dict[str, tuple[int, tuple[Cause, tuple[int, str]]]] = {}
+
+    def of(
+        self, state: Reader, cause: Cause, since: int, run_id: str
+    ) -> tuple[Cause, tuple[int, str]]:
+        """Return `held_cause`. A run's holds change only together with its record."""
+        version = hash((state.get(keyspace.record_key(RunId(run_id))), cause, since))
+        known = self._known.get(run_id)
+        if known is None or known[0] != version:
+            if len(self._known) >= self.RUNS_MAX:
+                self._known.clear()
+            known = self._known[run_id] = version, held_cause(state, cause, since, run_id)
+        return known[1]
 
 
 def skipping_rows(state: Reader) -> Iterator[CauseRow]:

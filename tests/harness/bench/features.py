@@ -8,6 +8,7 @@ A ratio above 1 means that a feature's cost grows faster than its work.
 import asyncio
 import contextlib
 import io
+import logging
 import sys
 import tempfile
 import time
@@ -73,9 +74,10 @@ async def _start(node, workflow, count, inputs=lambda n: [n]):
 
 
 async def _completed(node, count):
-    while not any(
-        each.status == "completed" and each.runs >= count for each in await node.count("status")
-    ):  # noqa: ASYNC110
+    while True:
+        counts = await node.count("status")
+        if any(each.status == "completed" and each.runs >= count for each in counts):
+            return
         await asyncio.sleep(0.1)
 
 
@@ -132,9 +134,11 @@ async def approvals(count):
 
 async def alerts(count):
     """Held runs with one cause."""
+    logging.getLogger("raftoral").setLevel(logging.ERROR)
     async with _node(pay, r.Alerts(page)) as node:
         await _start(node, pay.task, count)
         await _settled()
+        await node.attention()
         yield "`attention` among held runs", await _ms(node.attention())
         yield "a second of an idle node with an open alert", await _ms(asyncio.sleep(6), 6)
 
