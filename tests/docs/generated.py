@@ -1,7 +1,7 @@
 """The pages that are written from the code, and are kept in docs/ so that the wheel has them; see `make rewrite`."""
 
 from raftoral import codec, ids
-from raftoral.interface.operations import arguments
+from raftoral.interface.operations import arguments, start_batches
 from raftoral.lang import parse
 from raftoral.lint.codes import explanations
 from raftoral.machines.cluster import management
@@ -68,6 +68,7 @@ def limits_page():
     yield _table(header, [
         ("live runs in one execution group", starting.LIVE_RUNS_MAX, "[clusters](cluster.md)"),
         (f"execution groups, of which a new cluster has {GROUPS}", management.GROUPS_MAX, "[clusters](cluster.md)"),
+        ("starts in one request to `/v1/starts`", start_batches.STARTS_MAX, "[many starts](runs.md#start-many-runs)"),
         ("schedules in one group", schedules.SCHEDULES_MAX, "[schedules](schedules.md)"),
         ("missed runs that a schedule catches up", schedules.MISSED_MAX, "[schedules](schedules.md)"),
         ("the `rate` of a queue", queues.RATE_MAX, "[queues](queues.md)"),

@@ -61,6 +61,7 @@ CALLERS_FIELDS = {
     "decision": "decision", "token": "token", "value": "callback_value", "message": "callback_message",
     "details": "callback_details", "attributes": "search", "where": "filter", "labels": "label", "by": "by",
     "note": "note", "key": "queue_key", "request": "request_id", "id": "run_id", "new_id": "run_id", "run_id": "run_id",
+    "starts": "input",
 }  # fmt: skip
 """The marker that stands for each argument of an operation which can hold the application's data."""
 

@@ -8,10 +8,9 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Annotated, Any, Final, TypeVar
 
 from raftoral.errors import InvalidInput, Unavailable
-from raftoral.interface.operations import responses
+from raftoral.interface.operations import responses, runs
 from raftoral.interface.operations.arguments import Kind, expected
 from raftoral.interface.operations.base import Operation, Request
-from raftoral.interface.operations.runs import Start
 
 T = TypeVar("T")
 
@@ -56,7 +55,7 @@ class StartMany(
     is_grant = False
 
 
-def item_of(op: Start) -> dict[str, Any]:
+def item_of(op: runs.Start) -> dict[str, Any]:
     """Return a start as an item of `StartMany`."""
     request = op.to_request()
     return request.body | {name: str(value) for name, value in request.header.items()}
