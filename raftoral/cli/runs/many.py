@@ -138,7 +138,10 @@ def _starts(
 
 
 def _parse(line: str) -> dict[str, Any]:
-    options = from_json(line.rstrip("\n"), unique_keys=True)
+    try:
+        options = from_json(line.rstrip("\n"), unique_keys=True)
+    except InvalidInput as error:  # The parser counts this line as the first.
+        raise InvalidInput(str(error).replace(": line 1 column", ": column")) from None
     if not isinstance(options, dict):
         raise InvalidInput("not a JSON object")
     if unknown := [key for key in options if key not in _KEYS]:
