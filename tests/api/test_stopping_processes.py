@@ -66,7 +66,8 @@ def test_a_stop_leaves_no_thread_blocked(tmp_path):
             pool.submit(worker.failed),
             pool.submit(worker._wait, asyncio.Event().wait()),
         ]
-        until(lambda: len(worker._calls) == len(calls))
+        in_threads = worker.node._holder._wire._pool.busy
+        until(lambda: (len(worker._calls), len(in_threads)) == (3, 1))
         worker.stop()
         for call in calls:
             assert isinstance(call.exception(TIMEOUT_S), errors.NodeStopped)
