@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import StorageFailed
 from raftoral.storage import rebuilding, records
+from raftoral.storage.base import NodeStore
 from raftoral.storage.disk_space import MIB, disk_space_of, format_size
 from raftoral.storage.engine import ROCKSDB, SQLITE, stored_engine
 from raftoral.storage.opening import open_disk
@@ -94,6 +95,8 @@ def _build_draft(folder: Path, old: Disk, engine: str, progress: _Progress) -> N
         )
     draft = str(rebuilding.new_draft(folder))
     with closing(open_disk(draft, engine=engine)) as new:
+        if identity := NodeStore(old).identity():
+            new.use_format(identity.format)
         for pairs in progress.batches(old, "copied"):
             batch = new.batch()
             for key, value in pairs:

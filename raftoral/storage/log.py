@@ -140,7 +140,9 @@ class StoredLog:
 
     def compact(self, index: Index) -> None:
         """Drop the entries up to and including ``index``, which must be in the log. Its term is kept."""
-        self.base_term = self.term(index)
+        # Terms never decrease, so without an election since the base, no large entry is read only for its term.
+        if self.term(self.last) != self.base_term:
+            self.base_term = self.term(index)
         self.base = index
         if index >= self._recent_first:
             self._evict(index + 1 - self._recent_first)
@@ -171,7 +173,8 @@ class StoredLog:
             self._stored_first = Index(self.base + 1)
         for entry in self._recent[self._unwritten - self._recent_first :]:
             key = prefix + entry[1].to_bytes(8, "big")
-            put(key, records.seal_entry(key, entry))
+            is_large = len(entry[3]) >= self._disk.large_bytes
+            put(key, (records.seal_large_entry if is_large else records.seal_entry)(key, entry))
         if self.last < self._stored:
             batch.delete_range(
                 prefix + (self.last + 1).to_bytes(8, "big"),

@@ -7,6 +7,7 @@ caller chooses how many unsynced batches survive and which write fails.
 
 from __future__ import annotations
 
+import sys
 from time import perf_counter
 from typing import TYPE_CHECKING, Final
 
@@ -69,6 +70,7 @@ class MemoryDisk(MemoryView):
 
     path: str | None = None
     engine = "memory"
+    large_bytes = sys.maxsize
 
     def __init__(self) -> None:
         super().__init__(MemoryKeyValue())
@@ -94,6 +96,9 @@ class MemoryDisk(MemoryView):
     def fail(self, reason: str, *, after: int = 0) -> None:
         """Make every write and sync fail with ``reason``, once ``after`` more have succeeded."""
         self._failing, self._writes_left = reason, after
+
+    def use_format(self, number: int) -> None:
+        """Do nothing: all formats are stored alike."""
 
     def batch(self) -> MemoryBatch:
         """Return an empty batch."""

@@ -28,6 +28,7 @@ from raftoral.cli import main
 from raftoral.console import actions
 from raftoral.errors import DiskFull
 from raftoral.storage.disk_space import MIB, DiskSpace, Level
+from tests.storage.searching import contents
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -99,11 +100,7 @@ def files(folder):
 
 def stores(folder, value):
     """Return whether any file has these bytes. Compression leaves random ones as they are."""
-    for _, path in files(folder):
-        with suppress(FileNotFoundError):
-            if value in path.read_bytes():
-                return True
-    return False
+    return value in contents(folder)
 
 
 @pytest.mark.release

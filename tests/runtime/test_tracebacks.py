@@ -19,6 +19,7 @@ from raftoral import (
     durable,
 )
 from raftoral.security.keys import create_ring
+from tests.storage.searching import contents
 
 CAUSE = "<b>vault-4111</b>"
 
@@ -126,6 +127,6 @@ def test_fields_and_traceback_reach_those_who_may_see_values(tmp_path):
                         page = http.get(path.format(run)).raise_for_status().text
                         assert ("vault-4111" in page) == (token == admin), path
                         assert "/v1" in path or CAUSE not in page
-    stored = b"".join(each.read_bytes() for each in tmp_path.rglob("*") if each.is_file())
+    stored = contents(tmp_path)
     assert b"Stolen" in stored
     assert b"open_vault" not in stored

@@ -44,6 +44,7 @@ from tests.harness.runs import player
 from tests.harness.runs.generator import generate
 from tests.security.markers_app import BROKEN, CALLS, TOKENS, hand_out, service, waiting
 from tests.security.traces import until
+from tests.storage.searching import contents
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -203,8 +204,7 @@ def test_answers_from_before_the_keys_count_after_a_retry(play: Any, tmp_path: P
                 await other
 
     play(before, after)
-    files = (each for each in (tmp_path / "data").rglob("*") if each.is_file())
-    assert not any(b"confidential" in each.read_bytes() for each in files)
+    assert b"confidential" not in contents(tmp_path / "data")
 
 
 def test_requests_are_recognized_after_the_run_is_encrypted(play: Any, tmp_path: Path) -> None:

@@ -7,6 +7,8 @@ import socket
 import time
 from typing import TYPE_CHECKING, Any
 
+from tests.storage.searching import contents
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
@@ -28,7 +30,7 @@ async def until(node: Node, run: str, holds: Callable[[RunView], object]) -> Run
 
 def stored(folder: Path) -> bytes:
     """Return all files, and all that RocksDB holds, which compresses its files."""
-    found = [each.read_bytes() for each in folder.rglob("*") if each.is_file()]
+    found = [contents(folder)]
     for current in folder.rglob("CURRENT"):
         from rocksdict import AccessType, Options, Rdict
 

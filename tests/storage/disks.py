@@ -7,10 +7,34 @@ from shutil import copytree, rmtree
 
 import pytest
 
+from raftoral.formats import NEWEST
+from raftoral.storage.large import recipes
+from raftoral.storage.large.files import FOLDER
+from raftoral.storage.opening import open_disk
+from raftoral.storage.records import ALL_KEYS
 from raftoral.storage.sqlite import blocks, disk, tables
 
 ENGINES = ["sqlite", pytest.param("rocksdb", marks=pytest.mark.rocksdb)]
 ALL = (b"", blocks.END)
+
+
+def open_newest(folder):
+    """Open a disk that writes files of large values, and compressed rows."""
+    opened = open_disk(str(folder))
+    opened.use_format(NEWEST)
+    return opened
+
+
+def value_files(folder):
+    """Return the files of a folder's large values."""
+    return sorted(Path(folder, FOLDER).glob("*"))
+
+
+def named_files(opened):
+    """Return the numbers of the files that a disk's recipes name, without trusting its own count."""
+    stored = (value for _, value in opened.inner.scan(*ALL_KEYS) if value.startswith(opened._mark))
+    parts = (part for value in stored for part in recipes.decode(value.removeprefix(opened._mark)))
+    return {each.number for each in parts if isinstance(each, recipes.File)}
 
 
 def write(to, pairs, *, sync=False):
@@ -28,7 +52,7 @@ def shrink_limits(patch):
     patch(blocks, "STEP_BLOCKS", 8)
     patch(blocks, "STEP_BYTES", 3000)
     patch(tables, "STEP_BOUNDS", 5)
-    patch(disk, "ISOLATED_BYTES", 300)
+    patch(blocks, "ISOLATED_BYTES", 300)
     patch(disk, "CHANGED_BLOCKS", 20)
     patch(disk, "JOURNAL_BYTES", 8000)
     patch(disk, "SPARE_PAGES", 20)

@@ -36,13 +36,13 @@ class Switch:
             folder / "flushed",
         )
         disk, self.ends = open_disk(str(data)), []
-        disk._preallocator.record_write = lambda _size: None
+        disk.inner._preallocator.record_write = lambda _size: None
         (old,) = data.glob("db/*.log")
         for number in range(4):
             write(disk, number, sync=number == 0)
             self.ends.append(old.stat().st_size)
         killed(data, self.unflushed)
-        disk._db.flush()
+        disk.inner._db.flush()
         write(disk, 4, sync=sync_last)
         new = max(data.glob("db/*.log"))
         self.old = old.relative_to(data)

@@ -1,4 +1,4 @@
-"""Large values that RocksDB keeps in files of their own."""
+"""The blob files in which earlier releases had RocksDB keep large values."""
 
 # ruff: noqa: D103
 
@@ -13,8 +13,6 @@ from random import Random
 import pytest
 
 from raftoral.errors import CorruptionError, StorageFailed
-from raftoral.storage import blob_files
-from raftoral.storage.disk_space import GIB
 from raftoral.storage.opening import open_disk
 from tests.runtime.cluster.releases import EARLIER, release_environment
 from tests.storage.disks import ALL, killed, write
@@ -28,8 +26,16 @@ def documents(numbers):
 
 
 def store(disk, numbers):
+    """Store documents with the options of release 2.0."""
+    blobs = {
+        "min_blob_size": str(128 * 1024),
+        "blob_file_size": "1",
+        "blob_compression_type": "kLZ4Compression",
+    }
+    disk.inner._db.set_options({"enable_blob_files": "true", **blobs})
     write(disk, documents(numbers), sync=True)
-    disk._db.flush()
+    disk.inner._db.flush()
+    disk.inner._db.set_options({"enable_blob_files": "false"})
 
 
 def found_in_files(folder, numbers):
@@ -42,11 +48,9 @@ def found_in_files(folder, numbers):
     return [n for n in numbers if any(Random(n).randbytes(64) in each for each in contents)]
 
 
-@pytest.mark.parametrize("files_max", [10_000, 4])
 @pytest.mark.parametrize("keys", [None, (b"001", b"009")])
-def test_a_compaction_erases_deleted_and_replaced_values(in_memory, monkeypatch, files_max, keys):
-    """It does so while the store stays open, and also when it adds no more blob files."""
-    monkeypatch.setattr(blob_files, "FILES_MAX", files_max)
+def test_a_compaction_erases_deleted_and_replaced_values(in_memory, keys):
+    """It does so while the store stays open."""
     with closing(open_disk(str(in_memory))) as disk:
         store(disk, range(10))
         assert len([*in_memory.glob("db/*.blob")]) == 10
@@ -68,26 +72,12 @@ def test_a_compaction_erases_deleted_and_replaced_values(in_memory, monkeypatch,
         assert dict(disk.scan(*ALL)) == {**documents(kept), b"008": b"small"}
 
 
-def test_the_number_of_files_is_limited_until_some_are_deleted(in_memory, monkeypatch):
-    monkeypatch.setattr(blob_files, "FILES_MAX", 6)
+def test_no_new_ones_are_written(in_memory, blob):
     with closing(open_disk(str(in_memory))) as disk:
-        store(disk, range(6))
-        store(disk, range(6, 12))
-    with closing(open_disk(str(in_memory))) as disk:
-        store(disk, [12])
+        write(disk, documents(range(3, 6)))
         disk.compact()
-        first = {*in_memory.glob("db/*.blob")}
-        assert len(first) == 6
-        write(disk, dict.fromkeys(documents(range(6))))
-        disk.compact()
-        store(disk, range(13, 19))
-        assert len({*in_memory.glob("db/*.blob")} - first) == 6
-        assert dict(disk.scan(*ALL)) == documents(range(6, 19))
-
-
-def test_their_size_is_limited_on_a_large_disk():
-    assert blob_files.may_add(100, GIB // 2, GIB, is_adding=True)
-    assert not blob_files.may_add(500, 2 * GIB, 20 * GIB, is_adding=True)
+        assert len([*in_memory.glob("db/*.blob")]) == 3
+        assert dict(disk.scan(*ALL)) == documents(range(6))
 
 
 def test_a_kill_loses_nothing(in_memory):

@@ -29,10 +29,10 @@ def test_it_frees_deleted_keys_and_ranges_in_every_file(tmp_path):
     """Small files make it take many ranges."""
     with closing(open_disk(str(tmp_path))) as disk:
         assert disk.compact() == 0
-        disk._db.set_options({"target_file_size_base": "1000000"})
+        disk.inner._db.set_options({"target_file_size_base": "1000000"})
         pairs = fill(disk)
         assert disk.compact() > 10_000_000
-        assert len(disk._db.live_files()) > 5
+        assert len(disk.inner._db.live_files()) > 5
         batch = disk.batch()
         batch.delete_range(b"010", b"080")
         for key in [*pairs][1::2]:
@@ -58,7 +58,7 @@ def test_a_compaction_that_rewrites_nothing_is_reported(tmp_path):
         batch = disk.batch()
         batch.put(b"key", b"value")
         disk.write(batch, sync=True)
-        patch.setattr(disk, "_db", Silent(disk._db))
+        patch.setattr(disk.inner, "_db", Silent(disk.inner._db))
         with pytest.raises(StorageFailed, match="needs room"):
             disk.compact()
 
@@ -71,7 +71,7 @@ def test_closing_during_a_compaction_loses_nothing(tmp_path):
     pairs = fill(disk)
     with ThreadPoolExecutor(1) as pool:
         compaction = pool.submit(disk.compact)
-        while not (disk._compacting.locked() or compaction.done()):
+        while not (disk.inner._compacting.locked() or compaction.done()):
             pass
         disk.close()
         with suppress(StorageFailed):

@@ -12,10 +12,13 @@ from random import Random
 import pytest
 
 from raftoral.errors import CorruptionError, StorageFailed, UsageError
+from raftoral.formats import NEWEST
+from raftoral.storage.large import recipes
 from raftoral.storage.memory import MemoryDisk
 from raftoral.storage.opening import open_disk
 from tests.storage.contract import random_key, write_randomly
-from tests.storage.disks import ALL, killed, shrink_limits, write
+from tests.storage.disks import ALL, killed, open_newest, shrink_limits, write
+from tests.storage.searching import contents
 
 pytestmark = pytest.mark.usefixtures("each_engine")
 needs_strace = pytest.mark.skipif(not shutil.which("strace"), reason="needs strace")
@@ -26,7 +29,10 @@ def compare_with_memory(folder, seed, steps):
     random, model, disk = Random(seed), MemoryDisk(), open_disk(str(folder / "0"))
     views, scans = [], []
     for step in range(1, steps):
+        if step > steps // 3:
+            disk.use_format(NEWEST)
         write_randomly(random, model, disk, sync=random.random() < 0.2)
+        disk.sweep()
         low, high = sorted((random_key(random), random_key(random)))
         assert disk.get(low) == model.get(low)
         if random.random() < 0.3:
@@ -58,7 +64,9 @@ def compare_with_memory(folder, seed, steps):
     "seed", [0, *(pytest.param(n, marks=pytest.mark.release) for n in range(1, 4))]
 )
 def test_it_agrees_with_memory(in_memory, monkeypatch, seed):
-    """With views, suspended scans, range deletions, compactions, restarts and kills."""
+    """With views, suspended scans, range deletions, compactions, restarts, kills, and files of large values."""
+    monkeypatch.setattr(recipes, "LARGE_BYTES", 300)
+    monkeypatch.setattr(recipes, "EDGE_BYTES", 16)
     shrink_limits(monkeypatch.setattr)
     compare_with_memory(in_memory, seed, 600 if seed else 200)
 
@@ -68,8 +76,10 @@ def test_it_agrees_with_memory(in_memory, monkeypatch, seed):
 def test_writes_beside_compactions_are_kept(in_memory, monkeypatch):
     """A compaction runs in another thread."""
     shrink_limits(monkeypatch.setattr)
+    monkeypatch.setattr(recipes, "LARGE_BYTES", 300)
+    monkeypatch.setattr(recipes, "EDGE_BYTES", 16)
     random, model = Random(1), MemoryDisk()
-    with closing(open_disk(str(in_memory))) as disk, ThreadPoolExecutor(1) as pool:
+    with closing(open_newest(in_memory)) as disk, ThreadPoolExecutor(1) as pool:
         for _ in range(5):
             compaction = pool.submit(disk.compact)
             for _ in range(100):
@@ -137,10 +147,12 @@ def test_a_compaction_erases_deleted_values(in_memory, each_engine, keys):
     def marker():
         return b"<%b>" % random.randbytes(16)
 
-    with closing(open_disk(str(in_memory))) as disk:
+    with closing(open_newest(in_memory)) as disk:
         for _ in range(60):
             new = [random.choice((b"a", b"b", b"c")) + marker() for _ in range(300)]
-            pairs = {key: marker() + random.randbytes(random.randrange(600)) for key in new}
+            pairs = {
+                key: marker() + random.randbytes(random.randrange(600)) + bytes(50) for key in new
+            }
             write(disk, pairs)
             live |= pairs
         deleted = {k: live.pop(k) for k in [*live] if k[:1] == b"b" and random.random() < 0.7}
@@ -148,9 +160,9 @@ def test_a_compaction_erases_deleted_values(in_memory, each_engine, keys):
         disk.compact(keys)
         assert dict(disk.scan(*ALL)) == live
         if each_engine == "sqlite":  # Closing would delete its log.
-            content = b"".join(each.read_bytes() for each in in_memory.glob("db/*"))
+            content = contents(in_memory)
     if each_engine == "rocksdb":  # It deletes replaced files in the background.
-        content = b"".join(each.read_bytes() for each in in_memory.glob("db/*"))
+        content = contents(in_memory)
     found = set(re.findall(rb"(?s)(?=(<.{16}>))", content))
     assert len(found & {value[:18] for value in live.values()}) > len(live) // 2
     assert not found & {value[:18] for value in deleted.values()}
@@ -212,9 +224,10 @@ import os, sys
 from raftoral.storage.opening import open_disk
 
 disk = open_disk(sys.argv[1])
+disk.use_format(10)
 for number in range(300):
     batch = disk.batch()
-    batch.put(b"%d" % number, os.urandom(12_000))
+    batch.put(b"%d" % number, os.urandom(12_000 if number % 7 else 140_000))
     disk.write(batch, sync=number % 4 < 2)
     if number % 4 == 3:
         disk.sync()
@@ -232,7 +245,7 @@ def test_no_acknowledgement_precedes_its_sync(tmp_path):
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     unsynced, has_written, acknowledged = set(), False, 0
     for line in (tmp_path / "trace").read_text().splitlines():
-        if call := re.match(r"(\w+)\(\d+<([^>]*(?:\.log|\.sqlite|-wal))>", line):
+        if call := re.match(r"(\w+)\(\d+<([^>]*(?:\.log|\.sqlite|-wal|/values/\d+))>", line):
             has_written |= "write" in call[1]
             (unsynced.add if "write" in call[1] else unsynced.discard)(call[2])
         elif '"acknowledged"' in line:

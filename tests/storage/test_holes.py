@@ -23,7 +23,7 @@ def folder(request):
 
 def open_disk(path):
     """Open a disk whose logs stay small."""
-    disk = opening.open_disk(str(path))
+    disk = opening.open_disk(str(path)).inner
     disk._preallocator.record_write = lambda _size: None
     return disk
 

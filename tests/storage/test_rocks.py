@@ -380,8 +380,8 @@ def test_what_is_on_the_disk_takes_no_memory(tmp_path: Path) -> None:
         for _ in range(1_000):
             batch.put(chance.randbytes(40), b"")
         disk.write(batch, sync=False)
-    disk._db.flush()
-    assert (disk._db.property_int_value("rocksdb.estimate-table-readers-mem") or 0) < 100_000
+    disk.inner._db.flush()
+    assert (disk.inner._db.property_int_value("rocksdb.estimate-table-readers-mem") or 0) < 100_000
     disk.close()
 
 

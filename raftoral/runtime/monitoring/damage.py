@@ -35,6 +35,8 @@ class Damage:
         self._note = Path(self._path, NOTE)
         self._is_noted = False
         seen_damage.pop(self._path, None)  # This process may have had another store there.
+        if store.files is not None:
+            store.files.note_missing_files()
         if self._path:
             with suppress(OSError):
                 seen_damage[self._path] = self._note.read_text("utf-8", "replace")

@@ -124,7 +124,7 @@ async def member(folder, listen, seeds, barrier, args):
         await settle(node)
         await asyncio.to_thread(barrier.wait)
         figures = await load(node, args.seconds, is_busy=listen == seeds[0])
-        size = sum(each.stat().st_size for each in folder.glob("db/*"))
+        size = sum(each.stat().st_size for each in folder.glob("db/**/*"))
         print(f"{size // 10**6} MB, {figures}", flush=True)
         await asyncio.to_thread(barrier.wait)
 

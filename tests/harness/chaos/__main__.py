@@ -23,6 +23,7 @@ from tests.harness.chaos.checks import Findings, verify
 from tests.harness.chaos.clients import Caller, Ids, asking, finish
 from tests.harness.chaos.folders import in_folder
 from tests.harness.chaos.netns import refusal
+from tests.harness.chaos.orphans import check_value_files
 from tests.harness.chaos.proxied import SCHEMES, ProxiedCluster
 from tests.harness.chaos.record import Record
 from tests.harness.chaos.scale import grow_and_shrink
@@ -50,7 +51,7 @@ def run(
     record, over = Record(), threading.Event()
     ids = mixed.MixedIds(seed, journal) if mix else Ids(seed)
     environment = {"CHAOS_JOURNAL": str(journal), "RAFTORAL_LOG": "warning"}
-    if layer == "large":
+    if not mix:
         environment["CHAOS_SIZE"] = "mixed"
     app = APP.with_name("mixed_app.py") if mix else APP
     # Stopped nodes lose their runs too, so that the fencing of an owner that wakes up is tested.
@@ -76,6 +77,7 @@ def run(
             runs = finish(cluster.members[0].url, ids, record)
             cluster.open_storage_only()
             findings = verify(cluster, record, runs, journal)
+        findings.wrong += check_value_files(cluster)
     report(trouble, record, findings, ended)
     if mix:
         twice = sum("settled" in line for line in findings.wrong)
@@ -157,7 +159,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
         "--layer",
-        choices=("consensus", "large", "workflows", "coordination", *workers.LAYERS),
+        choices=("consensus", "workflows", "coordination", *workers.LAYERS),
         default="consensus",
     )
     parser.add_argument(

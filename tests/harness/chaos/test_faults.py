@@ -55,10 +55,12 @@ def test_a_kill_at_any_write_or_sync_loses_nothing_acknowledged(
 
 @pytest.mark.release
 @pytest.mark.skipif(tracer() is None, reason="needs strace to kill a node at a chosen call")
-@pytest.mark.parametrize(("call", "k"), [("pwrite64", 150), ("pwrite64", 400)])
-def test_a_kill_while_sqlite_stores_a_large_result(tmp_path, monkeypatch, call, k):
-    """Such a batch skips the journal."""
-    monkeypatch.setenv("RAFTORAL_STORAGE", "sqlite")
+@pytest.mark.parametrize(
+    ("call", "k"), [("fsync", 8), ("fsync", 10), ("fdatasync", 24), ("fdatasync", 25)]
+)
+@pytest.mark.usefixtures("each_engine")
+def test_a_kill_while_a_large_result_is_stored(tmp_path, monkeypatch, call, k):
+    """Its files are synced one by one, then their folder, and then their entries."""
     monkeypatch.setenv("CHAOS_SIZE", "large")
     was_killed, findings = killed_at(call, k, tmp_path)
     assert was_killed

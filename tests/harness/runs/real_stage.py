@@ -23,6 +23,7 @@ from raftoral.replay.activity.context import attempt_context
 from tests.harness.bench.processes import free_port
 from tests.harness.runs.player import Player
 from tests.harness.runs.services import Services
+from tests.storage.searching import contents
 
 SOCKET = "RAFTORAL_TEST_SERVICES"
 """The environment variable that tells workers where the services listen."""
@@ -146,11 +147,7 @@ class RealStage:
 
     def stored(self):
         """Return the bytes in the data folder."""
-        contents = []
-        for file in self._data.rglob("*"):
-            with suppress(OSError):  # It is a folder, or RocksDB has just deleted it.
-                contents.append(file.read_bytes())
-        return b"".join(contents)
+        return contents(self._data)
 
 
 class RealPlayer(Player):

@@ -21,6 +21,7 @@ from raftoral.storage.backup import BackupWriter, Head
 from tests.runtime.backup.backed_up import order
 from tests.runtime.backup.regular import check_restores, header, node_of
 from tests.runtime.backup.s3 import KEY, SECRET, TOKEN, s3_server, store_on
+from tests.storage.searching import contents
 from tests.waiting import until
 
 WITH_KEYS = f"s3://{KEY}:{SECRET}@copies/shop"
@@ -244,8 +245,7 @@ def test_doctor_warns_for_as_long_as_the_store_fails(store, caplog, faults, caus
         assert added is None or len(store.names()) == 8 + added
         store.faults = {}
         until(lambda: not failure(node) and store.names()[:-1] == own[2:])
-    stored = (each.read_bytes() for each in Path("data").rglob("*") if each.is_file())
-    assert not has_keys(b"".join(stored).decode("latin-1"))
+    assert not has_keys(contents(Path("data")).decode("latin-1"))
 
 
 @pytest.mark.long

@@ -25,6 +25,7 @@ from raftoral.machines import keyspace
 from raftoral.runtime.backup.recovery import Recovery
 from raftoral.runtime.cluster import manager
 from raftoral.storage.opening import FolderStore
+from tests.storage.disks import value_files
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -92,20 +93,18 @@ def data(originals, each_engine, tmp_path, tmp_path_factory):
 
 
 def damage(data, name):
-    """Flip one bit of a photo."""
-    for offset in (70_000, 71_000):  # One of them may cross the end of a page.
-        part = photo(name)[offset : offset + 12]
-        for file in (data / "db").iterdir():
-            if part in (content := file.read_bytes()):
-                file.write_bytes(content.replace(part, bytes([part[0] ^ 1]) + part[1:]))
-                return
-    pytest.fail("the value is not in the folder")
+    """Flip one bit of a photo, and return its file."""
+    [file] = [each for each in value_files(data) if photo(name)[70_000:70_012] in each.read_bytes()]
+    content = bytearray(file.read_bytes())
+    content[70_000] ^= 1
+    file.write_bytes(content)
+    return file
 
 
 def test_recover_drops_only_the_damaged_runs(data, tmp_path, capsys):
     """That needs the option. No index keeps them, and a backup of the rest restores."""
     damage(data, "ended")
-    damage(data, "child")
+    damage(data, "child").unlink()
     assert command("recover", "--data", data) == 0
     assert "run ended (album, completed) is damaged" in capsys.readouterr().out
     assert command("recover", "--data", data, "--force-new-cluster") == 1

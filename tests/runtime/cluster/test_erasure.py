@@ -8,6 +8,7 @@ import pytest
 
 from raftoral import Checkpoint, Flow, Node, Registry, durable
 from raftoral.errors import StorageFailed, UsageError
+from raftoral.formats import NEWEST
 from raftoral.ids import MANAGEMENT, GroupId
 from raftoral.machines.commands import MoveMember
 from raftoral.runtime.cluster import erasure
@@ -16,6 +17,7 @@ from raftoral.storage.base import Identity
 from raftoral.storage.opening import FolderStore
 from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
+from tests.storage.searching import contents
 from tests.waiting import until_async
 
 pytestmark = pytest.mark.usefixtures("each_engine")
@@ -25,21 +27,15 @@ SECRETS = {GroupId(group): Random(f"secret {group}").randbytes(24) for group in 
 
 def has(folder, secret):
     """Return whether any file has the value."""
-    for path in folder.rglob("*"):
-        try:
-            if path.is_file() and secret in path.read_bytes():
-                return True
-        except FileNotFoundError:
-            return has(folder, secret)  # A compaction has replaced it.
-    return False
+    return secret in contents(folder)
 
 
 def filled(folder, place="table"):
     """Return a store with a secret in each group, in the write-ahead log, a new file or the last level."""
     store = FolderStore(folder)
-    store.set_identity(Identity("cluster", 1, "one"))
+    store.set_identity(Identity("cluster", 1, "one", NEWEST))
     if store.engine == "rocksdb":
-        store._disk._db.set_options({"target_file_size_base": "100000"})
+        store._disk.inner._db.set_options({"target_file_size_base": "100000"})
     for group, secret in SECRETS.items():
         store.group(group)
         store.flush(sync=True)
@@ -47,11 +43,12 @@ def filled(folder, place="table"):
         for number in range(40):
             batch.put(prefix + bytes([number]), Random(number).randbytes(10_000))
         batch.put(prefix + b"\x14secret", secret)
+        batch.put(prefix + b"\x14large", bytes(100_000) + secret + bytes(100_000))
         store.write(batch, sync=True)
     if place == "table" and store.engine == "rocksdb":
-        store._disk._db.flush()
+        store._disk.inner._db.flush()
     elif place == "table":
-        store._disk._store_all()
+        store._disk.inner._store_all()
     elif place == "last level":
         store.erase()
     return store

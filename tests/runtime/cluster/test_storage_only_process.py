@@ -25,6 +25,7 @@ from raftoral.cli import main as command
 from raftoral.security.keys import KeyRing
 from raftoral.sqlalchemy import Transactions
 from tests.harness.bench.processes import Member, free_port
+from tests.storage.searching import contents
 from tests.waiting import until_async
 
 SECRET = "4111-card-number"
@@ -173,6 +174,5 @@ def test_without_a_key_it_holds_no_readable_value_but_can_back_up_all(tmp_path, 
     asyncio.run(main())
     assert ledger() == [f"{card}!" for card in cards.values()]
     engine.dispose()
-    files = [each for each in (tmp_path / "node-3").rglob("*") if each.is_file()]
-    stored = b"".join(each.read_bytes() for each in [*files, third.log])
+    stored = contents(tmp_path / "node-3") + third.log.read_bytes()
     assert (b"order-7" in stored, SECRET.encode() in stored) == (True, False)

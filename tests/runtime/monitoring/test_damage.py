@@ -19,7 +19,7 @@ MARK = b"the middle of the scan"
 
 @activity("scan", task=True, idempotent=True)
 def scan() -> bytes:
-    """Return a value that is large enough for a blob file, and that no compression hides."""
+    """Return a value that is large enough for a file of its own, and that no compression hides."""
     return Random(1).randbytes(100_000) + MARK + Random(2).randbytes(100_000)
 
 
@@ -29,14 +29,14 @@ def warnings_of(node):
 
 
 @pytest.mark.long
-@pytest.mark.rocksdb
+@pytest.mark.usefixtures("each_engine")
 def test_damage_is_reported_across_a_restart_until_it_is_gone(tmp_path, monkeypatch):
     """Only a read finds it, since a start verifies no large value."""
     monkeypatch.setattr(damage, "POLL_S", 0.02)
     monkeypatch.setattr(damage, "PAUSE_FACTOR", 0)
 
     def overwrite(old, new):
-        for path in tmp_path.glob("db/*.blob"):
+        for path in tmp_path.glob("db/values/*"):
             content = path.read_bytes()
             with path.open("r+b") as file:
                 file.write(content.replace(old, new))

@@ -1,0 +1,1 @@
+"""Large values, in files beside either engine. `disk` explains the design."""

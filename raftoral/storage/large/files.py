@@ -1,0 +1,124 @@
+"""The folder ``db/values``, with one file for each large value, or for each piece of one. Files are never changed."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import StorageFailed
+from raftoral.storage import records
+from raftoral.storage.large.recipes import File
+from raftoral.system.platforms import sync_data, sync_folder
+from raftoral.system.switch_interval import short_switches
+from raftoral.values.digests import blake3_digest
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.errors import CorruptionError
+
+FOLDER: Final = "db/values"
+"""It is inside the database's folder, so it has the same permissions, and whatever replaces that replaces it."""
+_DIGEST_BYTES: Final = 16
+
+
+def file_for(number: int, content: bytes | memoryview) -> File:
+    """Return how a recipe names a file with that content."""
+    return File(number, blake3_digest(content)[:_DIGEST_BYTES])
+
+
+class Files:
+    """The files of the store in ``path``. Each method raises `StorageFailed` on a disk error."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._folder = Path(path, FOLDER).absolute()
+        self._is_folder_synced = False
+
+    def numbers(self) -> set[int]:
+        """Return the files that exist. Those of other programs, such as ``.DS_Store``, are left alone."""
+        try:
+            names = os.listdir(self._folder)  # noqa: PTH208
+        except FileNotFoundError:
+            return set()
+        except OSError as error:
+            raise self._failure("read", error) from error
+        return {int(name) for name in names if name.isascii() and name.isdigit()}
+
+    def size(self) -> int:
+        """Return the bytes of all files."""
+        size = 0
+        for number in self.numbers():
+            with suppress(OSError):  # A sweep has just deleted it.
+                size += (self._folder / str(number)).stat().st_size
+        return size
+
+    def read(self, file: File, key: bytes) -> bytes:
+        """Return a file's content. Raises `CorruptionError`, which describes ``key``, if it is missing or damaged."""
+        # Each of these calls releases the GIL, which a busy thread would then keep for 5 ms.
+        with short_switches:
+            try:
+                content = (self._folder / str(file.number)).read_bytes()
+            except FileNotFoundError:
+                raise self.damage(file.number, key, "missing") from None
+            except OSError as error:
+                raise self._failure("read", error) from error
+            if file_for(file.number, content) != file:
+                raise self.damage(file.number, key, "corrupt")
+        return content
+
+    def damage(self, number: int, key: bytes, state: str) -> CorruptionError:
+        """Note that a file of ``key`` is missing or corrupt, and return the error."""
+        problem = (
+            f"the file {FOLDER}/{number} of a large value ({records.describe(key)}) is {state}"
+        )
+        return records.corruption_error(self._path, problem)
+
+    def write(self, contents: Mapping[File, memoryview]) -> None:
+        """Create files, and make them and their names durable."""
+        paths = {self._folder / str(file.number): each for file, each in contents.items()}
+        try:
+            if not self._is_folder_synced:
+                self._folder.mkdir(mode=0o700, exist_ok=True)
+                sync_folder(self._folder.parent)
+                self._is_folder_synced = True
+            for path, content in paths.items():
+                _write_synced(path, content)
+            sync_folder(
+                self._folder
+            )  # On macOS, this also flushes the files from the drive's cache.
+        except OSError as error:
+            for path in paths:  # On a full disk, the next start needs their space.
+                with suppress(OSError):
+                    path.unlink()
+            raise self._failure("write to", error) from error
+
+    def delete(self, number: int) -> None:
+        """Delete a file. A power failure before `sync` may bring it back."""
+        try:
+            (self._folder / str(number)).unlink(missing_ok=True)
+        except OSError as error:
+            raise self._failure("delete a file in", error) from error
+
+    def sync(self) -> None:
+        """Make the deletions durable."""
+        try:
+            with suppress(FileNotFoundError):
+                sync_folder(self._folder)
+        except OSError as error:
+            raise self._failure("sync", error) from error
+
+    def _failure(self, verb: str, error: OSError) -> StorageFailed:
+        return StorageFailed(f"cannot {verb} {Path(self._path, FOLDER)}: {error.strerror}")
+
+
+def _write_synced(path: Path, content: memoryview) -> None:
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        while content:
+            content = content[os.write(file, content) :]
+        sync_data(file)
+    finally:
+        os.close(file)

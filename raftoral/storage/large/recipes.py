@@ -1,0 +1,60 @@
+"""Cuts a large value into a *recipe*: short runs of bytes, and between them the files that have the rest.
+
+A log entry is a result with some framing around it, and the state later stores the same result with other framing. So
+an entry's file leaves out both of its ends, and can then be a part of both values. Equal bytes alone decide that: this
+module knows nothing of commands, and a value that shares nothing only gets a file of its own.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+LARGE_BYTES: Final = 128 * 1024
+EDGE_BYTES: Final = 1024
+"""So much of each end of a value stays in its recipe. An entry's framing is shorter."""
+
+_PROBE_BYTES: Final = 32
+
+
+class File(NamedTuple):
+    """A file's name, and the digest of its content."""
+
+    number: int
+    digest: bytes
+
+
+Recipe = list[bytes | File]
+
+
+def cut(
+    value: bytes, offered: Mapping[File, memoryview], new_file: Callable[[memoryview], File]
+) -> Recipe:
+    """Return a recipe with the ``offered`` files that ``value`` contains in that order, and at most one new file."""
+    recipe: Recipe = []
+    done = 0
+    for file, content in offered.items():
+        # Two edges lie between the files of consecutive pieces, and the state adds framing before the first.
+        at = value.find(content[:_PROBE_BYTES], done, done + 4 * EDGE_BYTES)
+        if at >= 0 and value.startswith(content, at):
+            recipe += value[done:at], file
+            done = at + len(content)
+    if len(value) - done >= LARGE_BYTES:
+        start, end = done + EDGE_BYTES, len(value) - EDGE_BYTES
+        recipe += value[done:start], new_file(memoryview(value)[start:end])
+        done = end
+    return [*recipe, value[done:]]
+
+
+def encode(recipe: Recipe) -> bytes:
+    """Encode a recipe. The engine's checksums protect it."""
+    return pack_record([[*each] if isinstance(each, File) else each for each in recipe])
+
+
+def decode(data: bytes) -> Recipe:
+    """Reverse `encode`."""
+    return [each if isinstance(each, bytes) else File(*each) for each in unpack_record(data)]

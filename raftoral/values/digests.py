@@ -1,0 +1,21 @@
+"""The digest of large values, BLAKE3. For 1 MB it takes a quarter of BLAKE2's time, and needs no SHA instructions."""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+LARGE_BYTES: Final = 64 * 1024
+"""A longer event or call gets this digest, if its run has `Rules.hashes_with_blake3`. Never change it."""
+
+
+def blake3_digest(data: bytes | memoryview) -> bytes:
+    """Return the 32 bytes of BLAKE3. Most processes never call this, so it imports the library late."""
+    if sys.platform == "emscripten":
+        from raftoral.values.portable_blake3 import digest
+
+        return digest(data)
+    else:
+        from blake3 import blake3
+
+        return blake3(data).digest()

@@ -1,0 +1,74 @@
+"""BLAKE3 in Python, for Pyodide, where the library has no wheel. It takes seconds for 1 MB.
+
+Without it, the playground could neither run a step with large arguments nor replay a history that has one.
+
+Source: O'Connor et al., "BLAKE3: one function, fast everywhere", section 2.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_IV: Final = (
+    *(0x6A09E667, 0xBB67AE85, 0x3C6EF372, 0xA54FF53A),
+    *(0x510E527F, 0x9B05688C, 0x1F83D9AB, 0x5BE0CD19),
+)
+_PERMUTATION: Final = (2, 6, 3, 10, 7, 0, 4, 13, 1, 11, 12, 5, 9, 14, 15, 8)
+_COLUMNS_AND_DIAGONALS: Final = (
+    *((0, 4, 8, 12), (1, 5, 9, 13), (2, 6, 10, 14), (3, 7, 11, 15)),
+    *((0, 5, 10, 15), (1, 6, 11, 12), (2, 7, 8, 13), (3, 4, 9, 14)),
+)
+_CHUNK_START, _CHUNK_END, _PARENT, _ROOT = 1, 2, 4, 8
+_CHUNK_BYTES: Final = 1024
+_BLOCK: Final = Struct("<16I")
+_MASK: Final = 0xFFFFFFFF
+
+
+def digest(data: bytes | memoryview) -> bytes:
+    """Return the 32 bytes of BLAKE3."""
+    return Struct("<8I").pack(*_subtree(memoryview(data), 0, _ROOT))
+
+
+def _subtree(data: memoryview, first_chunk: int, root: int) -> Sequence[int]:
+    if len(data) <= _CHUNK_BYTES:
+        return _chunk(data, first_chunk, root)
+    chunks = 1 << ((len(data) - 1) // _CHUNK_BYTES).bit_length() - 1
+    left = _subtree(data[: chunks * _CHUNK_BYTES], first_chunk, 0)
+    right = _subtree(data[chunks * _CHUNK_BYTES :], first_chunk + chunks, 0)
+    return _compress(_IV, [*left, *right], 0, _BLOCK.size, _PARENT | root)
+
+
+def _chunk(data: memoryview, number: int, root: int) -> Sequence[int]:
+    value: Sequence[int] = _IV
+    for at in range(0, len(data) or 1, _BLOCK.size):
+        block = bytes(data[at : at + _BLOCK.size])
+        flags = 0 if at else _CHUNK_START
+        if at + _BLOCK.size >= len(data):
+            flags |= _CHUNK_END | root
+        words = _BLOCK.unpack(block.ljust(_BLOCK.size, b"\0"))
+        value = _compress(value, words, number, len(block), flags)
+    return value
+
+
+def _compress(
+    value: Sequence[int], words: Sequence[int], counter: int, length: int, flags: int
+) -> list[int]:
+    state = [*value, *_IV[:4], counter & _MASK, counter >> 32, length, flags]
+    for _ in range(7):
+        message = iter(words)
+        for i, j, k, m in _COLUMNS_AND_DIAGONALS:
+            a, b, c, d = state[i], state[j], state[k], state[m]
+            for first, second in (16, 12), (8, 7):
+                a = (a + b + next(message)) & _MASK
+                d ^= a
+                d = (d >> first | d << 32 - first) & _MASK
+                c = (c + d) & _MASK
+                b ^= c
+                b = (b >> second | b << 32 - second) & _MASK
+            state[i], state[j], state[k], state[m] = a, b, c, d
+        words = [words[each] for each in _PERMUTATION]
+    return [state[each] ^ state[each + 8] for each in range(8)]
