@@ -106,13 +106,17 @@ class Alone:
             self.node.kill()
 
 
-def killed_at(call: str, k: int, folder: Path) -> tuple[bool, Findings]:
-    """Run the script with a kill at the ``k``-th ``call``; return whether it came, and the rest."""
+def killed_at(call: str, k: int, folder: Path, on: str = "") -> tuple[bool, Findings]:
+    """Run the script with a kill at the ``k``-th ``call``; return whether it came, and the rest.
+
+    With ``on``, only the calls on that file of the data folder count.
+    """
     program = tracer()
     assert program is not None
     # -D: the tracer is no parent, so the process that is started here is the node itself.
     kill = ("-e", f"trace={call}", "-e", f"inject={call}:signal=KILL:when={k}")
-    under = (program, "-D", "-f", "-qq", "-o", "/dev/null", *kill)
+    only = ("-P", str(folder / "node-1" / on)) if on else ()
+    under = (program, "-D", "-f", "-qq", "-o", "/dev/null", *only, *kill)
     alone = Alone(folder)
     try:
         if alone.start(under):

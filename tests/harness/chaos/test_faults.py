@@ -55,14 +55,12 @@ def test_a_kill_at_any_write_or_sync_loses_nothing_acknowledged(
 
 @pytest.mark.release
 @pytest.mark.skipif(tracer() is None, reason="needs strace to kill a node at a chosen call")
-@pytest.mark.parametrize(
-    ("call", "k"), [("fsync", 8), ("fsync", 10), ("fdatasync", 24), ("fdatasync", 25)]
-)
+@pytest.mark.parametrize(("call", "on"), [("write", "db/values/2"), ("fsync", "db/values")])
 @pytest.mark.usefixtures("each_engine")
-def test_a_kill_while_a_large_result_is_stored(tmp_path, monkeypatch, call, k):
-    """Its files are synced one by one, then their folder, and then their entries."""
+def test_a_kill_while_a_large_result_is_stored(tmp_path, monkeypatch, call, on):
+    """It leaves an empty file, or a whole one that no entry names."""
     monkeypatch.setenv("CHAOS_SIZE", "large")
-    was_killed, findings = killed_at(call, k, tmp_path)
+    was_killed, findings = killed_at(call, 1, tmp_path, on)
     assert was_killed
     assert findings.holds, findings
 
