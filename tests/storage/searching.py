@@ -19,23 +19,22 @@ _LOG_HEADER, _FRAME_HEADER = 32, 24
 
 
 def contents(folder: Path) -> bytes:
-    """Return all files below a folder, and their decompressed rows. The folder may be in use."""
+    """Return all files below a folder, with SQLite's rows decompressed. The folder may be in use."""
     while True:
-        try:
+        with suppress(FileNotFoundError):  # A compaction has replaced it.
             files = {each: each.read_bytes() for each in folder.rglob("*") if each.is_file()}
-        except FileNotFoundError:
-            continue  # A compaction has replaced it.
-        rows = [
-            row
-            for path, data in files.items()
-            if path.name == SQLITE_FILE
-            for row in _rows(data, files.get(path.with_name(f"{SQLITE_FILE}-wal"), b""))
-        ]
-        return b"".join([*files.values(), *rows])
+            break
+    for path in [each for each in files if each.name == SQLITE_FILE]:
+        log = files.pop(path.with_name(f"{SQLITE_FILE}-wal"), b"")
+        files[path] = _decompressed(files[path], log)
+    return b"".join(files.values())
 
 
-def _rows(database, log):
-    """Yield what each Zstandard frame in the pages still gives."""
+def _decompressed(database, log):
+    """Return the content of each Zstandard frame in the pages, and what else the pages have.
+
+    A frame joins parts of different texts, so a search of its own bytes would find texts that were never stored.
+    """
     pages = [
         (1 + at // PAGE_BYTES, database[at : at + PAGE_BYTES])
         for at in range(0, len(database), PAGE_BYTES)
@@ -46,26 +45,39 @@ def _rows(database, log):
     versions = defaultdict(list)
     for index, (number, _) in enumerate(pages):
         versions[number].append(index)
+    rows, rest = [], [bytearray(page) for _, page in pages]
     for index, (_, page) in enumerate(pages):
         for found in re.finditer(re.escape(b"\x28\xb5\x2f\xfd"), page):
-            length = int.from_bytes(page[found.start() - 4 : found.start()])
-            frame, following = _first_part(page, found.start(), length)
-            while len(frame) < min(length, len(pages) * PAGE_BYTES) and following in versions:
-                # One transaction has written the whole row, so its pages are close to each other.
-                nearest = min(versions[following], key=lambda each: abs(each - index))
-                frame += pages[nearest][1][4:]
-                following = int.from_bytes(pages[nearest][1][:4])
+            spans = [*_spans(pages, versions, index, found.start())]
+            decompressor = zstd.ZstdDecompressor()
             with suppress(zstd.ZstdError):
-                yield zstd.ZstdDecompressor().decompress(frame[:length])
+                rows.append(decompressor.decompress(b"".join(pages[i][1][s] for i, s in spans)))
+            for i, span in spans if decompressor.eof else ():
+                rest[i][span] = bytes(len(rest[i][span]))
+    return b"".join([*rest, *rows])
+
+
+def _spans(pages, versions, index, start):
+    """Yield the page and the slice of each part of the frame that starts there."""
+    page = pages[index][1]
+    length = min(int.from_bytes(page[start - 4 : start]), len(pages) * PAGE_BYTES)
+    end, following = _first_part(page, start, length)
+    yield index, slice(start, end)
+    left = length - (end - start)
+    while left > 0 and following in versions:
+        # One transaction has written the whole row, so its pages are close to each other.
+        nearest = min(versions[following], key=lambda each: abs(each - index))
+        yield nearest, slice(4, 4 + left)
+        left, following = left - (PAGE_BYTES - 4), int.from_bytes(pages[nearest][1][:4])
 
 
 def _first_part(page, start, length):
-    """Return the part of a frame that is in its first page, and the number of its next page."""
+    """Return where a frame ends in its first page, and the number of its next page."""
     if start == 4 + 8:  # A block starts an overflow page.
-        return page[start:], int.from_bytes(page[:4])
+        return min(start + length, PAGE_BYTES), int.from_bytes(page[:4])
     header = 2 + -(-(2 * (length + 8) + 12).bit_length() // 7) + 8
     if header + length <= _LOCAL_MAX:
-        return page[start : start + length], 0
+        return start + length, 0
     local = LEAF_BYTES + (header + length - LEAF_BYTES) % (PAGE_BYTES - 4)
     end = start + (local if local <= _LOCAL_MAX else LEAF_BYTES) - header
-    return page[start:end], int.from_bytes(page[end : end + 4])
+    return end, int.from_bytes(page[end : end + 4])
