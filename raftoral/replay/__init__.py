@@ -16,6 +16,7 @@ Code yields *effects*, a history holds *events*, and a replay matches the two. A
   commit in a database.
 - `doubt`: what may happen while nobody knows whether an attempt has done its work.
 - `errors/`, `stored_failures`, `attempt_outcomes`: classifying and storing errors; whether an attempt did its work.
+- `declared_errors`: the class by which workflow code catches a failure.
 - `bugs`, `origins`: bugs in workflow code; which step caused a run's failure.
 - `checking/`: whether a history fits other code, and where it diverges.
 - `activity/`: what an attempt uses: its context, parts and stream.

@@ -80,6 +80,17 @@ STEP = 'yield from Compute("c", charge, card).retry(3, never=Declined)'
         ("yield from pay(card)", "Declined", True),
         ('yield from ForEach("all", card, pay)', "Declined", True),
         ('yield from CallWorkflow("c", child)', "Refusal", True),
+        (f"{STEP}.raises(Expired)", "Declined", True),
+        (f"{STEP}.raises(KeyError)", "LookupError", True),
+        (f"{STEP}.raises(ConnectionResetError)", "ConnectionResetError", True),
+        (f"{STEP}.raises(TimeoutError).timeout('1s').best_effort()", "TimeoutError", True),
+        (f"{STEP}.raises(ExceptionGroup)", "ExceptionGroup", True),
+        (f"{STEP}.raises(Declined)", "Declined", False),
+        (f"{STEP}.raises(Declined)", "Expired", False),
+        (f"{STEP}.raises('Declined')", "Expired", False),
+        (f"{STEP}.raises(*other)", "Declined", False),
+        (f"{STEP}.raises(LookupError)", "KeyError", False),
+        (f"{STEP}.raises(ConnectionResetError).best_effort()", "ConnectionResetError", False),
         (STEP, "WorkflowFailed", False),
         (STEP, "(Exception, Cancelled)", False),
         (f"{STEP}; raise Declined(card)", "Declined", False),
@@ -97,6 +108,14 @@ def test_a_handler_for_a_class_that_only_a_step_could_raise(body, caught, is_rep
     """It is not reported if the workflow's own code may raise that class."""
     found = codes(f"    try:\n        {body}\n    except {caught}:\n        pass", tmp_path)
     assert [each for each in found if each[0] == "RPY28"] == [("RPY28", "error")] * is_reported
+
+
+@pytest.mark.parametrize(("test", "is_reported"), [("Expired", False), ("ValueError", True)])
+def test_a_caught_failure_is_an_instance_of_its_declared_classes(test, is_reported, tmp_path):
+    """And of no others."""
+    handler = f"except WorkflowFailed as error:\n        return isinstance(error, {test})"
+    found = codes(f"    try:\n        {STEP}.raises(Declined)\n    {handler}", tmp_path)
+    assert bool(found) == is_reported
 
 
 def test_a_needless_class_beside_the_right_one_is_only_a_warning(tmp_path):

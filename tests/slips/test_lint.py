@@ -38,6 +38,9 @@ books.sort()
     "classes of errors": """
 try: yield from Compute(None, refuse)
 except Exception as error:
+    if not isinstance(error, Full): raise
+try: yield from Compute(None, lend).best_effort()
+except Exception as error:
     if not isinstance(error, Full): raise  #!
 try:
     if (yield from borrow()): raise Full
@@ -145,7 +148,7 @@ except TimeoutError: pass
 """,
     "failures": """
 try:
-    yield from Compute("r", refuse)
+    yield from Compute("r", lend).best_effort()
 except WorkflowFailed as failure:
     if failure.code == 7: pass  #!
     if isinstance(failure, Full): pass  #!

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections import deque
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from raftoral.convert.annotations import signature_of
 from raftoral.errors import LimitExceeded
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ def explain(step: Work[Any], error: LimitExceeded) -> LimitExceeded:
     named = [(f"number {at + 1}", each) for at, each in enumerate(call.args)]
     if call.function is not None:
         with suppress(TypeError, ValueError):
-            bound = inspect.signature(call.function).bind_partial(*call.args)
+            bound = signature_of(call.function).bind_partial(*call.args)
             named = [(f"`{name}`", each) for name, each in bound.arguments.items()]
     named += [(f"`{name}`", each) for name, each in call.kwargs]
     largest, _ = max(named, key=lambda pair: _weight(pair[1]))

@@ -1,0 +1,249 @@
+"""Give a step's failure the classes that the step declares, so that ``except CardDeclined`` catches it.
+
+A history stores a failure as data, and a replay may run on another node a year later. So the workflow cannot get the
+activity's exception. It gets a `WorkflowFailed` whose class is made here, from the stored names of its classes.
+
+Plain inheritance would be wrong. With ``class CardDeclined(ValueError)``, an ``except ValueError`` that guards
+``int(text)`` would take a declined card for a bad number. ``except`` tests the method resolution order, which a
+metaclass may choose. Ours lists the declared classes and their subclasses, but no base above them. They come last,
+after `BaseException`, so their constructors and hooks never run, and they are not changed.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from types import GetSetDescriptorType, MemberDescriptorType
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakValueDictionary
+
+from raftoral.convert import from_plain, hints_of, result_as
+from raftoral.errors import InvalidInput, NonDeterminismError, WorkflowFailed
+from raftoral.replay.effects.activities import matches_any
+from raftoral.replay.errors.failures import (
+    annotated_fields,
+    class_name,
+    exact_class_name,
+    with_aliases,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+OWN_ATTRIBUTES: Final = frozenset(
+    {"name", "message", "details", "attempts", "where", "traceback", "classes"}
+)
+"""The attributes that keep their meaning for a `WorkflowFailed`, even if the declared class has them too."""
+
+_ALWAYS_OURS: Final = OWN_ATTRIBUTES | {"args", "add_note", "with_traceback"}
+_ROOTS: Final = (Exception, BaseException, object)
+_INTERPRETED: Final = (BaseExceptionGroup, StopIteration, NonDeterminismError)
+"""Python or the interpreter would not treat an instance of these as a failure."""
+
+
+class _ChosenOrder(type):
+    """Appends the ``_declared`` classes to the method resolution order of a class, in place of its further bases."""
+
+    def mro(cls) -> list[type]:
+        if "_declared" not in vars(cls):
+            return super().mro()
+        return [cls, *_DeclaredFailure.__mro__[:-1], *vars(cls)["_declared"], object]
+
+
+class _DeclaredFailure(WorkflowFailed, metaclass=_ChosenOrder):
+    """A failure that is also an instance of the application's classes, and has their stored attributes."""
+
+    _declared: tuple[type, ...]
+    """The classes that catch it, each before its bases."""
+
+    # `object` comes after the application's classes. A frozen dataclass, for one, overrides all of these.
+    __eq__, __ne__, __hash__ = object.__eq__, object.__ne__, object.__hash__
+    __setattr__, __delattr__ = BaseException.__setattr__, BaseException.__delattr__
+    __format__ = object.__format__
+
+    def __init_subclass__(cls) -> None:
+        """Keep the class out of the registries that the application's hook may fill."""
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __reduce_ex__(self, _protocol: object) -> tuple[Any, ...]:
+        """Copy or pickle it as a plain failure, since no module has its class."""
+        own = {name: getattr(self, name) for name in OWN_ATTRIBUTES}
+        return WorkflowFailed, (self.name, self.message), own
+
+    def __getattribute__(self, name: str) -> Any:
+        if name[:1] == "_" or name in _ALWAYS_OURS or name in vars(self):
+            return super().__getattribute__(name)
+        if name in self.details:
+            return vars(self).setdefault(name, _field(self, name))
+        return _member(self, name)
+
+    def __getattr__(self, name: str) -> Any:
+        """Hide the application's ``__getattr__``, which would miss what its constructor sets."""
+        return self.__getattribute__(name)
+
+
+def _original_classes(error: _DeclaredFailure) -> list[type]:
+    """Return the classes of the original exception, also those that do not catch the failure."""
+    bases = (base for kind in error._declared for base in kind.__mro__)  # noqa: SLF001
+    return [kind for kind in dict.fromkeys(bases) if kind not in WorkflowFailed.__mro__]
+
+
+def _field(error: _DeclaredFailure, name: str) -> Any:
+    """Return a stored attribute as its annotated type. Objects, such as the members of enums, are stored as data."""
+    value = error.details[name]
+    for kind in _original_classes(error):
+        if name in annotated_fields(kind):
+            with suppress(InvalidInput):  # Nothing has made the activity obey the annotation.
+                return result_as(value, hints_of(kind).get(name, Any))
+            with suppress(InvalidInput):
+                return from_plain(value, hints_of(kind).get(name, Any))
+            break
+    return value
+
+
+def _member(error: _DeclaredFailure, name: str) -> Any:
+    """Return a method, property or constant of the original classes. A default never stands in for a lost value."""
+    kinds = _original_classes(error)
+    is_of_instance = any(
+        name in annotated_fields(kind) or name in vars(kind).get("__static_attributes__", ())
+        for kind in kinds
+    )
+    member = next((vars(kind)[name] for kind in kinds if name in vars(kind)), _member)
+    if is_of_instance or isinstance(member, MemberDescriptorType | GetSetDescriptorType):
+        raise AttributeError(
+            f"`{name}` was not stored with this {error.name}. Only annotated attributes are stored, so annotate it in "
+            "the class, or let the activity raise an error of your own that does. For a failure that is already "
+            f"stored, write `getattr(error, {name!r}, None)`"
+        )
+    if member is _member:
+        if name in dir(WorkflowFailed):
+            return object.__getattribute__(error, name)
+        raise AttributeError(f"{error.name!r} object has no attribute {name!r}")
+    bind = getattr(type(member), "__get__", None)
+    return member if bind is None else bind(member, error, kinds[0])
+
+
+def as_declared(error: WorkflowFailed, raises: Sequence[str], *, is_listed: bool) -> WorkflowFailed:
+    """Return a step's failure as an instance of the classes in ``raises`` that match it, and of their subclasses.
+
+    ``is_listed`` says that only a declared error can have failed the step. If none matches, the class has since moved
+    to another module, and its bare name decides.
+    """
+    stored = {*with_aliases(error.classes)}
+    classes = [kind for each in raises for kind in _matching(each, error, stored)]
+    if not classes and is_listed and not matches_any(raises, error.name, error.classes, exact=True):
+        classes = [kind for each in raises for kind in _moved(each, stored)]
+    kind = _class_for(error.name, classes) if classes else None
+    if kind is None:
+        return error
+    declared = kind(error.name)
+    declared.args = error.args
+    vars(declared).update(vars(error))
+    return declared
+
+
+def can_catch(kind: type) -> bool:
+    """Return whether a failure can be made an instance of an exception class."""
+    return _class_for(kind.__name__, [kind]) is not None
+
+
+def _matching(pattern: str, error: WorkflowFailed, stored: Collection[str]) -> list[type]:
+    """Return the loaded classes of a failure that are the class which ``pattern`` declares, or below it."""
+    if not matches_any([pattern], error.name, error.classes, exact=True):
+        return []
+    below = [
+        kind
+        for kind in _named_subclasses(getattr(pattern, "kind", Exception), stored)
+        if _is_among(kind, stored)
+    ]
+    if hasattr(pattern, "kind"):
+        return [pattern.kind, *below]
+    return [
+        kind
+        for kind in below
+        if matches_any([pattern], kind.__name__, [*map(class_name, kind.__mro__)], exact=True)
+    ]
+
+
+def _moved(pattern: str, stored: Collection[str]) -> list[type]:
+    """Return a declared class and its subclasses, as far as they have the bare names of a failure's classes."""
+    root: type | None = getattr(pattern, "kind", None)
+    if root is None:
+        return []
+    below = [*_named_subclasses(root, stored)]
+    return [root, *below] if below or root.__name__ in _bare_names(stored) else []
+
+
+def _bare_names(stored: Collection[str]) -> set[str]:
+    return {name.rpartition(".")[2] for name in stored}
+
+
+def _named_subclasses(root: type, stored: Collection[str]) -> Iterator[type]:
+    """Yield the subclasses that have the bare name of a stored class, as do all classes between them and ``root``."""
+    names, pending = _bare_names(stored), [root]
+    for kind in pending:  # The list grows during iteration.
+        subclasses: list[type] = type.__subclasses__(kind)
+        for each in subclasses:
+            if (
+                each.__name__ in names
+                and not isinstance(each, _ChosenOrder)
+                and each not in pending
+            ):
+                pending.append(each)
+                yield each
+
+
+def _is_among(kind: type, stored: Collection[str]) -> bool:
+    """Return whether a class is a stored one. Only an attempt's failure tells nested classes of one name apart."""
+    has_nested = any(":" in name for name in stored)
+    return (exact_class_name(kind) if has_nested else class_name(kind)) in stored
+
+
+_classes: Final[WeakValueDictionary[tuple[object, ...], type[_DeclaredFailure]]] = (
+    WeakValueDictionary()
+)
+"""The classes in use, by their names and the ids of their declared classes, which they keep alive."""
+
+
+def _class_for(name: str, classes: Sequence[type]) -> type[_DeclaredFailure] | None:
+    """Return the class of the failures that ``classes`` catch; None if no class can have their memory layouts."""
+    usable = sorted(filter(_is_usable, dict.fromkeys(classes)), key=lambda kind: -len(kind.__mro__))
+    while usable:
+        key = name, *map(id, usable)
+        if (kind := _classes.get(key) or _new_class(name, usable)) is not None:
+            return _classes.setdefault(key, kind)
+        del usable[0]  # Its bases may still catch the failure.
+    return None
+
+
+def _is_usable(kind: type) -> bool:
+    is_internal = kind.__module__.startswith("raftoral.") and kind.__module__ != "raftoral.errors"
+    return (
+        issubclass(kind, Exception)
+        and kind not in WorkflowFailed.__mro__
+        and not (is_internal or issubclass(kind, _INTERPRETED))
+    )
+
+
+def _new_class(name: str, classes: Sequence[type]) -> type[_DeclaredFailure] | None:
+    """Make the class. It derives from as little as it can: from nothing, or from the base that defines the layout."""
+    bases = [base for kind in classes for base in reversed(kind.__mro__) if base not in _ROOTS]
+    for layout in (None, *dict.fromkeys(bases)):
+        with suppress(Exception):  # The layouts conflict, the base is final, or it needs arguments.
+            kind: Any = _metaclass_for(layout)(
+                name,
+                (_DeclaredFailure,) if layout is None else (_DeclaredFailure, layout),
+                {"_declared": tuple(classes), "__module__": __name__},
+            )
+            if type(kind(name)) is kind:
+                return kind
+    return None
+
+
+def _metaclass_for(layout: type | None) -> type:
+    """Return `_ChosenOrder`, combined with the metaclass of a base, whose own code then does not run."""
+    if layout is None or type(layout) is type:
+        return _ChosenOrder
+    plain = {"__new__": type.__new__, "__init__": type.__init__, "__call__": type.__call__}
+    return type("_ChosenOrder", (_ChosenOrder, type(layout)), plain)

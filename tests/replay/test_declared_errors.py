@@ -1,0 +1,273 @@
+"""`except` catches a step's failure by the class that the step declares."""
+
+import copy
+import enum
+import pickle
+import smtplib
+from abc import ABCMeta
+from dataclasses import dataclass
+from decimal import Decimal
+
+import pytest
+from pydantic import SecretStr
+
+from raftoral import (
+    CallWorkflow,
+    Compute,
+    ForEach,
+    Saga,
+    WorkflowFailed,
+    activity,
+    durable,
+)
+from raftoral.replay import rules
+from raftoral.replay.declared_errors import as_declared
+from raftoral.replay.effects.activities import error_names
+from raftoral.replay.errors.failures import as_application_error, attempt_failure, run_failure
+from raftoral.testing import crash_at_every_event, run
+
+
+class Reason(enum.Enum):
+    """Is stored as its value."""
+
+    EXPIRED = "expired"
+
+
+@dataclass
+class Card:
+    """Is stored as a map."""
+
+    last: str
+    limit: Decimal
+
+
+class PaymentError(ValueError):
+    """A base above the declared class."""
+
+    provider = "bank"
+
+    def advice(self):
+        """Read a constant and a stored attribute."""
+        return f"call the {self.provider} about {self.code}"
+
+
+class CardDeclined(PaymentError):
+    """Has attributes of each kind."""
+
+    code: str
+    reason: Reason
+    card: Card
+    pin: SecretStr
+    token = None
+
+    def __init__(self, code, *, token="secret"):
+        super().__init__("the bank declined")
+        self.code, self.token, self.pin = code, token, SecretStr("1234")
+        self.reason, self.card = Reason.EXPIRED, Card("42", Decimal("1.50"))
+
+
+class CardStolen(CardDeclined):
+    """A subclass of the declared class."""
+
+
+@activity("declared.charge", raises=(CardDeclined,))
+def charge(card):
+    """Fail."""
+    raise (CardStolen if card == "stolen" else CardDeclined)("51")
+
+
+@durable
+def pay(card: str):
+    """Catch each class."""
+    try:
+        try:
+            int(card == "x")
+            yield from Compute("charge", charge, card)
+        except ValueError:
+            return "no number"
+    except CardStolen:
+        return "stolen"
+    except CardDeclined as error:
+        return [error.code, error.reason is Reason.EXPIRED, str(error.card.limit), error.advice()]
+
+
+def caught(error, *raises, is_listed=True):
+    """Return what a workflow gets for an activity's error."""
+    failure = as_application_error(attempt_failure(error), 1)
+    return as_declared(failure, error_names(raises, "raises"), is_listed=is_listed)
+
+
+def test_the_handler_runs_with_the_stored_attributes():
+    """Also after a crash at any event. The handler for a base above the declared class does not run."""
+    expected = ["51", True, "1.50", "call the bank about 51"]
+    assert run(pay, "card", mocks={charge: CardDeclined("51")}).result == expected
+    assert run(pay, "stolen", mocks={charge: CardStolen("43")}).result == "stolen"
+    crash_at_every_event(pay, "card", mocks={charge: CardDeclined("51")})
+
+
+def test_a_run_under_earlier_rules_gets_a_plain_failure(monkeypatch):
+    """Its history may have left a handler for the class unused."""
+    monkeypatch.setitem(rules._BY_NUMBER, rules.CURRENT.number, rules.RELEASE_2_0)
+    with pytest.raises(WorkflowFailed, match="CardDeclined"):
+        _ = run(pay, "card", mocks={charge: CardDeclined("51")}).result
+
+
+@durable(raises=(CardDeclined,))
+def child(card: str):
+    """Pass the step's error on."""
+    yield from Compute("charge", charge, card)
+
+
+def booking(card):
+    """Have something to compensate."""
+    yield from Compute("book", "declared.book").compensate("declared.free")
+    yield from Compute("charge", charge, card)
+
+
+@durable
+def through(way: str):
+    """Meet the error in one of several ways."""
+    try:
+        if way == "child":
+            yield from CallWorkflow("child", child, "card")
+        elif way == "saga":
+            yield from Saga(booking("card"))
+        elif way == "group":
+            yield from ForEach("all", ["card"], lambda card: Compute("charge", charge, card))
+        else:
+            yield from Compute("named", "declared.charge", "card").raises("CardDeclined")
+    except* (CardStolen, CardDeclined) as group:
+        code = group.exceptions[0].code
+    return code
+
+
+@pytest.mark.parametrize("way", ["child", "saga", "group", "name"])
+def test_the_class_survives_each_way_to_the_handler(way):
+    """`except*` and a tuple match it too."""
+    mocks = {charge: CardDeclined("51")}
+    if way == "saga":
+        mocks |= {"declared.book": 1, "declared.free": None}
+    assert run(through, way, mocks=mocks, children=[child]).result == "51"
+
+
+def test_a_failure_that_is_raised_again_is_stored_as_before():
+    """The class adds nothing to the history."""
+    plain = caught(CardStolen("43"))
+    for attempts in (0, 1):
+        declared = caught(CardStolen("43"), CardDeclined)
+        declared.attempts = plain.attempts = attempts
+        assert run_failure(declared, rules.CURRENT) == run_failure(plain, rules.CURRENT)
+
+
+@pytest.mark.parametrize("name", ["token", "pin"])
+def test_an_attribute_that_was_not_stored_has_no_default(name):
+    """The class's `token = None` is not the value that the activity had."""
+    error = caught(CardDeclined("51"), CardDeclined)
+    with pytest.raises(AttributeError, match=f"`{name}` was not stored with this CardDeclined"):
+        getattr(error, name)
+    assert "1234" not in repr(vars(error))
+
+
+registered = []
+
+
+class Registering(Exception):
+    """Has hooks that need what its constructor got."""
+
+    def __init_subclass__(cls):
+        registered.append(cls)
+
+    def __new__(cls, first, second):
+        """Need both arguments."""
+        return super().__new__(cls)
+
+    def __str__(self):
+        return f"{self.args[0]}!"
+
+    def __len__(self):
+        return 0
+
+    def __getattr__(self, name):
+        return self.args[5] if name == "extra" else object.__getattribute__(self, name)
+
+
+@dataclass(frozen=True)
+class Frozen(Exception):
+    """Forbids assignments."""
+
+    code: int
+
+
+class Slotted(KeyError, metaclass=ABCMeta):
+    """Has its own layout, and a metaclass."""
+
+    __slots__ = ("code",)
+    code: int
+
+
+class Missing(FileNotFoundError):
+    """Has the layout of `OSError`."""
+
+
+class Refusal(WorkflowFailed):
+    """Is a failure already."""
+
+
+@pytest.mark.parametrize(
+    ("error", "declared", "above"),
+    [
+        (Registering(1, 2), Registering, ()),
+        (Frozen(1), Frozen, ()),
+        (Slotted("k"), Slotted, LookupError),
+        (Missing(2, "gone"), Missing, OSError),
+        (Missing(2, "gone"), OSError, ()),
+        (smtplib.SMTPRecipientsRefused({}), smtplib.SMTPException, OSError),
+        (UnicodeDecodeError("ascii", b"x", 0, 1, "bad"), UnicodeDecodeError, ValueError),
+        (Refusal("Refusal", "no"), Refusal, ()),
+        (KeyError("k"), Exception, ()),
+    ],
+)
+def test_any_class_catches_and_none_of_its_code_runs(error, declared, above):
+    """The failure prints, compares and copies as a plain one."""
+    failure, plain = caught(error, declared), caught(error)
+    assert {type(error), declared, WorkflowFailed} <= {*type(failure).__mro__}
+    assert not isinstance(failure, above)
+    assert (str(failure), f"{failure}", failure.name) == (str(plain), str(plain), plain.name)
+    assert failure
+    assert failure in {failure}
+    assert not hasattr(failure, "extra")
+    assert not hasattr(failure, "errno")
+    failure.add_note("seen")
+    for copied in (copy.deepcopy(failure), pickle.loads(pickle.dumps(failure))):
+        assert (str(copied), copied.details) == (str(plain), plain.details)
+    assert not registered
+    assert not Registering.__subclasses__()
+
+
+def test_a_class_that_python_treats_specially_gives_a_plain_failure():
+    """A generator would turn a `StopIteration` into a `RuntimeError`."""
+    for error in (StopIteration(), ExceptionGroup("all", [KeyError()])):
+        assert type(caught(error, type(error))) is WorkflowFailed
+
+
+def test_a_stored_failure_follows_its_class_through_an_edit():
+    """After a move, its name decides. After a renaming, a subclass with the old name does."""
+    moved = type("CardDeclined", (Exception,), {"__module__": "shop.errors"})
+    assert isinstance(caught(CardDeclined("51"), moved), moved)
+    renamed = type("Declined", (Exception,), {})
+    assert not isinstance(caught(CardDeclined("51"), renamed), renamed)
+    old = type("CardDeclined", (renamed,), {})
+    assert isinstance(caught(CardDeclined("51"), renamed), old)
+
+
+def test_a_namesake_does_not_catch():
+    """A `best_effort` step raises errors that it does not declare."""
+    namesake = type("ConnectionError", (Exception,), {"__module__": "library"})
+    assert type(caught(ConnectionError(), namesake, is_listed=False)) is WorkflowFailed
+
+
+def test_a_mock_may_give_only_the_name():
+    """`raises` matches it by that name, so `except` does too."""
+    error = caught(WorkflowFailed("CardDeclined", "no", {"code": "05"}), CardDeclined)
+    assert isinstance(error, CardDeclined)
+    assert error.code == "05"
