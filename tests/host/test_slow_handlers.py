@@ -421,3 +421,31 @@ def test_a_process_that_continues_still_delivers(blocked, monkeypatch):
     gate.is_open.set()
     until(lambda: len(gate.records) == 2)
     assert gate.lock is lock
+
+
+@pytest.mark.parametrize("kind", [logging.Handler, logging.StreamHandler])
+def test_a_filter_that_raises_at_once_runs_again_on_the_thread(kind):
+    """Django refuses a query on a node's loop. Earlier filters run once, and later handlers get the record too."""
+    seen, logging_thread = [], threading.current_thread()
+
+    class Mail(kind):
+        def emit(self, record):
+            seen.append(record.getMessage())
+
+    def queries(record):
+        if threading.current_thread() is logging_thread:
+            raise RuntimeError("not on this thread")
+        record.args = ("***",)
+        return True
+
+    mail, later = Mail(), io.StringIO()
+    mail.filters = [lambda _: seen.append("counted") or True, queries]
+    log = OwnLogger(f"tests.filters.{kind.__name__}")
+    log.logger.handlers, log.logger.propagate = [mail, logging.StreamHandler(later)], False
+    queue = log_queue.LogQueue()
+    try:
+        log.error("held %s", ValueError(CARD))
+    finally:
+        queue.stop()
+    assert seen == ["counted", "held ***"]
+    assert "held" in later.getvalue()

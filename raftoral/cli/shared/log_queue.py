@@ -1,9 +1,9 @@
 """Passes the records of Raftoral and of workflows to the application's handlers through a queue.
 
 A handler that sends mail or writes to a database would stall the node's event loop, and Django refuses queries there.
-So each record goes to a *stand-in* for its logger, which has a `_Deferred` in the place of each handler but a
-`StreamHandler`. Levels and filters apply at once, since they may redact by what is true only now. The listener's thread
-does the writing.
+So each record goes to a *stand-in* for its logger, which has a `_Deferred` in the place of each handler.
+Levels and filters apply at once, since they may redact by what is true only now. The listener's thread
+does the writing. A filter that raises at once, as Django's database cache does on a loop, runs again on that thread.
 
 The application's loggers and handlers are not changed, except by `LogQueue.abandon` at the exit.
 """
@@ -25,11 +25,14 @@ from decimal import Decimal
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from queue import SimpleQueue
 from types import NoneType
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import UUID
 
 from raftoral.replay.muting import current_log_fields
 from raftoral.system.loggers import OwnLogger, report_failure
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 RECORDS_MAX: Final = 10_000
 """How many records may wait. Beyond that, the caller waits for the listener to take `ROOM` of them."""
@@ -72,6 +75,8 @@ class _Delivery:
     handler: logging.Handler
     record: logging.LogRecord | None
     context: Context
+    filters: Sequence[Any] = ()
+    """The handler's filters that the record has yet to pass."""
     queued_at: float = field(default_factory=time.monotonic)
 
 
@@ -89,7 +94,7 @@ class _Listener(QueueListener):
         self.current = item
         try:
             if not self.is_abandoned:
-                item.context.run(_write, item.handler, record)
+                item.context.run(_write, item.handler, record, item.filters)
         except Exception as error:
             # A call that outlasts `abandon` releases a lock that it does not hold.
             if not self.is_abandoned:
@@ -121,29 +126,25 @@ class LogQueue(QueueHandler):
             handlers += logger.handlers
         if self._process != os.getpid():  # A fork has no listener.
             return handlers
-        # Files and consoles write at once, so that neither a crash nor a slow neighbour loses their lines.
-        return [
-            each
-            if isinstance(each, logging.StreamHandler)
-            else cast("logging.Handler", _Deferred(each, self))
-            for each in handlers
-        ]
+        return [cast("logging.Handler", _Deferred(each, self)) for each in handlers]
 
-    def put(self, handler: logging.Handler, record: logging.LogRecord) -> None:
-        """Queue a copy of a record for a handler. If there is no room, count it as dropped."""
+    def put(
+        self, handler: logging.Handler, record: logging.LogRecord, filters: Sequence[Any] = ()
+    ) -> None:
+        """Queue a copy of a record for a handler and its remaining ``filters``. Without room, count it as dropped."""
         if not self._wait_for_room():
             self._dropped += 1
             return
         # Not `prepare`: it merges the traceback into the message, where no formatter could leave it out.
         record = copy(record)
-        if _has_standard_steps(handler):
+        if _has_standard_steps(handler) and not filters:  # A filter may redact the arguments.
             _freeze_message(record, handler)
         current = self._listener.current
         if current is not None and time.monotonic() - current.queued_at > LAG_S:
             _release_frames(record)
         # In a workflow's context, whatever the handler calls would count as workflow code.
         context = copy_context() if current_log_fields.get() is None else Context()
-        self.enqueue(cast("Any", _Delivery(handler, record, context)))
+        self.enqueue(cast("Any", _Delivery(handler, record, context, filters)))
 
     def _wait_for_room(self) -> bool:
         """Return whether the queue has room. A burst waits for a quick handler, but not for a slow one."""
@@ -195,14 +196,41 @@ class _Deferred:
         self._queue = queue
 
     def handle(self, record: logging.LogRecord) -> None:
-        passed: object = (
-            self._handler.filter(record) if _has_standard_steps(self._handler) else True
-        )
-        if passed:
-            # A filter may return another record.
-            self._queue.put(
-                self._handler, passed if isinstance(passed, logging.LogRecord) else record
-            )
+        handler = self._handler
+        filters = _filters_of(handler)
+        for at, each in enumerate(filters):
+            try:
+                passed = _filtered(record, each)
+            except Exception:
+                self._queue.put(handler, record, filters[at:])
+                return
+            if passed is None:
+                return
+            record = passed
+        if not isinstance(handler, logging.StreamHandler):
+            self._queue.put(handler, record)
+            return
+        # Files and consoles write at once, so that neither a crash nor a slow neighbour loses their lines.
+        try:
+            _write(handler, record)
+        except Exception as error:  # The later handlers still get the record.
+            report_failure(error, f"{record.levelname} {record.name}")
+
+
+def _filters_of(handler: logging.Handler) -> list[Any]:
+    """Return the filters that `_write` does not apply. A handler with its own `filter` method is its only filter."""
+    if not _has_standard_steps(handler):
+        return []
+    is_standard = getattr(handler.filter, "__func__", None) is logging.Filterer.filter
+    return [*handler.filters] if is_standard else [handler]
+
+
+def _filtered(record: logging.LogRecord, one: Any) -> logging.LogRecord | None:
+    """Apply one filter as `logging.Filterer` does. Return the record, the filter's replacement, or None."""
+    result = one.filter(record) if hasattr(one, "filter") else one(record)
+    if isinstance(result, logging.LogRecord):
+        return result
+    return record if result else None
 
 
 def _has_standard_steps(handler: logging.Handler) -> bool:
@@ -210,8 +238,14 @@ def _has_standard_steps(handler: logging.Handler) -> bool:
     return getattr(handler.handle, "__func__", None) is logging.Handler.handle
 
 
-def _write(handler: logging.Handler, record: logging.LogRecord) -> None:
+def _write(
+    handler: logging.Handler, record: logging.LogRecord, filters: Sequence[Any] = ()
+) -> None:
     """Do what `_Deferred.handle` has left of the handler's `handle`."""
+    for each in filters:
+        if (passed := _filtered(record, each)) is None:
+            return
+        record = passed
     if not _has_standard_steps(handler):
         handler.handle(record)
         return
