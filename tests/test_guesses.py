@@ -1,6 +1,8 @@
 """A natural mistake gets an error that says what to write."""
 
+import io
 import traceback
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -20,6 +22,7 @@ from raftoral import (
 )
 from raftoral.cli import main
 from raftoral.cli.shared.options import parse_seconds
+from raftoral.replay.calls.oversized_calls import explain
 from raftoral.replay.slips.advice import advice_for
 
 
@@ -38,7 +41,7 @@ def failure_of(guess):
     """Return the type and the printed text of the error of a statement."""
     names = {name: getattr(raftoral, name) for name in dir(raftoral)}
     with Client("http://127.0.0.1:1") as node, pytest.raises(Exception) as caught:
-        exec(guess, names | globals() | {"node": node})
+        exec(guess, names | globals() | {"node": node, "MagicMock": MagicMock})
     return caught.type, "".join(traceback.format_exception_only(caught.value))
 
 
@@ -48,10 +51,23 @@ def failure_of(guess):
         ("node.start(welcome.function('Ann'))", InvalidInput, "`start(welcome, ...)`"),
         ("node.put_schedule('a', welcome.function, when='@daily')", InvalidInput, "`@durable`"),
         ("raftoral.testing.run(welcome.function('Ann'))", InvalidInput, "was called"),
+        ("activity(retries=3)", TypeError, "`Compute(...).retry(3)`"),
+        ("activity(retry=3)(print)", UsageError, "`Compute(...).retry(3)`"),
+        ("durable(cron='@daily')", TypeError, "`Schedule("),
+        ("Schedule('a', welcome, cron='@daily')", TypeError, "`when` takes a cron expression"),
+        ("node.put_schedule('a', welcome, cron='@daily')", TypeError, "`when` takes a cron"),
+        ("node.start_run(welcome, countdown=3)", TypeError, "labels, delay, start_at"),
+        ("send.delay('a')", AttributeError, "`node.start(function.task, ...)`"),
+        ("send.task", AttributeError, "is no task"),
+        ("welcome.apply_async()", AttributeError, "`node.start(function, ...)`"),
+        ("node.execute_workflow(welcome)", AttributeError, "`run` or `start`"),
+        ("node.handle(welcome, 'a').get()", AttributeError, "`result()`"),
+        ("node.status('a')", TypeError, "`show(id)`"),
+        ("Compute('a', MagicMock())", UsageError, "`mocks={function: result}`"),
     ],
 )
 def test_an_error_names_our_form(guess, kind, form):
-    """The workflow was called, or its bare function was passed."""
+    """The workflow was called, its bare function was passed, or another library's form was used."""
     raised, text = failure_of(guess)
     assert raised is kind
     assert form in text
@@ -76,6 +92,31 @@ def test_config_names_a_misspelt_variable(monkeypatch, capsys):
     monkeypatch.setenv("RAFTORAL_RETENSION", "1d")
     assert main(["config"]) == 0
     assert "did you mean RAFTORAL_RETENTION?" in capsys.readouterr().err
+
+
+def test_an_empty_data_folder_is_refused(tmp_path):
+    """As a path, it would be the working directory."""
+    (tmp_path / "node.toml").write_text('data = ""')
+    with pytest.raises(UsageError, match=r"data in .*node\.toml must be a folder"):
+        raftoral.settings(tmp_path / "node.toml")
+
+
+def test_the_debugger_opens_a_source_whose_suffix_is_in_capitals(tmp_path, capsys, monkeypatch):
+    """`raftoral test` takes that file too."""
+    (tmp_path / "w.RWF").write_text("workflow w version 1 () -> int { return 42 }\n")
+    monkeypatch.setattr("sys.stdin", io.StringIO("new w()\n"))
+    assert main(["repl", str(tmp_path / "w.RWF")]) == 0
+    assert "completed 42" in capsys.readouterr().out
+
+
+def test_too_large_arguments_are_named_despite_an_undefined_annotation():
+    """The class may be imported only for type checkers."""
+
+    def store(text: str, log: Logger = None):  # noqa: F821
+        """Take a large argument."""
+
+    error = explain(Compute("a", store, "text"), raftoral.LimitExceeded("too large"))
+    assert "argument `text`" in str(error)
 
 
 def test_a_duration_is_taken_for_seconds(monkeypatch):

@@ -28,3 +28,8 @@ def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6, quote: st
     """Return ``; did you mean NAME?``, or "" if no known name is similar."""
     names = similar_names(word, known, cutoff)
     return f"; did you mean {quote}{names[0]}{quote}?" if names else ""
+
+
+def error_text(name: str) -> str:
+    """Return an error's name for a sentence. One that looks like no class, such as "negative", would read as a word."""
+    return name if name.isidentifier() and not name.islower() else f'the error "{name}"'

@@ -5,10 +5,10 @@ The release check collects the objects that a replay reads, and then runs their 
 
 from __future__ import annotations
 
-import inspect
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
+from raftoral.convert.annotations import signature_of
 from raftoral.convert.exact import write_unverified
 from raftoral.convert.layouts import POST_INIT, Layout
 from raftoral.convert.missing_fields import collected
@@ -70,7 +70,7 @@ def _initialize(layout: Layout, value: Any, given: set[str]) -> tuple[dict[str, 
     try:
         for method in methods:
             # A further parameter is Pydantic's context, or an `InitVar`, whose default is in the class.
-            _, *others = inspect.signature(method).parameters
+            _, *others = signature_of(method).parameters
             method(value, *(getattr(kind, name, None) for name in others))
     except Exception:
         return _state(layout, value), True

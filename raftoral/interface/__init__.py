@@ -4,6 +4,7 @@ Nothing here imports the node (`raftoral.runtime`). The modules of each item imp
 
 - `blocking`, `facade`, `run_handle`: the public methods, without and with an event loop; the handle of one run.
 - `operations/`: one declaration for each call, from which HTTP, gRPC and the clients are derived.
+- `waiting_callers`: why a caller still waits for a result, or cannot get it.
 - `explanations`, `pagination`: the state of a run in words; pages of runs and their cursors.
 - `views`, `canary_views`, `worker_views`: results as plain values.
 - `call_views`: the callers of a version, and warnings about their calls.

@@ -20,7 +20,11 @@ def is_python(target: str) -> bool:
     """Return whether a target names Python code."""
     if target.endswith(".py"):
         return True
-    return ":" in Path(target).name and not target.endswith(".rwf") and not Path(target).exists()
+    return (
+        ":" in Path(target).name
+        and not target.lower().endswith(".rwf")
+        and not Path(target).exists()
+    )
 
 
 def split_target(target: str) -> tuple[str, str]:

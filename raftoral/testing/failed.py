@@ -46,6 +46,6 @@ def save_history(title: str, history: HistoryView, code: object) -> str:
             else relative_path(function.__code__.co_filename)
         )
         words += ["--app", f"{module}:{function.__name__}"]
-    elif isinstance(code, str) and code.endswith(".rwf"):
+    elif isinstance(code, str) and code.lower().endswith(".rwf"):
         words += ["--on", code]
     return join_words(words)

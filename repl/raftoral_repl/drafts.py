@@ -78,7 +78,7 @@ class Draft:
         """Reload the file and its imports. An error sets ``problem`` and leaves the code unchanged."""
         self._stamps = {file: _file_stamp(file) for file in (self.path, *self._stamps)}
         try:
-            if self.path.endswith(".rwf"):
+            if self.path.lower().endswith(".rwf"):
                 self._load_rwf()
             else:
                 self._load_python({**self._modules} if reuses else {})

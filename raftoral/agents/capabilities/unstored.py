@@ -9,7 +9,6 @@ This module looks only at declarations. Reading a state would call its factory, 
 
 from __future__ import annotations
 
-import inspect
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +17,7 @@ from pydantic_ai.capabilities import HandleDeferredToolCalls, durable_operation
 from raftoral.agents.capabilities.state import declared_states, takes_part_in_calls
 from raftoral.agents.outer_hooks import all_capabilities
 from raftoral.caches import by_type
+from raftoral.convert.annotations import signature_of
 from raftoral.errors import UsageError
 from raftoral.introspection import proxied
 
@@ -62,7 +62,7 @@ def _is_plain_handler(capability: object) -> bool:
     if type(capability) is not HandleDeferredToolCalls:
         return False
     try:
-        inspect.signature(capability.handler).bind("ctx", "requests")
+        signature_of(capability.handler).bind("ctx", "requests")
     except Exception:  # It takes a token, or has no signature.
         return False
     return True

@@ -80,7 +80,7 @@ def _lint_target(target: str) -> Checked:
     from raftoral.lint.check import Checked, Report, check_paths, check_workflows
 
     path = Path(target)
-    if path.suffix == ".rwf":
+    if path.suffix.lower() == ".rwf":
         refuse(f"{target} is not Python; check it with: raftoral check {target}")
     if path.exists():
         try:

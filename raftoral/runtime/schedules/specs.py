@@ -8,6 +8,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.advice.time_zones import DEFAULT_ZONE, zone_advice
+from raftoral.advice.usage import explains_arguments
 from raftoral.codec import normalize_packed, pack_record, pack_value
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.ids import Millis
@@ -122,6 +123,7 @@ class Schedule(DeclaredSchedule):
     wrong expression or zone. The registry checks the input.
     """
 
+    @explains_arguments("`when` takes a cron expression or an interval.")
     def __init__(
         self,
         id: str,

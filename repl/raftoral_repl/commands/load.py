@@ -35,7 +35,7 @@ FOLLOW_EVERY_S: Final = 0.3
 def _open(session: Session, rest: str) -> Output:
     """Open a `.rwf` or `.py` file, an export, a run on the cluster, a step's child, or a test by its title."""
     if len(rest) > 1 and rest[0] == rest[-1] == '"':
-        if not session.draft.path.endswith(".rwf"):
+        if not session.draft.path.lower().endswith(".rwf"):
             raise UsageError("only a `.rwf` file has tests that can be opened")
         session.open_draft(rest[1:-1])
     elif (child_match := _find_child(session, rest)) is not None:

@@ -230,7 +230,7 @@ async def test_callers_learn_of_a_hold_and_of_its_end_at_once():
     async with serving(card="bug") as node:
         run = await node.start(parent, 2, id="r")
         for _ in range(2):
-            with pytest.raises(RunHeld, match="awaits the held run r/0/c/0/c"):
+            with pytest.raises(RunHeld, match="awaits the held run r/0/c/0/c, whose step `card`"):
                 await run.result(5)
             with pytest.raises(UsageError, match="resolve the step of that run"):
                 await run.resolve("card", "again")

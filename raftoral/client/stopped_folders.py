@@ -1,0 +1,52 @@
+"""Says how to start the node that a request has not found.
+
+A script ends with a held run, and its node with it. `raftoral dev` would open another folder, which lacks that run.
+"""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftoral.client.wire import DEFAULT_URL
+from raftoral.errors import UsageError
+from raftoral.storage.folder import has_data
+from raftoral.transport.unix import is_served, socket_of
+
+if TYPE_CHECKING:
+    from raftoral.client.wire import Address
+
+_DEV_FOLDER: Final = ".raftoral"
+_IN_DJANGO: Final = "(in Django, `manage.py raftoral start`)"
+
+
+def how_to_start(node: Address) -> str:
+    """Return the advice for an address at which no node listens, without a final period."""
+    folders = [each for each in _stopped_folders(node) if _DEV_FOLDER not in each.parts]
+    if not folders:
+        return f"Start one with `raftoral dev` {_IN_DJANGO}"
+    others = f", like those of {', '.join(map(str, folders[1:4]))}" if folders[1:] else ""
+    return (
+        f"The node of the folder {folders[0]} is stopped{others}. Start its application again, or run "
+        f"`raftoral start --app FILE.py --data {shlex.quote(str(folders[0]))}` with the file of its workflows "
+        f"{_IN_DJANGO}"
+    )
+
+
+def _stopped_folders(node: Address) -> list[Path]:
+    """Return the data folder of a socket, or for the default address those that a command would find here."""
+    if node.path is None and node.url != DEFAULT_URL:
+        return []
+    with suppress(OSError, UsageError):
+        if node.path is not None and has_data(str(folder := Path(node.path).parent)):
+            return [folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder]
+        nearby = [each for each in (Path(), *sorted(Path().iterdir())) if has_data(str(each))]
+        # The socket of a folder with a long path is elsewhere.
+        return [
+            each
+            for each in nearby
+            if node.path in (None, str(socket := socket_of(each))) and not is_served(socket)
+        ]
+    return []

@@ -1,0 +1,138 @@
+"""Messages for a caller that waits for a result: why it still waits, or why the run is stuck and how to go on.
+
+The caller is often a script that holds the only node. Once it has ended, no command finds a node. So each way on is a
+call in Python, which the script can make at its next start.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.errors import RunHeld, RunParked
+from raftoral.interface import explanations
+from raftoral.interface.explanations import duration_text
+from raftoral.replay.display.notation import PYTHON
+
+if TYPE_CHECKING:
+    from raftoral.interface.views import HoldView, RunView, StandingView
+
+_BUSY: Final = ("compute", "call", "ask")
+
+
+class Reason(NamedTuple):
+    """Why a run does not end yet. ``text`` quotes none of its data, and ``subject`` is the same for its like."""
+
+    subject: tuple[str, str, str]
+    text: str
+
+
+def _call(method: str, *arguments: str, last: str = "") -> str:
+    texts = [json.dumps(each, ensure_ascii=False) for each in arguments]
+    return f"`node.{method}({', '.join(filter(None, [*texts, last]))})`"
+
+
+def why_waiting(run: RunView, now: int) -> Reason | None:
+    """Say what a run waits for, if that is not just its own work or a timer. ``now`` is in milliseconds."""
+    if run.status == "parked":
+        text = f"is parked until its cause is fixed; `raftoral show {shlex.quote(run.id)}` says why"
+        return Reason((run.name, "parked", ""), text)
+    if run.status == "paused" and not (run.queue or run.turn or run.delayed):
+        return Reason((run.name, "paused", ""), f"is paused until {_call('resume', run.id)}")
+    if step := next((each for each in run.standing if each.error and not each.held), None):
+        return Reason((run.name, "retry", step.name), _retry_text(step, now))
+    if attempt := next((each for each in run.attempts if each.waits_for == "worker"), None):
+        text = (
+            f"waits for a worker that has the activity {attempt.activity} ({attempt.wait_reason})"
+        )
+        return Reason((run.name, "worker", attempt.activity), text)
+    if any(each.kind in _BUSY for each in run.standing):
+        return None
+    for step in run.standing:
+        if sender := _sender(run, step):
+            due = explanations.due_of(step, run.standing, PYTHON)
+            if due:
+                limit = f" for another {duration_text(due - now)}"
+            else:  # Another branch's timer may or may not end the wait.
+                limit = "" if any(each.due for each in run.standing) else " without a time limit"
+            text = f"waits for the {step.kind} `{step.name or step.path}`{limit}. Another thread or process must call "
+            return Reason((run.name, step.kind, step.name), text + sender)
+    return None
+
+
+def _retry_text(step: StandingView, now: int) -> str:
+    when = f"starts in {duration_text(step.due - now)}" if step.due > now else "has started"
+    if step.of:
+        attempt = f"Attempt {step.attempt:,} of at most {step.of:,} {when}"
+    else:
+        attempt = f"Attempt {step.attempt:,} {when}, and the step is retried for up to a day"
+    return (
+        f"waits for step `{step.path}` ({step.name}), which has failed with {step.error}. {attempt}"
+    )
+
+
+def _sender(run: RunView, step: StandingView) -> str:
+    """Return the call that ends a wait for a message; empty for any other step."""
+    match step.kind:
+        case "signal" if run.subscriptions:
+            return "`node.publish` or `node.signal`"
+        case "signal" | "update":
+            return _call(step.kind, run.id, step.name, last="payload")
+        case "approval":
+            return "`node.decide`, with an id from `node.approvals()`"
+        case "callback":
+            return "`node.complete_callback`, with the token"
+        case _:
+            return ""
+
+
+def parked_error(run: RunView) -> RunParked:
+    """Return the error for a parked run, with its cause and the way on."""
+    if run.park_code == "bug":
+        then = (
+            "Correct the code and start the program again, or for `.rwf` use `raftoral amend FILE`. The run then "
+            f"continues, and a call with `id={json.dumps(run.id, ensure_ascii=False)}` gets its result. "
+            f"To give it up, call {_call('cancel', run.id)}"
+        )
+    else:
+        then = explanations.why(run, 0).then
+    reason = "\n".join(filter(None, [run.reason, then]))
+    return RunParked(f"run {run.id} is parked").quoting(reason)
+
+
+def held_error(run: RunView, holder: RunView) -> RunHeld:
+    """Return the error for a held run. ``holder`` has the held step: the run itself, or a descendant."""
+    hold = next((each for each in holder.holds if not each.ended), None)
+    if hold is None:
+        text = explanations.held_text(run)
+        if not holder.holds:
+            return RunHeld(text)
+        path = holder.holds[0].path
+        fail = _call("resolve", holder.id, path, "fail")
+        return RunHeld(f"{text}. If that step was not done, {fail} says so")
+    where = "" if holder.id == run.id else f"it awaits the held run {holder.id}, whose "
+    error = RunHeld(f"run {run.id} needs an operator: {where}{explanations.hold_text(hold)}")
+    message = next((each.message for each in holder.standing if each.path == hold.path), "")
+    cause = next((each.hold_cause for each in holder.attempts if each.path == hold.path), "")
+    lines = [
+        message or "(no message)",
+        *([f"It is held because {cause}."] if cause else []),
+        "Starting the program again does not repeat the step. Make one of these calls once, and then wait again:",
+        *(f"- {each}" for each in _verdicts(holder, hold)),
+        f"`raftoral show {shlex.quote(holder.id)}` has the details.",
+    ]
+    return error.quoting("\n".join(lines))
+
+
+def _verdicts(run: RunView, hold: HoldView) -> list[str]:
+    def resolve(verdict: str, last: str = "") -> str:
+        return _call("resolve", run.id, hold.path, verdict, last=last)
+
+    condition = "if repeating the step is safe" if hold.in_doubt else "once the cause is fixed"
+    done = f"if it was done: {resolve('done', 'result=...')} continues with that result"
+    return [
+        f"{condition}: {resolve('again')} attempts it again",
+        *([done] if explanations.takes_result(run, hold) else []),
+        f"if it was not done: {resolve('fail')} raises the error in the workflow",
+    ]

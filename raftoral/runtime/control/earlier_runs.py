@@ -1,0 +1,94 @@
+"""Keeps a script that is started again from doing its work twice.
+
+A script calls ``node.run(newsletter, issue)`` without an id, and ends at a typo. Its run stays live. Once the typo is
+fixed, the next start continues that run, and the same call would start a second one: every mail is sent twice.
+
+So the only node of a cluster notes its unfinished runs when it starts, before any of them can end. It refuses the first
+equal call, and names the run. A later equal call is accepted, since a server may well mean to repeat its work.
+"""
+
+from __future__ import annotations
+
+import json
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RunConflict
+from raftoral.machines import deduplication
+from raftoral.machines.cluster import management
+from raftoral.machines.records import runs
+from raftoral.machines.starts import starting
+
+if TYPE_CHECKING:
+    from raftoral.ids import GroupId, RunId
+    from raftoral.interface.operations.runs import Start
+    from raftoral.machines.commands import StartRun
+    from raftoral.runtime.base.routing import Routing
+
+RUNS_MAX: Final = 10_000
+"""How many runs are read at a start. A node with more belongs to no script."""
+
+
+class EarlierRuns:
+    """The runs that were unfinished when this node started. All methods must be called on the node's loop."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._unread: dict[GroupId, int] = {}
+        """The groups that have yet to apply the log that they started with, each with its last index."""
+        self._ids: dict[str, dict[bytes | str, list[RunId]]] = {}
+        """The ids by workflow, and by each digest of an input. Equal inputs share their list."""
+        self._room = RUNS_MAX
+
+    def on_start(self, last_indexes: dict[GroupId, int]) -> None:
+        """Note the runs of the stored groups. After a crash, the latest starts and ends are only in their logs."""
+        if self._is_alone():
+            self._unread = last_indexes
+            for group in [*last_indexes]:
+                self.on_applied(group, self._routing.applied(group))
+
+    def on_applied(self, group: GroupId, index: int) -> None:
+        """Note the runs of a group, if it has just applied the last entry from before this start."""
+        if group not in self._unread or index < self._unread[group]:
+            return
+        del self._unread[group]
+        state = self._routing.state(group)
+        for run_id in [*islice(runs.live_ids(state), self._room)]:
+            self._room -= 1
+            if (run := runs.find(state, run_id)) is None or run.parent or run.cancel_asked:
+                continue
+            by_input = self._ids.setdefault(run.name, {})
+            ids = by_input.setdefault(run.input_hash, [])
+            ids.append(run_id)
+            # This digest is of the input as it was sent, so it survives encryption and a new default.
+            if sent := deduplication.input_digest(runs.split_start(run.request)[1]):
+                by_input.setdefault(sent, ids)
+
+    def _is_alone(self) -> bool:
+        return len([*management.nodes(self._routing.topology)]) == 1
+
+    async def check(self, op: Start, command: StartRun) -> None:
+        """Raise `RunConflict` for the first `run` without an id that equals an earlier run. A `start` only warns."""
+        for group in [*self._unread]:
+            await self._routing.barrier(group)
+        if not (by_input := self._ids.get(command.name)):
+            return
+        as_sent = deduplication.input_digest(command.sent)
+        ids = by_input.get(as_sent) or by_input.get(starting.input_hash(command))
+        # A client may be sending the earlier run's own start again.
+        if not ids or command.run_id in ids or not self._is_alone():
+            return
+        quoted = json.dumps(ids[0], ensure_ascii=False)
+        others = f", and so were {len(ids) - 1:,} more" if len(ids) > 1 else ""
+        problem = (
+            f"run {ids[0]} has the same workflow and input, and was unfinished when this node started{others}. "
+            "Such a run continues by itself, so"
+        )
+        result = f"To get its result, add `id={quoted}` to this call"
+        if not op.awaits_new_id:
+            op.screening.warn([f"{problem} this start without an id repeats its work. {result}"])
+            return
+        ids.clear()
+        raise RunConflict(
+            f"{problem} another would repeat its work. {result}. To start another all the same, pass a new `id`"
+        ).quoting("")
