@@ -55,12 +55,12 @@ def test_a_kill_at_any_write_or_sync_loses_nothing_acknowledged(
 
 @pytest.mark.release
 @pytest.mark.skipif(tracer() is None, reason="needs strace to kill a node at a chosen call")
-@pytest.mark.parametrize(("call", "k"), [("pwrite64", 150), ("pwrite64", 400)])
-def test_a_kill_while_sqlite_stores_a_large_result(tmp_path, monkeypatch, call, k):
-    """Such a batch skips the journal."""
-    monkeypatch.setenv("RAFTORAL_STORAGE", "sqlite")
+@pytest.mark.parametrize(("call", "on"), [("write", "db/values/2"), ("fsync", "db/values")])
+@pytest.mark.usefixtures("each_engine")
+def test_a_kill_while_a_large_result_is_stored(tmp_path, monkeypatch, call, on):
+    """It leaves an empty file, or a whole one that no entry names."""
     monkeypatch.setenv("CHAOS_SIZE", "large")
-    was_killed, findings = killed_at(call, k, tmp_path)
+    was_killed, findings = killed_at(call, 1, tmp_path, on)
     assert was_killed
     assert findings.holds, findings
 
