@@ -8,7 +8,6 @@ A ratio above 1 means that a feature's cost grows faster than its work.
 import asyncio
 import contextlib
 import io
-import logging
 import sys
 import tempfile
 import time
@@ -134,7 +133,6 @@ async def approvals(count):
 
 async def alerts(count):
     """Held runs with one cause."""
-    logging.getLogger("raftoral").setLevel(logging.ERROR)
     async with _node(pay, r.Alerts(page)) as node:
         await _start(node, pay.task, count)
         await _settled()
