@@ -8,7 +8,7 @@ from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.bytecode.lookahead import last_inlets, may_end
 from raftoral.replay.rules import CURRENT, RELEASE_2_0
 
-NAME = "global"
+NAME, PREFIX, BY_CLAIM = "global", "withdraw-", {7: "withdraw-"}
 MOVES = Topic("moves", str)
 
 
@@ -102,10 +102,32 @@ def _by_method(claim=7):
     yield from ReceiveSignal("withdraw-{}".format(claim))  # noqa: UP032
 
 
-def _from_step(name="stale"):
+def _from_step():
     yield from step()
-    name = yield from step()
+    name = yield from ReceiveSignal("early")
     yield from ReceiveSignal(name)
+
+
+def _assigned(claim=7):
+    yield from step()
+    name = f"withdraw-{claim}"
+    yield from ReceiveSignal(name)
+
+
+def _built(claim=7):
+    yield from step()
+    wait = ReceiveSignal(PREFIX + str(claim))
+    yield from wait
+
+
+def _looked_up(claim=7):
+    yield from step()
+    yield from ReceiveSignal(BY_CLAIM[claim])
+
+
+def _name_of(claim):
+    """Return a name."""
+    return f"withdraw-{claim}"
 
 
 def _for_helper(claim=7):
@@ -115,7 +137,7 @@ def _for_helper(claim=7):
 
 def _from_call():
     yield from step()
-    yield from _listen(str(7))
+    yield from _listen(_name_of(7))
 
 
 def _typed():
@@ -127,12 +149,14 @@ def _typed():
     ("branch", "prefixes"),
     [
         *((each, {"withdraw-"}) for each in (_formatted, _added, _for_helper)),
-        *((each, {""}) for each in (_by_method, _from_step, _from_call)),
+        *((each, {"withdraw-"}) for each in (_by_method, _from_call, _assigned, _built)),
+        (_looked_up, {"withdraw-"}),
+        (_from_step, set()),
         *((each, set()) for each in (_typed, _literal, _by_argument, _in_a_loop, _either)),
     ],
 )
 def test_a_computed_name_is_known_by_its_prefix(branch, prefixes):
-    """A name that is not computed has none."""
+    """A name that is not computed has none, and neither has one of which nothing is known."""
     next(generator := branch())
     assert {each.name for each in last_inlets(generator) if each.is_prefix} == prefixes
 

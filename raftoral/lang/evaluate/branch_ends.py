@@ -60,8 +60,8 @@ def inlets(waits: list[object], frame: Frame) -> frozenset[lookahead.Inlet]:
 def _at_end(block: nodes.Block) -> Iterator[object]:
     for statement in reversed(block):
         match statement:
-            case nodes.Await(source):
-                yield source
+            case nodes.Await():
+                yield statement.source
             case nodes.Receive() | nodes.ReceiveWhere():
                 yield statement
             case nodes.Race(arms=arms):
@@ -89,6 +89,10 @@ def _blocks(statement: nodes.Statement) -> list[nodes.Block]:
             return [*(arm.body for arm in arms), *([] if otherwise is None else [otherwise])]
         case nodes.Match(cases=arms) | nodes.Race(arms=arms):
             return [arm.body for arm in arms]
+        case nodes.Parallel(limits=limits, branches=branches):
+            # If it needs several branches that block, a message for one of them does not end it.
+            waiting = [each.body for each in branches if not all(map(_may_pass, each.body))]
+            return waiting if len(waiting) == 1 or limits.least is not None else []
         case nodes.For(body=body) | nodes.While(body=body) | nodes.Saga(body) | nodes.Try(body):
             return [body]
         case _:

@@ -5,15 +5,18 @@ no wait for that signal, but one that is in the mailbox will end it. A history c
 Another branch takes notes in a ``while True``. No note can end it, so none has to wait for anything.
 
 A *last* effect is one after which the function can end without another that blocks. Only the names in its expression
-are read, and nothing is called. So of a name that the code computes, such as ``f"withdraw-{claim}"``, only the constant
-prefix is known, and any message with that prefix counts. No replay depends on the result: it only makes an owner delay
-a message (`raftoral.owner.barrier`).
+are read, and nothing is called. So of a name that the code computes, such as ``f"withdraw-{claim}"``, only a prefix is
+known, and any message with that prefix counts. If not even that is known, as for the result of a step, no message
+counts: an unrelated one would delay the signal that stops the work. No replay depends on the result. It only makes an
+owner delay a message (`raftoral.owner.barrier`).
 """
 
 from __future__ import annotations
 
 import dis
+import re
 from bisect import bisect_right
+from enum import Enum
 from functools import lru_cache
 from inspect import CO_GENERATOR
 from itertools import takewhile
@@ -27,7 +30,7 @@ from raftoral.replay.effects.topics import Topic
 from raftoral.replay.effects.waits import AwaitCallback, Pending, ReceiveSignal, Update
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from types import CodeType, FrameType
 
 SIGNAL, UPDATE, CALLBACK = "signal", "update", "callback"
@@ -60,22 +63,26 @@ class Inlet(NamedTuple):
 
 
 class _Load(NamedTuple):
-    """A constant, a variable or an attribute in an expression; the end of a call; or a `_Computed` constant."""
+    """A constant, a variable or an attribute in an expression; the end of a call; or `_OPERANDS`."""
 
     opname: str
     argument: Any
 
 
-class _Computed(NamedTuple):
-    """Precedes the loads of a value that is not known yet. If that is a text, it starts with ``prefix``."""
-
-    prefix: str = ""
+_OPERANDS: Final = _Load("OPERANDS", None)
+"""Precedes the loads of an f-string, a subscript or an operator."""
 
 
-class _UnknownName(NamedTuple):
-    """Follows the class of a wait whose name is computed, or else is an argument of its helper."""
+class _Prefix(NamedTuple):
+    """Among the values of an expression: what a text starts with that it computes."""
 
-    computed: _Computed | None
+    text: str
+
+
+class _Name(NamedTuple):
+    """Follows the class of a wait: the prefixes of its computed name; None if that is an argument of its helper."""
+
+    prefixes: list[str] | None
 
 
 _WAIT: Final = _Load("LOAD_ATTR", "wait")
@@ -105,7 +112,7 @@ class _Rest(NamedTuple):
 class Declared(NamedTuple):
     """The results of `last_inlets` and `may_end` for a generator that interprets another language."""
 
-    last: frozenset[Inlet]
+    last: Callable[[], Iterable[Inlet]]
     may_end: bool
 
 
@@ -150,7 +157,7 @@ def is_last(generator: object) -> bool:
 def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
     """Return the inlets of a generator's last waits. ``inner`` are those of the effect at which it is suspended."""
     if isinstance(frames := _frames(generator), Declared):
-        return {*frames.last}
+        return {*frames.last()}
     found = {*inner}
     for frame in frames:
         rest = _rest_of(frame.f_code, frame.f_lasti)
@@ -205,7 +212,7 @@ def _inlets_of(wait: Any, values: list[Any]) -> Iterator[Inlet]:
     elif wait is Update:
         yield from _named(Inlet(UPDATE, ""), names, values)
     elif type(wait) is _Helper:
-        arguments = [*names, *(each for each in values if type(each) in (Pending, _Computed))]
+        arguments = [*names, *(each for each in values if type(each) in (Pending, _Prefix))]
         for last in wait.last:
             yield from _inlets([*last, *arguments])
     elif type(wait) is ReceiveSignal:
@@ -219,11 +226,10 @@ def _inlets_of(wait: Any, values: list[Any]) -> Iterator[Inlet]:
 def _named(inlet: Inlet, names: list[str], values: list[Any]) -> Iterator[Inlet]:
     """Yield an inlet with each name that it may have."""
     yield from (inlet._replace(name=name) for name in names)
-    arguments = [each for each in values if type(each) is _Computed]
-    for unknown in (each for each in values if type(each) is _UnknownName):
-        sources = [unknown.computed] if unknown.computed else arguments
-        for source in sources or ([] if names else [_Computed()]):
-            yield inlet._replace(name=source.prefix, is_prefix=True)
+    arguments = [each.text for each in values if type(each) is _Prefix]
+    for name in (each for each in values if type(each) is _Name):
+        for prefix in arguments if name.prefixes is None else name.prefixes:
+            yield inlet._replace(name=prefix, is_prefix=True)
 
 
 def _names(keywords: object, name: str) -> bool:
@@ -239,8 +245,11 @@ def _values(
         value = _loaded(loads[n - 1], value, names, variables)
         if loads[n : n + 1] != (("LOAD_ATTR", "token"),) or type(value) is not Pending:
             yield value
-        if value is ReceiveSignal or value is Update:
-            yield from _unknown_name(loads[n:], names, variables)
+        if opname != "LOAD_ATTR":
+            yield from map(_Prefix, _prefixes(loads[n - 1 :], names, variables))
+        if (value is ReceiveSignal or value is Update) and loads[n:]:
+            is_argument = loads[n].opname in _VARIABLES and loads[n].argument not in variables
+            yield _Name(None if is_argument else _prefixes(loads[n:], names, variables))
         if opname == "LOAD_ATTR" and argument in _METHODS:
             yield _METHODS[argument]
         if (helper := _flow_of(value)) and depth < HELPERS_DEEP:
@@ -248,21 +257,26 @@ def _values(
             yield _Helper([[*_values(each, helper.__globals__, {}, depth + 1)] for each in last])
 
 
-def _unknown_name(
+def _prefixes(
     loads: tuple[_Load, ...], names: Mapping[str, Any], variables: Mapping[str, Any]
-) -> Iterator[_UnknownName]:
-    """Yield a mark, unless the first argument of a wait is a known name. ``loads`` start with that argument."""
-    first, *others = loads or (_Load("CALL", None),)
-    attributes = [*takewhile(lambda load: load.opname == "LOAD_ATTR", others)]
-    value = None
-    for load in (first, *attributes):
-        value = _loaded(load, value, names, variables)
-    if type(value) is _Computed:
-        yield _UnknownName(value)
-    elif first.opname in _VARIABLES and first.argument not in variables and not attributes:
-        yield _UnknownName(None)
-    elif not (issubclass(type(value), str) or type(value) is Topic):
-        yield _UnknownName(_Computed())
+) -> list[str]:
+    """Return what a text may start with that the first of some loads compute; nothing if they compute none."""
+    is_operand = loads[0] == _OPERANDS
+    first, *others = loads[is_operand:] or loads
+    chain = [_loaded(first, None, names, variables)]
+    for load in takewhile(lambda load: load.opname == "LOAD_ATTR", others):
+        chain.append(_loaded(load, chain[-1], names, variables))
+    *owners, last = chain
+    texts: list[Any] = owners[-1:]  # As in `"a-{}".format(n)`, or `Name.WITHDRAW.value`.
+    if type(last) is FunctionType and not _flow_of(last):
+        texts = [each for each in last.__code__.co_consts if each is not last.__doc__]
+    elif is_operand and type(last) in (dict, list, tuple):
+        texts = [*(last.values() if type(last) is dict else last)]
+    elif is_operand and last is not None:
+        texts = [str(last) if type(last) is int else last]
+    texts = [stored_attribute(it, "_value_") if issubclass(type(it), Enum) else it for it in texts]
+    constant = (re.split(r"[{%]", each)[0] for each in texts if issubclass(type(each), str))
+    return [*filter(None, constant)]
 
 
 def _flow_of(value: Any) -> FunctionType | None:
@@ -276,7 +290,7 @@ def _flow_of(value: Any) -> FunctionType | None:
 def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping[str, Any]) -> Any:
     """Return the value of a load that follows the value ``last``; None if it is unknown."""
     opname, argument = load
-    if opname in ("LOAD_CONST", "CALL"):
+    if opname in ("LOAD_CONST", "CALL", _OPERANDS.opname):
         return argument
     if opname == "LOAD_GLOBAL":
         return read_global(names, argument)
@@ -297,7 +311,7 @@ def _rest_of(code: CodeType, offset: int) -> _Rest:
     reachable = graph.walk(starts, stops=set())
     assigned = graph.assigned(reachable)
     last = [
-        tuple(_mark_assigned(graph.loads[n], assigned))
+        tuple(_with_assigned(graph.loads[n], assigned))
         for n in sorted(reachable & graph.blocking)
         if graph.may_end(graph.following(n))
     ]
@@ -305,11 +319,11 @@ def _rest_of(code: CodeType, offset: int) -> _Rest:
     return _Rest(tuple(last), graph.may_end(starts), may_block, graph.ends(starts, set()))
 
 
-def _mark_assigned(loads: tuple[_Load, ...], assigned: set[str]) -> Iterator[_Load]:
-    """Mark the variables as computed that may get another value before the effect."""
+def _with_assigned(loads: tuple[_Load, ...], assigned: dict[str, list[_Load]]) -> Iterator[_Load]:
+    """Put before each variable the loads of what the code may yet assign to it."""
     for load in loads:
-        if load.opname in _VARIABLES and load.argument in assigned:
-            yield _Load("LOAD_CONST", _Computed())
+        if load.opname in _VARIABLES:
+            yield from assigned.get(load.argument, ())
         yield load
 
 
@@ -333,11 +347,16 @@ class _Graph:
             if _NOT_BLOCKING.isdisjoint(name for op, name in loads if op != "LOAD_CONST")
         }
 
-    def _loads_of(self, n: int) -> tuple[_Load, ...]:
-        """Return the loads in the expression of a yield. They directly precede it."""
+    def _expression_start(self, n: int) -> int:
+        """Return the first instruction of the expression of a yield or an assignment, which directly precedes it."""
         first, start = n, _start_of(self._all[n])
         while first and (_start_of(self._all[first - 1]) or start) >= start:
             first -= 1
+        return first
+
+    def _loads_of(self, n: int) -> tuple[_Load, ...]:
+        """Return the loads in the expression of a yield or an assignment."""
+        first = self._expression_start(n)
         found: list[tuple[tuple[int, ...], _Load]] = []
         for each in self._all[first:n]:
             at = _start_of(each)
@@ -349,16 +368,19 @@ class _Graph:
                 found.append((at, _Load("CALL", None)))
             elif each.opname in _OPERATORS:
                 operand = next((k for k, (place, _) in enumerate(found) if place >= at), len(found))
-                prefix = _prefix_of(each, found[operand][1]) if found[operand:] else ""
-                operands = [it for it in found[operand:] if type(it[1].argument) is not _Computed]
-                found[operand:] = [(at, _Load("LOAD_CONST", _Computed(prefix))), *operands]
+                operands = [it for it in found[operand:] if it[1] is not _OPERANDS]
+                found[operand:] = [(at, _OPERANDS), *operands]
         return tuple(load for _, load in found)
 
-    def assigned(self, reachable: set[int]) -> set[str]:
-        """Return the variables that some of the instructions assign."""
-        instructions = (self._all[n] for n in reachable)
-        stores = (each for each in instructions if each.opname.startswith(_STORES))
-        return {name for each in stores for name in _variables_of(each)}
+    def assigned(self, reachable: set[int]) -> dict[str, list[_Load]]:
+        """Return the loads of the values that some instructions assign, by variable. An effect's result is unknown."""
+        found: dict[str, list[_Load]] = {}
+        for n in sorted(reachable):
+            if self._all[n].opname.startswith(_STORES):
+                first = self._expression_start(n)
+                if not any(first <= each < n for each in self._yields):
+                    found.setdefault(_variables_of(self._all[n])[0], []).extend(self._loads_of(n))
+        return found
 
     def after(self, offset: int) -> list[int]:
         """Return where a frame continues that is suspended at ``offset``."""
@@ -395,15 +417,6 @@ class _Graph:
 
 def _variables_of(instruction: dis.Instruction) -> tuple[str, ...]:
     return instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-
-
-def _prefix_of(operator: dis.Instruction, first: _Load) -> str:
-    """Return what the text starts with that an operator builds, given the first load of its operands."""
-    is_joined = operator.opname == "BUILD_STRING" or operator.argrepr == "+"
-    if not (is_joined and first.opname == "LOAD_CONST"):
-        return ""
-    text = first.argument.prefix if type(first.argument) is _Computed else first.argument
-    return text if type(text) is str else ""
 
 
 def _start_of(instruction: dis.Instruction) -> tuple[int, ...]:

@@ -275,6 +275,7 @@ async def test_no_step_follows_an_earlier_message_with_a_computed_name(first, is
     [
         "await withdraw",
         'await withdraw\n log "gone"',
+        'parallel {\n branch a { await withdraw }\n branch b { log "b" }\n }',
         "if 1 < 2 { await withdraw } else { sleep 1s }",
         "race {\n on withdraw { }\n after 1h { }\n }",
         "while true max 9 {\n await withdraw\n if 1 < 2 { break }\n }",
