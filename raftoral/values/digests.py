@@ -6,11 +6,11 @@ import sys
 from typing import Final
 
 LARGE_BYTES: Final = 64 * 1024
-"""A longer event or call gets this digest, if its run has `Rules.hashes_with_blake3`. Never change it."""
+"""A longer event gets this digest, if its run has `Rules.hashes_with_blake3`. Never change it."""
 
 
 def blake3_digest(data: bytes | memoryview) -> bytes:
-    """Return the 32 bytes of BLAKE3. Most processes never call this, so it imports the library late."""
+    """Return the 32 bytes of BLAKE3. Only nodes need the library, and they import it at their start."""
     if sys.platform == "emscripten":
         from raftoral.values.portable_blake3 import digest
 

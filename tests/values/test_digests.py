@@ -22,15 +22,12 @@ def test_pyodide_computes_the_same_digest(size):
     assert portable_blake3.digest(LARGE[:size]) == digests.blake3_digest(LARGE[:size])
 
 
-@pytest.mark.parametrize(
-    ("rules", "size", "function"),
-    [(CURRENT, 70_000, blake3), (CURRENT, 60_000, sha256), (RELEASE_2_0, 70_000, sha256)],
-)
-def test_a_large_call_has_the_digest_of_its_rules(rules, size, function):
-    """Histories store it."""
-    packed = pack(["scan", [LARGE[:size]], {}])
-    recorded = unpack(call_bytes(Compute("step", "scan", LARGE[:size]), rules))
-    assert recorded == ["scan", function(packed).hexdigest(), len(packed)]
+@pytest.mark.parametrize("rules", [CURRENT, RELEASE_2_0], ids=lambda each: each.number)
+def test_a_large_call_has_one_digest_under_all_rules(rules):
+    """Otherwise a run that is started again after a restore would not recognize a committed step's row."""
+    packed = pack(["scan", [LARGE[:70_000]], {}])
+    recorded = unpack(call_bytes(Compute("step", "scan", LARGE[:70_000]), rules))
+    assert recorded == ["scan", sha256(packed).hexdigest(), len(packed)]
 
 
 @pytest.mark.parametrize("rules", [CURRENT, RELEASE_2_0], ids=lambda each: each.number)
