@@ -246,6 +246,20 @@ def test_a_failed_file_stops_the_store_and_leaves_nothing(data, monkeypatch, cal
         assert (store.group(GROUP).last_index(), len(value_files(data))) == (1, 1)
 
 
+def test_without_a_file_descriptor_the_engine_keeps_the_value(disk, data, monkeypatch):
+    """The store goes on."""
+
+    def fail(_):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    write(disk, {b"a": VALUE}, sync=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "sync_folder", fail)
+        write(disk, {b"a": VALUE[1:], b"b": VALUE[2:]}, sync=True)
+    disk.sweep()
+    assert (disk.get(b"a"), disk.get(b"b"), len(value_files(data))) == (VALUE[1:], VALUE[2:], 0)
+
+
 @pytest.mark.long
 def test_a_full_disk_loses_nothing_and_deleting_frees_it(tmp_path):
     """The disk is real."""

@@ -247,8 +247,12 @@ class FileDisk:
         # Each digest and system call releases the GIL, which a busy thread would then keep for 5 ms.
         with short_switches:
             added = self._put_recipes(batch, new)
-            if new:
-                self._files.write(new)
+            if new and not self._files.write(new):
+                # The application has used up the process's file descriptors. The engine's files are open already.
+                for key in added:
+                    batch.inner.put(key, batch.large[key])
+                    batch.inner.delete(_USES + key)
+                added, new = {}, {}
         self.inner.write(batch.inner, sync=sync)
         self._has_stored_mark |= bool(added)
         self._update_offered(batch.removed, added, new)

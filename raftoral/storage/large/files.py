@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -76,8 +77,8 @@ class Files:
         )
         return records.corruption_error(self._path, problem)
 
-    def write(self, contents: Mapping[File, memoryview]) -> None:
-        """Create files, and make them and their names durable."""
+    def write(self, contents: Mapping[File, memoryview]) -> bool:
+        """Create files, and make them and their names durable. Return False if no file descriptor is free."""
         paths = {self._folder / str(file.number): each for file, each in contents.items()}
         try:
             if not self._is_folder_synced:
@@ -86,14 +87,16 @@ class Files:
                 self._is_folder_synced = True
             for path, content in paths.items():
                 _write_synced(path, content)
-            sync_folder(
-                self._folder
-            )  # On macOS, this also flushes the files from the drive's cache.
+            # On macOS, this also flushes the files from the drive's cache.
+            sync_folder(self._folder)
         except OSError as error:
             for path in paths:  # On a full disk, the next start needs their space.
                 with suppress(OSError):
                     path.unlink()
+            if error.errno in (errno.EMFILE, errno.ENFILE):
+                return False
             raise self._failure("write to", error) from error
+        return True
 
     def delete(self, number: int) -> None:
         """Delete a file. A power failure before `sync` may bring it back."""
