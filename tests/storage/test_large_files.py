@@ -252,12 +252,13 @@ def test_without_a_file_descriptor_the_engine_keeps_the_value(disk, data, monkey
     def fail(_):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
-    write(disk, {b"a": VALUE}, sync=True)
+    before = value_files(data)
+    write(disk, {b"a": VALUE[3:]}, sync=True)
     with monkeypatch.context() as patch:
         patch.setattr(files, "sync_folder", fail)
         write(disk, {b"a": VALUE[1:], b"b": VALUE[2:]}, sync=True)
     disk.sweep()
-    assert (disk.get(b"a"), disk.get(b"b"), len(value_files(data))) == (VALUE[1:], VALUE[2:], 0)
+    assert (disk.get(b"a"), disk.get(b"b"), value_files(data)) == (VALUE[1:], VALUE[2:], before)
 
 
 @pytest.mark.long
