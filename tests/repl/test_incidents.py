@@ -121,10 +121,25 @@ def test_real_values_reach_a_working_tree_only_when_asked(incident, file):
     with pytest.raises(UsageError, match="repeat the command with --real-values"):
         typed(session, f'record-test "kept" {file}')
     assert (file.read_text() if file.exists() else None) == before
+    with pytest.raises(UsageError, match="--real-values"):
+        typed(session, "new", f'record-test "kept" {file}')
+    typed(session, 'new travel("made up")', f'record-test "typed" {file}')
+    typed(session, f"open t-4 on {file}", 'resolve payment returns "p-secret"')
     typed(session, "export safe.rhx --redact payment", f"open safe.rhx on {file}")
     typed(session, f'record-test "kept" {file} --real-values')
+    assert "/safe.rhx" in (file.parent / ".gitignore").read_text()
     assert "kept" in file.read_text()
     assert "p-secret" not in file.read_text()
+
+
+def test_the_values_of_a_test_are_not_real(tmp_path):
+    """A run that comes from a `test` block is recorded in a working tree."""
+    (tmp_path / ".git").mkdir()
+    file = tmp_path / "w.rwf"
+    file.write_text(
+        'workflow w version 1 () -> int { return 1 }\ntest "a" for w { expect result == 1 }\n'
+    )
+    assert "added to" in typed(opened(str(file)), f'record-test "b" {file}')
 
 
 def test_each_verdict_is_tried_and_one_is_kept(incident, file):
