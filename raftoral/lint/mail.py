@@ -48,6 +48,8 @@ class Mail:
         """The function that was read first, which is the workflow's."""
         self.uses: dict[ast.AST, list[Function]] = {}
         """The functions that each expression calls or names."""
+        self.caught = ""
+        """A class whose handler only a step's failure can reach, so that it needs `Rules.raises_classes`."""
 
     def add(self, other: Mail) -> None:
         """Add what was read in other functions."""
@@ -55,6 +57,7 @@ class Mail:
         self.complete &= other.complete
         self.entry = self.entry or other.entry
         self.uses |= other.uses
+        self.caught = self.caught or other.caught
 
     def read(self, names: Names, *, flow: bool) -> None:
         """Add the receivers in one function. ``flow`` is true if the function yields effects."""

@@ -11,6 +11,7 @@ after `BaseException`, so their constructors and hooks never run, and they are n
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from types import GetSetDescriptorType, MemberDescriptorType
 from typing import TYPE_CHECKING, Any, Final
@@ -18,11 +19,13 @@ from weakref import WeakValueDictionary
 
 from raftoral.convert import from_plain, hints_of, result_as
 from raftoral.errors import InvalidInput, NonDeterminismError, WorkflowFailed
+from raftoral.introspection import stored_attribute
 from raftoral.replay.effects.activities import matches_any
 from raftoral.replay.errors.failures import (
     annotated_fields,
     class_name,
     exact_class_name,
+    exact_class_names,
     with_aliases,
 )
 
@@ -34,7 +37,7 @@ OWN_ATTRIBUTES: Final = frozenset(
 )
 """The attributes that keep their meaning for a `WorkflowFailed`, even if the declared class has them too."""
 
-_ALWAYS_OURS: Final = OWN_ATTRIBUTES | {"args", "add_note", "with_traceback"}
+_ALWAYS_OURS: Final = OWN_ATTRIBUTES | {"args", "add_note", "with_traceback", "_declared"}
 _ROOTS: Final = (Exception, BaseException, object)
 _INTERPRETED: Final = (BaseExceptionGroup, StopIteration, NonDeterminismError)
 """Python or the interpreter would not treat an instance of these as a failure."""
@@ -72,7 +75,7 @@ class _DeclaredFailure(WorkflowFailed, metaclass=_ChosenOrder):
         return WorkflowFailed, (self.name, self.message), own
 
     def __getattribute__(self, name: str) -> Any:
-        if name[:1] == "_" or name in _ALWAYS_OURS or name in vars(self):
+        if name[:2] == "__" or name in _ALWAYS_OURS or name in vars(self):
             return super().__getattribute__(name)
         if name in self.details:
             return vars(self).setdefault(name, _field(self, name))
@@ -120,6 +123,13 @@ def _member(error: _DeclaredFailure, name: str) -> Any:
         if name in dir(WorkflowFailed):
             return object.__getattribute__(error, name)
         raise AttributeError(f"{error.name!r} object has no attribute {name!r}")
+    own_class = error.classes[0].rpartition(".")[2] if error.classes else error.name
+    if all(kind.__name__ != own_class for kind in kinds):
+        # That class may override the member, and another process may have it loaded.
+        raise AttributeError(
+            f"`{name}` cannot be read, since this error is a {error.classes[0] if error.classes else own_class}, and "
+            "that class is not loaded. Import it in the workflow's module, or annotate the attribute"
+        )
     bind = getattr(type(member), "__get__", None)
     return member if bind is None else bind(member, error, kinds[0])
 
@@ -127,13 +137,16 @@ def _member(error: _DeclaredFailure, name: str) -> Any:
 def as_declared(error: WorkflowFailed, raises: Sequence[str], *, is_listed: bool) -> WorkflowFailed:
     """Return a step's failure as an instance of the classes in ``raises`` that match it, and of their subclasses.
 
-    ``is_listed`` says that only a declared error can have failed the step. If none matches, the class has since moved
-    to another module, and its bare name decides.
+    ``is_listed`` says that only a declared error can have failed the step, unlike after a verdict, with ``best_effort``
+    or from a child.
     """
     stored = {*with_aliases(error.classes)}
-    classes = [kind for each in raises for kind in _matching(each, error, stored)]
-    if not classes and is_listed and not matches_any(raises, error.name, error.classes, exact=True):
-        classes = [kind for each in raises for kind in _moved(each, stored)]
+    is_known = matches_any(raises, error.name, error.classes, exact=True)
+    classes = [
+        kind
+        for each in raises
+        for kind in _matching(each, error, stored, is_listed and not is_known)
+    ]
     kind = _class_for(error.name, classes) if classes else None
     if kind is None:
         return error
@@ -148,31 +161,50 @@ def can_catch(kind: type) -> bool:
     return _class_for(kind.__name__, [kind]) is not None
 
 
-def _matching(pattern: str, error: WorkflowFailed, stored: Collection[str]) -> list[type]:
-    """Return the loaded classes of a failure that are the class which ``pattern`` declares, or below it."""
-    if not matches_any([pattern], error.name, error.classes, exact=True):
-        return []
-    below = [
-        kind
-        for kind in _named_subclasses(getattr(pattern, "kind", Exception), stored)
-        if _is_among(kind, stored)
-    ]
-    if hasattr(pattern, "kind"):
-        return [pattern.kind, *below]
-    return [
-        kind
-        for kind in below
-        if matches_any([pattern], kind.__name__, [*map(class_name, kind.__mro__)], exact=True)
-    ]
+def _matching(
+    pattern: str, error: WorkflowFailed, stored: Collection[str], has_moved: bool
+) -> list[type]:
+    """Return the loaded classes of a failure that are the class which ``pattern`` declares, or below it.
 
-
-def _moved(pattern: str, stored: Collection[str]) -> list[type]:
-    """Return a declared class and its subclasses, as far as they have the bare names of a failure's classes."""
+    ``has_moved`` says that the failure's declared class must have moved to another module, since none matches.
+    """
+    if pattern.removeprefix("builtins.") in ("Exception", "BaseException"):
+        return []  # Otherwise `except ValueError` would catch a `CardDeclined(ValueError)` after all.
+    is_match = matches_any([pattern], error.name, error.classes, exact=True)
     root: type | None = getattr(pattern, "kind", None)
-    if root is None:
-        return []
+    if root is None:  # It is declared by its name.
+        named = _named_subclasses(Exception, stored) if is_match else ()
+        return [
+            kind
+            for kind in named
+            if _is_among(kind, stored)
+            and matches_any([pattern], kind.__name__, [*map(class_name, kind.__mro__)], exact=True)
+        ]
     below = [*_named_subclasses(root, stored)]
-    return [root, *below] if below or root.__name__ in _bare_names(stored) else []
+    if has_moved:
+        return [root, *below] if below or root.__name__ in _bare_names(stored) else []
+    if not (is_match or any(_was_stored(kind, stored, False) for kind in (root, *below))):
+        return []
+    return [root, *(it for it in below if _is_among(it, stored) or _was_stored(it, stored, True))]
+
+
+def _was_stored(kind: type, stored: Collection[str], has_base: bool) -> bool:
+    """Return whether a class is a stored one that has since moved to another module.
+
+    Libraries have namesakes of the application's classes, and may not be imported yet. So a move counts only
+    within a package, or if the former module still imports the class, or if a base of the class has matched.
+    """
+    for name in exact_class_names([*stored]):
+        module, _, qualified = name.partition(":") if ":" in name else name.rpartition(".")
+        if qualified != kind.__qualname__:
+            continue
+        found: Any = sys.modules.get(module)
+        for part in qualified.split("."):
+            found = None if found is None else stored_attribute(found, part)
+        is_near = module.partition(".")[0] == kind.__module__.partition(".")[0]
+        if found is kind or (found is None and (has_base or is_near)):
+            return True
+    return False
 
 
 def _bare_names(stored: Collection[str]) -> set[str]:
@@ -195,7 +227,7 @@ def _named_subclasses(root: type, stored: Collection[str]) -> Iterator[type]:
 
 
 def _is_among(kind: type, stored: Collection[str]) -> bool:
-    """Return whether a class is a stored one. Only an attempt's failure tells nested classes of one name apart."""
+    """Return whether a class is a stored one. Failures from before rules 7 may not tell nested classes apart."""
     has_nested = any(":" in name for name in stored)
     return (exact_class_name(kind) if has_nested else class_name(kind)) in stored
 

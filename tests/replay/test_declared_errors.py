@@ -3,6 +3,7 @@
 import copy
 import enum
 import pickle
+import shutil
 import smtplib
 from abc import ABCMeta
 from dataclasses import dataclass
@@ -15,7 +16,9 @@ from raftoral import (
     CallWorkflow,
     Compute,
     ForEach,
+    Registry,
     Saga,
+    UsageError,
     WorkflowFailed,
     activity,
     durable,
@@ -24,7 +27,10 @@ from raftoral.replay import rules
 from raftoral.replay.declared_errors import as_declared
 from raftoral.replay.effects.activities import error_names
 from raftoral.replay.errors.failures import as_application_error, attempt_failure, run_failure
+from raftoral.runtime.control.starts import Starts
 from raftoral.testing import crash_at_every_event, run
+from tests.runtime.control.asks import virtual
+from tests.runtime.virtual_node import virtual_node
 
 
 class Reason(enum.Enum):
@@ -224,7 +230,6 @@ class Refusal(WorkflowFailed):
         (smtplib.SMTPRecipientsRefused({}), smtplib.SMTPException, OSError),
         (UnicodeDecodeError("ascii", b"x", 0, 1, "bad"), UnicodeDecodeError, ValueError),
         (Refusal("Refusal", "no"), Refusal, ()),
-        (KeyError("k"), Exception, ()),
     ],
 )
 def test_any_class_catches_and_none_of_its_code_runs(error, declared, above):
@@ -264,6 +269,104 @@ def test_a_namesake_does_not_catch():
     """A `best_effort` step raises errors that it does not declare."""
     namesake = type("ConnectionError", (Exception,), {"__module__": "library"})
     assert type(caught(ConnectionError(), namesake, is_listed=False)) is WorkflowFailed
+
+
+def test_declaring_exception_makes_no_base_catch():
+    """`except ValueError` still guards only the workflow's own code."""
+    assert type(caught(CardDeclined("51"), Exception)) is WorkflowFailed
+
+
+def stored(*classes):
+    """Return a failure whose classes may be gone."""
+    return WorkflowFailed(classes[0].rpartition(".")[2], classes=classes)
+
+
+def test_a_subclass_and_the_class_of_a_best_effort_step_may_move():
+    """The same handler runs as before."""
+    raises = error_names([CardDeclined], "raises")
+    moved_subclass = stored("gone.CardStolen", f"{__name__}.CardDeclined")
+    assert isinstance(as_declared(moved_subclass, raises, is_listed=True), CardStolen)
+    moved = stored("tests.gone.CardDeclined")
+    assert isinstance(as_declared(moved, raises, is_listed=False), CardDeclined)
+
+
+def test_no_constant_of_a_base_stands_in_for_that_of_a_class_that_is_not_loaded():
+    """Another process, which has loaded it, may have read another value."""
+    failure = stored("bank.SoftDeclined", f"{__name__}.CardDeclined")
+    error = as_declared(failure, error_names([CardDeclined], "raises"), is_listed=True)
+    with pytest.raises(AttributeError, match=r"bank\.SoftDeclined, and that class is not loaded"):
+        _ = error.provider
+
+
+class Order:
+    """Has a nested error."""
+
+    class DoesNotExist(Exception):
+        """Has the bare name of another."""
+
+
+class Customer:
+    """Has one too."""
+
+    class DoesNotExist(Exception):
+        """Is not raised."""
+
+
+class Error(Exception):
+    """Has the bare name of a library's error."""
+
+
+@activity("declared.copy", raises=(shutil.Error,))
+def copy_file():
+    """Fail."""
+    raise shutil.SameFileError
+
+
+@activity("declared.task", raises=(CardDeclined,), task=True)
+def charge_task():
+    """Fail."""
+    raise CardDeclined("51")
+
+
+@durable(raises=(Order.DoesNotExist, Customer.DoesNotExist, Error))
+def lookup(copies: bool):
+    """Raise an error of its own, or pass on that of a step."""
+    if copies:
+        yield from Compute("copy", copy_file)
+    raise Order.DoesNotExist
+
+
+@durable
+def parent(way: str):
+    """Name the handler that a child's failure reaches."""
+    try:
+        if way == "task":
+            yield from CallWorkflow("task", charge_task.task)
+        yield from CallWorkflow("child", lookup, way == "library")
+    except Customer.DoesNotExist, Error:
+        return "wrong"
+    except Order.DoesNotExist:
+        return "nested"
+    except CardDeclined:
+        return "task"
+    except WorkflowFailed:
+        return "library"
+
+
+@pytest.mark.parametrize("way", ["nested", "library", "task"])
+def test_a_childs_failure_reaches_only_the_handler_of_its_own_class(way):
+    """A namesake does not catch it."""
+    assert run(parent, way, real=True, children=[lookup, charge_task.task]).result == way
+
+
+@virtual
+async def test_a_start_is_refused_while_its_handler_could_not_run(monkeypatch):
+    """That is until the upgrade from 2.0 is finished."""
+    monkeypatch.setattr(Starts, "rules", lambda _: rules.RELEASE_2_0)
+    async with virtual_node(Registry.of(parent, lookup, charge_task)) as node:
+        with pytest.raises(UsageError, match="upgrade --finish"):
+            await node.start(parent, "task")
+        await node.start(lookup, True)
 
 
 def test_a_mock_may_give_only_the_name():

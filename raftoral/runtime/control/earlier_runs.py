@@ -82,7 +82,7 @@ class EarlierRuns:
         others = f", and so were {len(ids) - 1:,} more" if len(ids) > 1 else ""
         problem = (
             f"run {ids[0]} has the same workflow and input, and was unfinished when this node started{others}. "
-            "Such a run continues by itself, so"
+            "Unless it was stopped, such a run continues by itself, so"
         )
         result = f"To get its result, add `id={quoted}` to this call"
         if not op.awaits_new_id:
