@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 from base64 import b64encode
+from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -23,6 +24,8 @@ from raftoral.registry.files import import_loader
 from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lang.source import Source
     from raftoral_repl.session import Session
@@ -189,15 +192,42 @@ def run_tests() -> list[dict[str, Any]] | None:
     return results
 
 
+def _differs(lines: Sequence[str]) -> bool:
+    """Return whether the editor has other lines. The compiler drops spaces at their ends."""
+    texts = "\n".join(lines), FILE.read_text(encoding="utf-8").removeprefix(BOM)
+    theirs, own = ([line.rstrip() for line in each.rstrip().split("\n")] for each in texts)
+    return theirs != own
+
+
+@lru_cache(8)
+def _imported(name: str, text: str) -> dict[str, Any] | None:
+    """Return the diagrams of an imported file, which are shown while the debugger is in it."""
+    document = Document(name, text, import_loader(FILE))
+    if (tree := document.read.file) is None:
+        return None
+    return _diagrams(tree, document.source) | {"file": name}
+
+
 def _position(session: Session) -> dict[str, Any]:
     from raftoral_repl.output import format_event
 
     stop, history = session.trace.stops[session.focus], session.run.current
     event, count = session.stop.position, len(history.times)
     nearby = range(max(0, event - EVENTS_AROUND), min(count, event + EVENTS_AROUND))
+    # A function is not drawn, so the diagram marks the nearest caller that is.
+    stack = [session.trace.stops[each] for each in session.trace.stack(session.focus)] or [stop]
+    file = stack[-1].file
+    name, lines = Path(file).name, session.trace.code.lines(file)
+    places = [f"{each.line}:{each.column}" for each in stack if each.file == file]
+    is_imported = name != FILE.name and name.endswith(FILE.suffix)
+    # While the source has an error, the debugger keeps the last code without one, whose lines may have moved.
+    is_outdated = name == FILE.name and _differs(lines)
     return {
-        "line": stop.line if Path(stop.file).name == FILE.name else 0,
-        "column": stop.column,
+        "test": session.run.test and session.run.test.title,
+        "isOutdated": is_outdated,
+        "line": stop.line if Path(stop.file).name == FILE.name and not is_outdated else 0,
+        "places": [] if is_outdated else places,
+        "imported": _imported(name, "\n".join(lines)) if is_imported else None,
         "event": event,
         "eventCount": count,
         "events": [(number, format_event(history, number)) for number in nearby],

@@ -65,6 +65,9 @@ def main() -> None:
     _run("node", "pack.js")
     _run("node", "bundle.js", OUTPUT)
     shutil.copy(ROOT / "raftoral/console/static/icon.svg", OUTPUT)
+    # The byte order mark gives the encoding, which a static server may not. The site links to its own page instead.
+    reference = (ROOT / "grammar/README.md").read_text(encoding="utf-8")
+    (OUTPUT / "reference.txt").write_text(reference, encoding="utf-8-sig")
     files = [path.read_bytes() for path in OUTPUT.rglob("*") if path.is_file()]
     size, compressed = sum(map(len, files)), sum(len(gzip.compress(each, 6)) for each in files)
     print(f"the playground has {size / 1e6:.1f} MB, or {compressed / 1e6:.1f} MB with gzip")

@@ -24,7 +24,6 @@ from raftoral.api.guard import host_of
 from raftoral.api.privacy import route
 from raftoral.errors import Forbidden, LimitExceeded, RaftoralError, Unauthenticated, Unavailable
 from raftoral.interface.operations import arguments, grants
-from raftoral.interface.operations.approvals import ShowApproval
 from raftoral.interface.operations.base import BY_NAME, Need
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.tokens import digest_of
@@ -68,7 +67,6 @@ _MAIN_OPERATIONS: Final = {
 """What a caller must be allowed to open each page. Each further read is checked too."""
 _OPERATIONS: Final = {
     "approvals": "list_approvals",
-    "approval": "show_approval",
     "schedules": "list_schedules",
 }
 """The operations whose methods have another name."""
@@ -205,24 +203,28 @@ class Console:
     ) -> None:
         """Raise `Forbidden` unless the caller may make the request that one of the node's methods stands for."""
         name = _OPERATIONS.get(method, method) if isinstance(method, str) else "history"
-        if name not in BY_NAME:
+        if isinstance(method, type):
+            await caller.require_for(method(*args, **kwargs), self._node._perform)  # noqa: SLF001
+        elif name not in BY_NAME:
             caller.require(Need("read"))
-        elif name == "show_approval":
-            await caller.require_for(ShowApproval(*args), self._node._perform)  # noqa: SLF001
         else:
             caller.require(_need(name, _target_of(name, args, kwargs)))
 
     async def _timed_call(self, method: Method, args: Any, kwargs: Any) -> tuple[object, float]:
         """Call the node's ``method``, and return its result and duration in seconds."""
-        call = (
-            getattr(self._node, method) if isinstance(method, str) else partial(method, self._node)
-        )
         started = time.monotonic()
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
-                return await call(*args, **kwargs), time.monotonic() - started
+                return await self._call(method, args, kwargs), time.monotonic() - started
         except TimeoutError:
             raise LimitExceeded("the query timed out; filter by workflow or status") from None
+
+    async def _call(self, method: Method, args: Any, kwargs: Any) -> object:
+        if isinstance(method, type):
+            return await self._node._perform(method(*args, **kwargs))  # noqa: SLF001
+        if isinstance(method, str):
+            return await getattr(self._node, method)(*args, **kwargs)
+        return await method(self._node, *args, **kwargs)
 
     async def asset(self, request: Request) -> Response:
         """Return a static file. Pages add a digest to its URL, so browsers may cache it."""

@@ -16,6 +16,7 @@ from raftoral.replay import history
 from raftoral.replay.activity.questions import is_wait, questions_of
 from raftoral.replay.display.describe import step_name
 from raftoral.replay.errors.failures import as_error
+from raftoral.replay.topic_ids import is_delivered_id
 
 if TYPE_CHECKING:
     from raftoral.interface.views import Steps
@@ -83,6 +84,10 @@ def _row(number: int, at: int, event: history.Event) -> EventRow:
         outcome = "waits" if is_wait(fields.get("value")) else "failed"
     if isinstance(event, _WITH_RESULT):
         values = {"result" if outcome in ("", "completed") else "error": event.value}
+    if isinstance(event, history.CallbackEnded) and event.by:
+        values["by"] = event.by
+    if isinstance(event, history.SignalReceived) and is_delivered_id(event.signal_id):
+        values["event"] = event.signal_id
     if outcome == "waits":
         values = {"questions": questions_of(values["error"])}
     if "error" in values:

@@ -14,11 +14,14 @@ from urllib.parse import urlencode
 import jinja2
 
 from raftoral.advice.wording import plural
-from raftoral.console import actions, pages
+from raftoral.console import actions, pages, reading
 from raftoral.convert import to_json
 from raftoral.interface import canary_views, explanations
+from raftoral.interface.operations.base import BY_NAME
+from raftoral.interface.operations.grants import targets_of
 from raftoral.interface.views import HOLDS_LISTED_MAX
 from raftoral.lang.lexer import pieces
+from raftoral.replay import topic_ids
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
@@ -36,13 +39,15 @@ def load_assets() -> dict[str, bytes]:
     return {each.name: each.read_bytes() for each in sorted((_HERE / "static").iterdir())}
 
 
-async def render_page(template: str, variables: Mapping[str, Any]) -> str:
+async def render_page(page: str, variables: Mapping[str, Any]) -> str:
     """Render a page. Every page needs the variables ``base``, ``reader``, ``query``, ``now``, ``nodes`` and ``live``.
 
-    Rendering sleeps frequently to release the GIL, which the committing thread needs many times per commit.
+    The variable ``template`` selects another template than that of the page's name. Rendering sleeps frequently to
+    release the GIL, which the committing thread needs many times per commit.
     """
     parts, last_sleep = [], perf_counter()
-    for part in _environment().get_template(f"{template}.html").generate(variables, page=template):
+    template = _environment().get_template(f"{variables.get('template', page)}.html")
+    for part in template.generate(variables, page=page):
         parts.append(part)
         if perf_counter() - last_sleep > 0.0003:
             await asyncio.sleep(0.002)
@@ -75,6 +80,10 @@ def _environment() -> jinja2.Environment:
         words=explanations,
         actions=actions,
         pages=pages,
+        reading=reading,
+        need=lambda operation: BY_NAME[operation].spec.need(),
+        targets_of=targets_of,
+        topic_ids=topic_ids,
         highlight=highlight,
         functions=functions,
         bars=bars,

@@ -91,6 +91,7 @@ class Timeline:
         """For each step: the half-open range of positions in which it is pending, its statement and its path."""
         if self._trace is not None:
             self._index(self._trace)
+        self._pending_until = {path: until for _, until, _, path in self._pending}
         self._outcome_positions: dict[str, list[list[int]]] = defaultdict(lambda: [[], [], []])
         """For each source location: the positions at which its step succeeded, failed, and was retried."""
         self._lanes = [*islice(self._all_lanes(), LANES_MAX)]
@@ -204,7 +205,7 @@ class Timeline:
                 for n in numbers[:LABELS_MAX]
             }
         elif numbers:
-            summary = self._summary(numbers) + (summary or [duration_text(self._duration(numbers))])
+            summary = self._summary(numbers) + (summary or [self._duration(numbers)])
         return LaneView(
             name, kind, place, first, last, "".join(columns), ", ".join(summary), labels
         )
@@ -224,11 +225,15 @@ class Timeline:
             return ["failed"]
         return [f"{attempts:,} attempts"] if attempts > 1 else []
 
-    def _duration(self, numbers: list[int]) -> int:
-        """Return the milliseconds from a step's request to its last event."""
+    def _duration(self, numbers: list[int]) -> str:
+        """Return the time from a step's request to its end. One that was stopped has no event for that."""
         requested_at = self._trace.requested_at if self._trace else {}
         start = requested_at.get(self._events[numbers[0]].path, numbers[0])
-        return self._times[numbers[-1]] - self._times[max(0, start - 1)]
+        since, newest = self._times[max(0, start - 1)], self._events[numbers[-1]]
+        until = self._pending_until.get(newest.path, 0)
+        if until - 1 > numbers[-1] and not isinstance(newest, h.WaitResolved):
+            return f"stopped after {duration_text(self._times[until - 1] - since)}"
+        return duration_text(self._times[numbers[-1]] - since)
 
     # -------------------------------------------------------------- stops
     def view(self, generation: int, first: int, last: int, *, whole: bool) -> ReplayView:

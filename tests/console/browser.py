@@ -126,9 +126,9 @@ def sign_in(page: Page, token: str) -> None:
     expect(page.locator("h1")).to_contain_text(re.compile("attention|runs? "))
 
 
-def look(page: Page, name: str) -> None:
+def look(page: Page, name: str, *, is_whole: bool = False) -> None:
     """Save a screenshot, and check width, contrast and the names of controls."""
-    page.screenshot(path=SCREENS / f"{name}.png", caret="initial")
+    page.screenshot(path=SCREENS / f"{name}.png", caret="initial", full_page=is_whole)
     tree = page.context.new_cdp_session(page).send("Accessibility.getFullAXTree")["nodes"]
     controls = [each for each in tree if not each["ignored"] and each["role"]["value"] in CONTROLS]
     assert controls

@@ -50,7 +50,7 @@ def page(node):
 
 def check_decided_once(page, node):
     """Check that the first approval has Ann's decision, and the second one none."""
-    expect(page.locator("#chosen")).to_contain_text("already decided by ann")
+    expect(page.locator("#chosen")).to_contain_text("was decided by ann")
     expect(page.locator("#approvals")).to_contain_text("pay-1")
     [second] = node.approvals()
     node.decide(second.id, {"approved": True, "note": "later"})

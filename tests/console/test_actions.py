@@ -69,8 +69,10 @@ def test_a_cause_with_only_children_has_no_retry_button():
 
 
 def test_dialogs_name_the_work_that_an_action_causes():
-    """A retry repeats clean-up, and the children of an ended run compensate."""
-    assert "finally, run again" in actions.recovery_action(FAILED).effect
+    """The children of an ended run compensate. A retry repeats no compensated step, since it is then refused."""
+    failures = CauseView("failed", "order", 1, "pay", "Down", 2, ["r", "s"], 0, "")
+    assert "compensated" not in actions.recovery_action(FAILED).effect.lower()
+    assert "compensated or cleaned up is refused" in actions.of_cause(failures, FAILED).effect
     effects = {each.label: each.effect for each in actions.of_run(RUN)}
     for label in ("Terminate", "Cancel the run"):
         assert "children are cancelled and run their compensations" in effects[label]

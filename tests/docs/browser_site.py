@@ -75,3 +75,21 @@ def test_a_console_block_is_copied_without_prompts_and_output(page, site):
     copied = page.evaluate("navigator.clipboard.readText()")
     assert "pytest -q" in copied.splitlines()
     assert "passed" not in copied
+
+
+def test_an_enter_before_the_index_has_loaded_opens_the_first_result(page, site):
+    """The index is held back until then."""
+    held = []
+    page.route("**/search.json", lambda route: held.append(route))
+    page.goto(f"{site}docs/faq.html")
+    with page.expect_request("**/search.json"):
+        page.keyboard.press("Control+k")
+    page.keyboard.type("nightly job\n")
+    held[0].continue_()
+    page.wait_for_url(f"{site}docs/write/schedules.html")
+
+
+def test_code_in_a_table_has_no_backslash_before_a_pipe(page, site):
+    """The Markdown has one, for GitHub."""
+    page.goto(f"{site}docs/reference/values.html")
+    expect(page.locator("td code", has_text="Puppy")).to_contain_text(["Dog | Puppy"])

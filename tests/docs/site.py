@@ -123,6 +123,8 @@ def add_playground(built: Path, source: Path) -> None:
     """Copy the playground into the site and link to it, if it is built. Only its build needs Node.js."""
     if built.exists():
         shutil.copytree(built, source / "playground")
+        index = source / "playground/index.html"
+        index.write_text(index.read_text().replace('"reference.txt"', '"../grammar/index.html"'))
         page = source / "docs/start/playground.md"
         link = "**[Open the playground](../../playground/index.html)**"
         page.write_text(page.read_text().replace("<!-- link to the built playground -->", link))
@@ -245,6 +247,7 @@ def main() -> int:
     nav = tomllib.loads((ROOT / "docs/zensical.toml").read_text())["project"]["nav"]
     (site / "llms.txt").write_text(llms_txt(nav, source))
     site_pages.copy_only_commands(site)
+    site_pages.unescape_pipes(site)
     if faults := [*site_pages.faults(site)]:
         raise SystemExit("\n".join(faults))
     return 0

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
 _ADDRESS = re.compile(r'<(?:a|img)\s[^>]*?(?:href|src)="([^"]*)"')
 _CODE = re.compile(r"<(code|script)\b.*?</\1>", re.DOTALL)
+_CELL = re.compile(r"<(t[dh])\b.*?</\1>", re.DOTALL)
 _CONSOLE = re.compile(
     r'(<div class="language-console highlight")(>.*?<code>(.*?)</code>)', re.DOTALL
 )
@@ -52,6 +53,16 @@ def copy_only_commands(site: Path) -> None:
 
     for page in site.rglob("*.html"):
         page.write_text(_CONSOLE.sub(with_commands, page.read_text()))
+
+
+def unescape_pipes(site: Path) -> None:
+    """Remove the backslash before a pipe in a table's code. GitHub needs it there, and the site's Markdown keeps it."""
+
+    def in_cell(cell: re.Match[str]) -> str:
+        return _CODE.sub(lambda code: code[0].replace("\\|", "|"), cell[0])
+
+    for page in site.rglob("*.html"):
+        page.write_text(_CELL.sub(in_cell, page.read_text()))
 
 
 def faults(site: Path) -> Iterator[str]:

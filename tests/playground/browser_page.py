@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.playground.chromium import BUILD, browsing
+from tests.playground.test_bridge import BLOCKS
 
 WORKFLOWS = BUILD.parent / "workflows"
 HELLO = (WORKFLOWS / "hello.rwf").read_text()
@@ -93,6 +94,65 @@ def test_the_first_example_is_ready_to_step(page):
         page.wait_for_selector("body[data-busy=false]")
     expect(page.locator("#variables")).to_contain_text("e1")
     screenshot(page, "first")
+
+
+def test_the_replay_follows_its_test_through_an_edit_of_the_code(page):
+    """It has the test's events with the new value, at the same position."""
+    visit(page, "#example=patterns/16_saga.rwf")
+    for _ in range(5):
+        command(page, "step")
+    position, line = page.text_content("#position"), page.text_content(".current-line")
+    source = (WORKFLOWS / "patterns/16_saga.rwf").read_text()
+    type_source(page, source.replace('here = "cash"', 'here = "bank"'))
+    expect(page.locator("#output")).to_contain_text("reloaded")
+    page.wait_for_selector("body[data-busy=false]")
+    assert page.text_content("#position") == position
+    assert page.text_content(".current-line") == line
+    assert '"bank"' in page.text_content("#history")
+    assert "AccountClosed" in command(page, "continue") + command(page, "goto end")
+
+
+def test_the_debugger_names_its_test_and_marks_only_current_code(page):
+    """It stays with a test whose title is edited. A frame is marked too, and so is a statement of an imported file."""
+    source = (WORKFLOWS / "patterns/16_saga.rwf").read_text()
+    visit(page, "#example=patterns/16_saga.rwf")
+    expect(page.locator("#diagram .frame.saga.current")).to_have_count(1)
+    command(page, 'open "the run may take it back itself"')
+    type_source(page, source := source.replace("back itself", "back alone"))
+    expect(page.locator("#subject")).to_have_text("Test: the run may take it back alone")
+    type_source(page, f"oops\n{source}")
+    expect(page.locator("#verdict")).to_contain_text("error")
+    command(page, "step")
+    expect(page.locator("#subject")).to_contain_text("Earlier code")
+    assert page.locator(".current-line, #diagram .current").count() == 0
+    visit(page, link(BLOCKS))
+    for _ in range(30):
+        output = command(page, "step")
+        assert page.locator("#diagram .current").count(), output
+        if "hello.rwf:" in output:
+            break
+    expect(page.locator("#diagram")).to_contain_text("The debugger is in hello.rwf")
+    expect(page.locator("#diagram .current")).to_have_count(1)
+    command(page, "goto start")
+    expect(page.locator("#diagram")).to_contain_text("workflow blocks")
+
+
+def test_the_editor_closes_a_block_and_an_undo_brings_back_the_code(page):
+    """The undo follows the choice of an example, while that list has the focus."""
+    visit(page, "#example=hello.rwf")
+    type_source(page, 'workflow w version 1 () {\n  saga {\n    log "{{" # {')
+    page.keyboard.type("\n}\n}")
+    typed = ["workflow w version 1 () {", "  saga {", '    log "{{" # {', "  }", "}"]
+    expect(page.locator(".cm-line")).to_have_text(typed)
+    assert page.locator(".cm-line").all_text_contents() == typed
+    page.focus("#examples")
+    page.select_option("#examples", "trip.rwf")
+    expect(page.locator("#score")).to_have_text("4 passed")
+    page.keyboard.press("ControlOrMeta+z")
+    expect(page.locator(".cm-line")).to_have_text(typed)
+    expect(page.locator("#diagram")).to_contain_text("workflow w")
+    reference = page.get_by_role("link", name="Language reference").get_attribute("href")
+    assert "saga" in page.request.get(reference).text()
 
 
 def test_a_test_is_replayed_forwards_and_backwards(page):
@@ -233,6 +293,9 @@ def test_a_long_computation_is_stopped(page):
     page.click("#stop")
     expect(page.locator("#output")).to_contain_text("stopped")
     expect(page.locator("#editor")).to_contain_text("workflow slow")
+    page.get_by_role("button", name="Run the tests").click()
+    expect(page.locator("#tests")).to_contain_text("are running")
+    page.click("#stop")
     type_source(page, MISSPELT)
     expect(page.locator(".cm-lintRange-error")).to_have_text("greting")
 

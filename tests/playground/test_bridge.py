@@ -88,11 +88,13 @@ test "counts" for count { given (n: START) mock next returns 2 }
         ("n: START", "n: 7", {"n": "7", "more": "2"}),
         ("returns 2", "returns 8", {"n": "1", "more": "8"}),
         ("START = 1", "START = 9", {"n": "9", "more": "2"}),
-        ('"counts" for count { given (n: START)', '"sums" for count { given (n: 4)', {"n": "50"}),
+        ('"counts" for count { given (n: START)', '"sums" for count { given (n: 4)', {"n": "4"}),
+        (COUNTING.splitlines()[-1], "", {"n": "50"}),
+        ("next(n)", "next(n + 1)", {"n": "1", "more": "2"}),
     ],
 )
 def test_the_replay_follows_an_edit_of_its_test(send, old, new, values):
-    """If the test is gone, the first one is opened."""
+    """Also of its title, or of its workflow. If the test is gone, the first one is opened."""
     send("open", COUNTING)
     send("command", COUNTING, 'open "counts"')
     send("reload", edited := COUNTING.replace(old, new))
@@ -139,3 +141,46 @@ def test_the_replay_follows_an_edit_of_both_the_test_and_its_workflow(send, edit
         edited = edited.replace(old, new)
     send("reload", edited)
     assert dict(send("command", edited, "goto :5")["position"]["variables"])["n"] == "9"
+
+
+def test_no_statement_is_marked_while_the_debugger_has_earlier_code(send):
+    """The error has moved the lines."""
+    assert send("open", COUNTING)["position"]["line"] == 4
+    position = send("command", f"oops\n{COUNTING}", "step")["position"]
+    assert (position["line"], position["places"], position["test"]) == (0, [], "other")
+    assert send("reload", f"\n{COUNTING}  ")["position"]["line"] > 4
+
+
+BLOCKS = """import "hello.rwf" as lib
+import "shop.rwf" as shop
+activity work() idempotent
+workflow blocks version 1 () {
+  saga {
+    for i in [1] { compute work() }
+    var n = 0
+    while n < 1 max 3 { n = n + 1 }
+    try { compute work() } finally { log "done" }
+    parallel { branch a { compute work() } branch b { compute work() } }
+  }
+  log "{shop.total(shop.SAMPLE)}"
+  call lib.hello()
+}
+test "all" for blocks { given () mock work returns none mock lib.hello real mock lib.people.greet returns "hi" }
+"""
+
+
+@pytest.mark.long
+def test_each_statement_has_a_shape_in_the_diagram_of_its_file(send):
+    """Also one that is drawn as a frame, and one in an imported file. In a function, that is its call."""
+    checked = send("check", BLOCKS)
+    assert [each["message"] for each in checked["diagnostics"] if each["severity"] == "error"] == []
+    position, files = send("open", BLOCKS)["position"], set()
+    for _ in range(30):
+        diagrams = position["imported"] or checked["diagrams"]
+        files.add(diagrams.get("file"))
+        pictures = "".join(diagrams["pictures"])
+        assert any(f'="{each}"' in pictures for each in position["places"]), position
+        position = send("command", BLOCKS, "step")["position"]
+        if position["event"] == position["eventCount"]:
+            break
+    assert files == {None, "hello.rwf"}

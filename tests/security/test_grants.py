@@ -61,6 +61,7 @@ TARGETS = {
 }
 UNTARGETED = """
     count attention changes stops show wait_for_any watch history mailbox follow query signal update cancel terminate
+    kept_events
     skip resolve pause migrate migrate_as_new resume retry fork complete_callback fail_callback beat_callback
     read_stream list_schedules callers definitions status nodes remove_node set_replicas grow_groups set_time_back
     show_clock advance_clock queues undelivered_tasks finish_upgrade reopen backup metrics add_token tokens check_token

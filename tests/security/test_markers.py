@@ -12,7 +12,10 @@ import pytest
 
 from raftoral import Node, Queue, WorkflowFailed
 from raftoral.interface.operations import OPERATIONS
+from raftoral.interface.operations.approvals import ShowApproval
+from raftoral.interface.operations.runs import KeptEvents
 from raftoral.replay import history
+from raftoral.replay.topic_ids import hub_id
 from raftoral.runtime.base.sealing import sealed_fields
 from raftoral.runtime.execution.driver import driver
 from raftoral.security.keys import create_ring
@@ -61,6 +64,7 @@ CALLERS_FIELDS = {
     "decision": "decision", "token": "token", "value": "callback_value", "message": "callback_message",
     "details": "callback_details", "attributes": "search", "where": "filter", "labels": "label", "by": "by",
     "note": "note", "key": "queue_key", "request": "request_id", "id": "run_id", "new_id": "run_id", "run_id": "run_id",
+    "event_id": "message_id",
 }  # fmt: skip
 """The marker that stands for each argument of an operation which can hold the application's data."""
 
@@ -172,7 +176,11 @@ async def _steps(node: Node) -> None:
     await node.beat_callback(app.TOKENS["done"])
     await node.decide(approval.id, {"approved": True, "note": mark("decision")}, by=by)
     await node.signal(run, "go", mark("payload"), id=mark("message_id"), by=by)
+    ended = await node._perform(ShowApproval(approval.id, or_ended=True))
+    assert ended.decision["note"] == mark("decision")
     await node.publish(app.NEWS, mark("topic_key"), mark("event"))
+    key = await node._perform(KeptEvents(hub_id(app.NEWS.signal_name, mark("topic_key"))))
+    assert key.kept[0].payload == mark("event")
     assert await node.update(run, "ask", mark("update_payload")) == mark("update_response")
     await node.complete_callback(app.TOKENS["done"], mark("callback_value"))
     failure = WorkflowFailed("No", mark("callback_message"), {"a": mark("callback_details")})

@@ -1,7 +1,7 @@
 // The editor. It knows nothing of the language: colours and diagnostics come from the compiler.
-import { defaultKeymap, history, historyKeymap } from "@codemirror/commands";
+import { defaultKeymap, history, historyKeymap, isolateHistory, undo } from "@codemirror/commands";
 import { lintGutter, setDiagnostics } from "@codemirror/lint";
-import { EditorState, StateEffect, StateField } from "@codemirror/state";
+import { Annotation, EditorState, StateEffect, StateField } from "@codemirror/state";
 import { Decoration, EditorView, highlightSpecialChars, keymap, lineNumbers } from "@codemirror/view";
 
 /** Returns decorations that move with edits until an effect replaces them. */
@@ -18,7 +18,27 @@ function decorationLayer() {
 const colours = decorationLayer();
 const currentLine = decorationLayer();
 
+/** Marks the change that opens another source. It can be undone, but is no edit. */
+const opening = Annotation.define();
+
+/** Gives a `}` that is typed at the start of a line the indentation of the line with its `{`. */
+function closeBlock(view, from, to, text) {
+  const { doc } = view.state, line = doc.lineAt(from);
+  if (text !== "}" || doc.sliceString(line.from, from).trim()) return false;
+  const open = [];
+  for (const token of doc.sliceString(0, from).matchAll(/"(?:\\.|[^"\\\n])*"|#.*|[{}]/g)) {
+    if (token[0] === "{") open.push(token.index);
+    else if (token[0] === "}") open.pop();
+  }
+  if (!open.length) return false;
+  const insert = `${doc.lineAt(open.at(-1)).text.match(/^\s*/)[0]}}`;
+  view.dispatch({ changes: { from: line.from, to, insert }, selection: { anchor: line.from + insert.length }, userEvent: "input.type" });
+  return true;
+}
+
 export class Editor {
+  #hasSource = false;
+
   constructor(parent, onEdit) {
     this.extensions = [
       lineNumbers(),
@@ -29,7 +49,8 @@ export class Editor {
       colours.field,
       currentLine.field,
       EditorView.contentAttributes.of({ "aria-label": "Workflow source" }),
-      EditorView.updateListener.of((update) => update.docChanged && onEdit()),
+      EditorView.inputHandler.of(closeBlock),
+      EditorView.updateListener.of(({ transactions }) => transactions.some((each) => each.docChanged && !each.annotation(opening)) && onEdit()),
     ];
     this.view = new EditorView({ parent });
   }
@@ -43,9 +64,23 @@ export class Editor {
     this.view.dispatch({ changes: { from: 0, to: this.view.state.doc.length, insert } });
   }
 
+  /** Shows another source. An undo brings back the one before it. */
   open(doc) {
-    this.view.setState(EditorState.create({ doc, extensions: this.extensions }));
-    this.view.scrollDOM.scrollTo(0, 0);
+    const { view } = this;
+    if (this.#hasSource) {
+      view.dispatch(setDiagnostics(view.state, []), {
+        changes: { from: 0, to: view.state.doc.length, insert: doc },
+        selection: { anchor: 0 },
+        effects: colours.replace([]),
+        annotations: [opening.of(true), isolateHistory.of("full")],
+      });
+    } else view.setState(EditorState.create({ doc, extensions: this.extensions }));
+    this.#hasSource = true;
+    view.scrollDOM.scrollTo(0, 0);
+  }
+
+  undo() {
+    undo(this.view);
   }
 
   annotate({ tokens, diagnostics }) {

@@ -50,7 +50,8 @@ function closeRun() {
 function endSession() {
   python.stop();
   closeRun();
-  views.showNoTests("The tests run again after your next edit.");
+  views.showNoTests("The tests were stopped.");
+  $("again").hidden = false;
   views.print([["stopped; an edit or a command starts a new session", "note"]]);
 }
 
@@ -79,6 +80,7 @@ function showAnalysis(analysis) {
 
 /** Checks the source, runs its tests and loads it into the debugger, unless it changes meanwhile. */
 async function refresh() {
+  $("again").hidden = true;
   const started = revision;
   const analysis = await python.request("check", editor.text);
   if (started !== revision) return;
@@ -212,7 +214,18 @@ $("timeline").onchange = ({ target }) => execute(`goto ${target.value === target
 $("command").onkeydown = onCommandKey;
 $("fit").onchange = ({ target }) => $("diagram").classList.toggle("fit", target.checked);
 $("stop").onclick = stop;
+$("again").onclick = () => {
+  views.showAlert("");
+  refresh();
+};
 $("share").onclick = share;
+// After choosing an example, the focus is on that list.
+addEventListener("keydown", (event) => {
+  const isUndo = event.key === "z" && (event.ctrlKey || event.metaKey) && !event.shiftKey;
+  if (!isUndo || event.defaultPrevented || event.target === $("command")) return;
+  event.preventDefault();
+  editor.undo();
+});
 addEventListener("hashchange", openAddress);
 addEventListener("unhandledrejection", (event) => event.reason instanceof Stopped && event.preventDefault());
 openAddress();

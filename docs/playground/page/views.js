@@ -6,7 +6,8 @@ const DIAGRAM_STYLE = `
   :host(.fit) svg { min-width: 0 !important; }
   svg[width="0"] { display: none; }
   p { margin: 14px; }
-  .n.current > :is(.box, .pill) { fill: var(--mark); stroke: var(--wait); stroke-width: 2; }`;
+  .n.current > :is(.box, .pill) { fill: var(--mark); stroke: var(--wait); stroke-width: 2; }
+  .frame.current { stroke: var(--wait); stroke-width: 2.5; stroke-opacity: 1; }`;
 
 export const $ = (id) => document.getElementById(id);
 // The shadow root keeps the diagram's style sheet apart from the page's.
@@ -31,7 +32,8 @@ function reveal(view) {
   const item = (view.shadowRoot ?? view).querySelector(".current")?.getBoundingClientRect();
   if (!item) return;
   const box = view.getBoundingClientRect();
-  if (item.top < box.top || item.bottom > box.bottom) view.scrollTop += item.top - box.top - box.height / 2;
+  // Of a frame that is taller than the view, the title is shown.
+  if (item.top < box.top || Math.min(item.bottom, item.top + box.height / 2) > box.bottom) view.scrollTop += item.top - box.top - box.height / 2;
   if (item.left < box.left || item.right > box.right) view.scrollLeft += item.left - box.left - (box.width - item.width) / 2;
 }
 
@@ -59,14 +61,22 @@ export function showProblems(diagnostics, editor) {
   else setBadge("verdict", "good", "no problems");
 }
 
+/** The diagrams of the editor's file, and the name of the imported file whose diagrams are shown in their place. */
+let ownDiagrams = { pictures: [] }, shownFile;
+
 /** While the source does not parse, `diagrams` is null and the last ones stay, faded. */
 export function showDiagrams(diagrams) {
   $("diagram").classList.toggle("stale", !diagrams);
-  if (!diagrams) return;
+  if (diagrams) draw((ownDiagrams = diagrams));
+}
+
+function draw(diagrams) {
+  shownFile = diagrams.file;
   const pictures = diagrams.pictures.map((text) => new DOMParser().parseFromString(text, "image/svg+xml").documentElement);
   for (const each of pictures) each.style.minWidth = `${each.getAttribute("width") * DIAGRAM_SCALE_MIN}px`;
   diagram.replaceChildren(element("style", "", DIAGRAM_STYLE), ...pictures);
-  if (diagrams.note) diagram.append(element("p", "", diagrams.note));
+  if (diagrams.file) diagram.prepend(element("p", "", `The debugger is in ${diagrams.file}.`));
+  else if (diagrams.note) diagram.append(element("p", "", diagrams.note));
   $("diagram").scrollLeft ||= ($("diagram").scrollWidth - $("diagram").clientWidth) / 2;
 }
 
@@ -103,9 +113,10 @@ export function print(lines) {
 
 /** Shows where the debugger is. `position` is null while no run is open. */
 export function showPosition(position, execute) {
-  const { line = 0, column = 0, event = 1, eventCount = 1, events = [], variables = [] } = position ?? {};
+  const { test, isOutdated, places = [], imported, event = 1, eventCount = 1, events = [], variables = [] } = position ?? {};
   $("moves").disabled = !position;
   $("position").textContent = position ? `${event} of ${eventCount} events` : "no run";
+  $("subject").textContent = [isOutdated && "Earlier code, so no statement is marked", test && `Test: ${test}`].filter(Boolean).join(" · ");
   Object.assign($("timeline"), { max: eventCount, value: event });
   $("variables").replaceChildren(...variables.flatMap(([name, text]) => [element("dt", "", name), element("dd", "", text)]));
   const rows = events.map(([number, text]) => {
@@ -113,7 +124,10 @@ export function showPosition(position, execute) {
     return button(`row ${style}`, text, () => execute(`goto ${number}`));
   });
   $("history").replaceChildren(...(position ? rows : [element("p", "note", "No run is open.")]));
-  for (const step of diagram.querySelectorAll(".n")) step.classList.toggle("current", step.dataset.at === `${line}:${column}`);
+  if (imported?.file !== shownFile) draw(imported ?? ownDiagrams);
+  const shapes = [...diagram.querySelectorAll(".n, [data-frame]")], placeOf = (shape) => shape.dataset.at ?? shape.dataset.frame;
+  const drawn = new Set(shapes.map(placeOf)), place = places.find((each) => drawn.has(each));
+  for (const shape of shapes) shape.classList.toggle("current", placeOf(shape) === place);
   reveal($("diagram"));
   reveal($("history"));
 }

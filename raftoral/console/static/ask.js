@@ -22,47 +22,84 @@ async function call(url, body) {
   const DOUBLE_CLICK_MS = 900; // The slowest setting of Windows.
   const dialog = $("#ask"), base = document.body.dataset.base;
 
+  const nameOf = field => $("span", field.closest("label, fieldset")).textContent;
+
   // JSON input that is sent verbatim, because JavaScript would round large and decimal numbers.
   class Raw {
     constructor(field) {
       this.text = field.value;
-      try { JSON.parse(this.text); } catch { throw new Error(`${field.labels[0].innerText.trim()} must be a number or other JSON.`); }
+      try { JSON.parse(this.text); } catch { throw new Error(`${nameOf(field)} must be a number or other JSON.`); }
     }
   }
-  const json = value => value instanceof Raw ? value.text : value === null || typeof value !== "object" ? JSON.stringify(value)
-    : `{${Object.entries(value).map(([name, one]) => `${JSON.stringify(name)}:${json(one)}`)}}`;
 
-  function bodyOf(form) {
-    const body = JSON.parse(form.dataset.body ?? "{}"), fields = $$("[data-name]", form);
+  function json(value) {
+    if (value instanceof Raw) return value.text;
+    if (value === null || typeof value !== "object") return JSON.stringify(value);
+    if (Array.isArray(value)) return `[${value.map(json)}]`;
+    return `{${Object.entries(value).map(([name, one]) => `${JSON.stringify(name)}:${json(one)}`)}}`;
+  }
+
+  // Returns the value of an input; undefined if it is empty.
+  function valueOf(field) {
+    // Spaces around a pasted id would be invisible on every page.
+    const text = field.dataset.name === "id" ? field.value.trim() : field.value;
+    if (!text) return undefined;
+    const isText = "text" in field.dataset || ("orText" in field.dataset && !/^\s*(-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d+)?|".*")\s*$/.test(text));
+    return isText ? text : new Raw(field);
+  }
+
+  // Returns the value of a list, a map or an optional record; undefined if it is empty and need not be sent.
+  function valueOfGroup(group) {
+    const items = $$(":scope > [data-item]", group).map(bodyOf), typed = valueOf($(":scope > [data-json]", group));
+    if (typed && items.length) throw new Error(`Enter ${nameOf(group)} in its fields or as JSON, not both.`);
+    if (typed) return typed;
+    if (!items.length && !("required" in group.dataset)) return undefined;
+    if (group.dataset.group === "optional") return items[0]?.item;
+    if (group.dataset.group === "list") return items.map(one => one.item);
+    if (new Set(items.map(one => one.key)).size < items.length) throw new Error(`${nameOf(group)} has a key twice.`);
+    return Object.fromEntries(items.map(one => [one.key, one.item]));
+  }
+
+  // Returns the body of a form, or of one item of a group.
+  function bodyOf(scope) {
+    const body = JSON.parse(scope.dataset.item ?? scope.dataset.body ?? "{}"), filled = [];
+    const own = query => $$(query, scope).filter(one => one.closest("[data-item], form") === scope);
     function put(path, value, into = body) {
       const [name, ...inner] = path.split(".");
       if (inner.length && [Object, Array].includes(into[name]?.constructor)) put(inner.join("."), value, into[name]);
       else if (!inner.length || into !== body) into[path] = value;
     }
-    for (const field of fields) {
-      // Spaces around a pasted id would be invisible on every page.
-      const text = field.dataset.name === "id" ? field.value.trim() : field.value;
-      if (text) put(field.dataset.name, "text" in field.dataset ? text : new Raw(field));
-      else if ("null" in field.dataset) put(field.dataset.name, null);
+    for (const field of own("[data-name]")) {
+      const value = field.dataset.group ? valueOfGroup(field) : valueOf(field);
+      if (value !== undefined) filled.push(field.dataset.name);
+      if (value !== undefined || "null" in field.dataset) put(field.dataset.name, value ?? null);
     }
-    for (const box of $$("[data-none]:checked", form)) {
-      if (fields.some(one => one.value && `${one.dataset.name}.`.startsWith(`${box.dataset.none}.`))) {
-        throw new Error(`Enter a value or select "${box.labels[0].innerText.trim()}", not both.`);
-      }
+    for (const box of own("[data-none]:checked")) {
+      if (filled.some(name => `${name}.`.startsWith(`${box.dataset.none}.`))) throw new Error(`Enter a value or select "${nameOf(box)}", not both.`);
       put(box.dataset.none, null);
     }
     return body;
   }
 
-  // Returns the key of a form's entry in `pending`, which is { id, typed, body, isDelivered }. It has nothing that an
-  // update of the page changes, such as the run's wait or generation, so a repetition is recognized in a later form too.
-  function pendingKey(form) {
-    const { step, id, to } = JSON.parse(form.dataset.body);
-    return JSON.stringify([form.action, form.dataset.label, step, id, to]);
-  }
+  addEventListener("click", ({ target }) => {
+    if (!target.matches("[data-add], [data-remove], [data-as-json]")) return;
+    const group = target.closest("[data-group]"), asJson = $(":scope > [data-json]", group), add = $(":scope > .row > [data-add]", group);
+    let next = add;
+    target.form.dataset.edited = "";
+    if (target === add) {
+      asJson.before($(":scope > template", group).content.cloneNode(true));
+      next = $("input:not([hidden]), select, button", asJson.previousElementSibling);
+    } else if ("remove" in target.dataset) {
+      target.closest("[data-item]").remove();
+    } else {
+      [next, asJson.hidden, target.hidden] = [asJson, false, true];
+    }
+    add.hidden = group.dataset.group === "optional" && Boolean($(":scope > [data-item]", group));
+    next.focus();
+  });
 
   function notePending(form) {
-    if (!pending.has(pendingKey(form))) return;
+    if (!pending.has(keyOf(form))) return;
     $(".wrong", form).textContent = "Your earlier request may have arrived. It is safe to try again with the same values.";
   }
 
@@ -89,8 +126,8 @@ async function call(url, body) {
   // Posts a form. Until a request has a result, the same values repeat exactly that request, and others are refused.
   async function post(form) {
     const body = bodyOf(form), once = form.dataset.once;
-    const typed = json($$("[data-name], [data-none]", form).map(one => one.type === "checkbox" ? one.checked : one.value.trim()));
-    const key = pendingKey(form), earlier = pending.get(key);
+    const typed = json($$(":is(input, select):not(.anyway *)", form).map(one => one.type === "checkbox" ? one.checked : one.value.trim()));
+    const key = keyOf(form), earlier = pending.get(key);
     if (earlier && earlier.typed !== typed) {
       throw new Error(`Not sent: your earlier request may have arrived, with ${json(earlier.body)}. Send those values again, or reload the page and check the run.`);
     }
@@ -156,6 +193,7 @@ async function call(url, body) {
     $(".children span", form).textContent = `Include ${count(listed.length - safe.length)} ${isRetry ? "that a parent started" : "whose step is not idempotent"}.`;
     box.onchange = () => {
       form.runs = box.checked ? listed : safe;
+      $(".wrong", form).textContent = "";
       $(".cli", form).textContent = box.checked ? `${command} ${isRetry ? "--children" : "--in-doubt"}` : command;
       $(".chosen", form).textContent = count(form.runs.length) + (form.runs.length ? `: ${form.runs.map(run => run.id).join(", ")}` : "");
       submit.textContent = form.dataset.label.replace(/^Retry( all)?( [\d,]+)?/, `Retry ${form.runs.length}`);
@@ -167,13 +205,13 @@ async function call(url, body) {
   async function sendToEach(form) {
     const { runs } = form;
     if (!runs.length) throw new Error("No run is selected.");
-    const refused = [];
+    const refused = [], { reason } = bodyOf(form);
     for (const [done, run] of runs.entries()) {
       if (!dialog.open) return `Stopped after ${done} of ${runs.length} runs.`;
       toast(`${done} of ${runs.length} runs`);
       const url = `${base}/v1/runs/${encodeURIComponent(run.id)}`;
       try {
-        for (const body of run.requests) await call(`${url}/${form.dataset.each}`, json(body));
+        for (const body of run.requests) await call(`${url}/${form.dataset.each}`, json({ ...body, ...reason && { reason } }));
       } catch (error) {
         refused.push(`${run.id}: ${error.message}`);
       }
@@ -202,12 +240,49 @@ async function call(url, body) {
     return `The run responded with ${text.slice(text.indexOf('"value":') + 8, text.lastIndexOf(',"hidden":'))}`;
   }
 
+  // What this tab has done about the approval on its page: "edited", "sent" without a response, "accepted" or "refused".
+  let mine = "";
+
+  async function decide(form) {
+    mine = "sent";
+    try {
+      await post(form);
+      mine = "accepted";
+    } catch (error) {
+      if (!pending.has(keyOf(form))) mine = "edited";
+      if (error.code !== "callback_done") throw error;
+      mine = "refused";
+    }
+    form.inert = true;
+    await live.refresh(true);
+    showMine();
+    $("#mine").scrollIntoView({ block: "center" });
+  }
+
+  // The cluster also accepts a decision that equals the recorded one, so only the name tells whose has counted.
+  function showMine() {
+    const { state, other } = $("#chosen").dataset, hasEnded = !$("#chosen form:not([inert])");
+    const accepted = state !== "decided" ? "The approval is decided with the values that you sent."
+      : other ? `Your decision was not recorded: ${other} had already made the same one.` : "Your decision has counted.";
+    const text = {
+      accepted,
+      refused: "Your decision did not count: the approval had already ended.",
+      edited: "What you entered did not count: the approval ended first.",
+      sent: other ? `Your decision was not recorded: that of ${other} has counted.` : "Your request got no response. The outcome is below.",
+    }[mine];
+    Object.assign($("#mine"), { textContent: text ?? "", hidden: !(text && hasEnded) });
+    $("#mine").classList.toggle("counted", mine === "accepted" && !other);
+  }
+  document.addEventListener("live:chosen", showMine);
+  addEventListener("input", ({ target }) => { if (target.closest("#chosen")) mine ||= "edited"; });
+
   async function send(form) {
     if (!form.dataset.label) {
       if (!isSecureContext) throw new Error("Signing in needs HTTPS, or localhost.");
       await call(form.action, json(bodyOf(form)));
       return location.reload();
     }
+    if (form.closest("#chosen")) return decide(form);
     toast(await (form.dataset.each ? sendToEach(form) : sendOnce(form)));
     form.inert = true; // A second click must not send it again.
     dialog.close();
@@ -239,7 +314,7 @@ async function call(url, body) {
   addEventListener("click", event => {
     const button = event.target.closest("[data-ask]");
     $$(".menu[open]").forEach(menu => { menu.open = !button && menu.contains(event.target); });
-    if (event.detail && (button || event.target.closest("form[data-label] button"))) ignorePointer();
+    if (event.detail && (button || event.target.closest("form[data-label] button:not(.fields *)"))) ignorePointer();
     if (event.target.closest("[data-close]")) dialog.close();
     if (!button) return;
     dialog.replaceChildren(button.nextElementSibling.content.cloneNode(true));

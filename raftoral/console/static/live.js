@@ -7,6 +7,13 @@ const $$ = (query, at = document) => [...at.querySelectorAll(query)];
 // The requests of ask.js that may have arrived, but have no result yet. A reload would forget their ids.
 const pending = new Map();
 
+// Returns the key of a form's entry in `pending`, which is { id, typed, body, isDelivered }. It has nothing that an
+// update of the page changes, such as the run's wait or generation, so a repetition is recognized in a later form too.
+function keyOf(form) {
+  const { step, id, to } = JSON.parse(form.dataset.body);
+  return JSON.stringify([form.action, form.dataset.label, step, id, to]);
+}
+
 const live = (() => {
   const IS_RUN = document.body.dataset.page === "run";
   // The other pages are more expensive, especially with a filter.
@@ -33,10 +40,30 @@ const live = (() => {
     return isSelected || $(".menu[open], :is(input, select):focus, :active, form[aria-busy]", old);
   }
 
+  // The forms that were edited and not sent, by `keyOf`. One may leave the page during a step, and return after it.
+  const drafts = new Map();
+  addEventListener("input", ({ target }) => { if (target.form) target.form.dataset.edited = ""; });
+
+  function keepDrafts(old, copy) {
+    for (const form of $$("form[data-label][data-edited]:not([inert])", old)) drafts.set(keyOf(form), form);
+    for (const form of $$("form[data-label]", copy)) {
+      const key = keyOf(form), draft = drafts.get(key);
+      drafts.delete(key);
+      if (!draft || draft.inert) continue;
+      $(".fields", form).replaceWith($(".fields", draft));
+      $(".wrong", form).textContent = $(".wrong", draft).textContent;
+      form.dataset.edited = "";
+      // The values were meant for the wait that the page showed then, so ask.js checks that one. A repetition needs no check.
+      if (draft.dataset.wait && !pending.has(key)) form.dataset.wait = draft.dataset.wait;
+    }
+  }
+
   function replace(old, fresh) {
     known.set(old.id, fresh.outerHTML);
     const copy = fresh.cloneNode(true), focus = [old, ...$$(FOCUSABLE, old)].indexOf(document.activeElement);
-    const wait = document.activeElement?.form?.dataset.wait, successor = [copy, ...$$(FOCUSABLE, copy)][focus];
+    const wait = document.activeElement?.form?.dataset.wait;
+    keepDrafts(old, copy);
+    const successor = [copy, ...$$(FOCUSABLE, copy)][focus];
     const isOpen = new Map($$("details[data-fold]", old).map(one => [one.dataset.fold, one.open]));
     $$("details[data-fold]", copy).forEach(one => { one.open = isOpen.get(one.dataset.fold) ?? one.open; });
     old.replaceWith(copy);

@@ -30,9 +30,10 @@ class ListApprovals(
 class ShowApproval(
     Operation[views.ApprovalView], route="GET /v1/approvals/show", scope="read", target="id"
 ):
-    """Show an open approval, with the JSON schema of its decision."""
+    """Show an open approval, with the JSON schema of its decision. With `or_ended=1`, also show how one has ended."""
 
     id: str
+    or_ended: bool = False
 
     def targets(self) -> list[str]:
         return []

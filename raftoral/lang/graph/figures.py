@@ -302,7 +302,7 @@ def _choice(choice: Choice) -> Figure:
 
 
 # ------------------------------------------------------------------ frames
-def _add_frame(inner: Figure, title: str, style: str, *, back: bool = False) -> Figure:
+def _add_frame(inner: Figure, title: str, style: str, place: str, *, back: bool = False) -> Figure:
     """Put a figure in a titled frame. ``back`` adds the edge that loops back to its top."""
     text = truncate(title, 64)
     left = 30 if back else 18
@@ -312,7 +312,7 @@ def _add_frame(inner: Figure, title: str, style: str, *, back: bool = False) -> 
     height = head + inner.height + tail
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
-        canvas.frame(x, y, width, height, style)
+        canvas.frame(x, y, width, height, style, place)
         canvas.text(x + 14, y + 17, text, f"title {style}")
         middle, top, bottom = x + shift + inner.axis, y + head, y + head + inner.height
         _edge_to(canvas, inner)([(middle, y), (middle, top)])
@@ -330,7 +330,8 @@ def _frame(frame: Frame) -> Figure:
     if not frame.flow:
         inner = _step(Step("let", "nothing"))
     loop = frame.kind == "loop"
-    figure = _add_frame(inner, frame.text, frame.kind, back=loop and not inner.ends)
+    place = "" if frame.kind == "finally" else frame.place  # That is the place of its `try`.
+    figure = _add_frame(inner, frame.text, frame.kind, place, back=loop and not inner.ends)
     if frame.kind in ("loop", "fan", "helper"):
         figure = replace(figure, ends=False)
     if frame.kind == "finally":
@@ -365,7 +366,7 @@ def _lanes(lanes: Lanes) -> Figure:
         canvas.arrow([(x + width / 2, y), (x + width / 2, y + head)])
         left, top = x + (width - wide) / 2, y + head + 6 + pad
         for column, has_give in zip(columns, gives_, strict=True):
-            canvas.frame(left, top, column.width, tall, f"lane {lanes.kind}")
+            canvas.frame(left, top, column.width, tall, f"lane {lanes.kind}", lanes.place)
             middle, canvas.needs = left + column.axis, lanes.place
             canvas.arrow([(middle, top - pad), (middle, top + 10)])
             column.paint(canvas, left, top)
@@ -400,7 +401,7 @@ def _lane(branch: Branch, around: str) -> Figure:
 
 def _guard(guard: Guard) -> Figure:
     """Return a framed `try` block, with its error handlers to the right."""
-    body = _add_frame(sequence(guard.flow), "try", "try")
+    body = _add_frame(sequence(guard.flow), "try", "try", guard.place)
     catches = []
     for branch in guard.catches:
         figures = [

@@ -204,11 +204,12 @@ class Canvas:
         at = " ".join(f"{a:.1f},{b:.1f}" for a, b in points)
         self._shape(f'polygon points="{at}" class="box diamond choice"', hint)
 
-    def frame(self, x: float, y: float, w: float, h: float, style: str) -> None:
-        """Draw a frame."""
+    def frame(self, x: float, y: float, w: float, h: float, style: str, place: str = "") -> None:
+        """Draw a frame. A page can find it by the ``place`` of its statement, as ``data-frame``."""
+        at = f' data-frame="{place}"' if self._for_page and place else ""
         self._frames.append(
             f'<rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" '
-            f'rx="8" class="frame {style}"/>'
+            f'rx="8" class="frame {style}"{at}/>'
         )
 
     def bar(self, x: float, y: float, w: float, style: str) -> None:

@@ -902,6 +902,16 @@ def _aside_prefix(run_id: RunId) -> bytes:
     return keyspace.run_prefix(run_id) + b"x/"
 
 
+def fate_of_signal(reader: Reader, run_id: RunId, signal_id: str) -> str:
+    """Return "received", "unread" or "set aside"; "" if the run has no record of the signal."""
+    if reader.get(_aside_prefix(run_id) + signal_id.encode()) is not None:
+        return "set aside"
+    if (seen := SIGNAL.find(reader, run_id, signal_id)) is None:
+        return ""
+    waiting = reader.get(SIGNAL.mail_key(run_id, seen.name, seen.number))
+    return "unread" if waiting and unpack_record(waiting)[0] == signal_id else "received"
+
+
 def set_aside_of(reader: Reader, run_id: RunId) -> list[Aside]:
     """Return the signals of a run that were set aside, ordered by id."""
     prefix = _aside_prefix(run_id)

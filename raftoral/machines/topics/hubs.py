@@ -15,7 +15,7 @@ from raftoral.errors import UsageError
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace, send_queue
 from raftoral.machines.context import Refused
-from raftoral.machines.topics import receipts
+from raftoral.machines.topics import addressees, receipts
 from raftoral.replay import topic_ids
 from raftoral.values import instant_of
 
@@ -115,6 +115,12 @@ def _event(reader: Reader, hub_id: str, number: int) -> _Event:
     return _Event(*unpack_record(data))
 
 
+def kept_event(reader: Reader, hub_id: str, number: int) -> tuple[str, int, bytes]:
+    """Return the id that an event has in mailboxes, the time of its publication, and its payload as it is stored."""
+    event = _event(reader, hub_id, number)
+    return event.delivered_id, event.written_at or event.at, event.payload
+
+
 def add_event(
     context: CommandContext, command: commands.SignalWithStart, lost: range | None
 ) -> Hub:
@@ -140,6 +146,8 @@ def add_event(
         shared = send_queue.share_payload(txn, payload, len(receivers))
         _forward(context, hub_id, event, shared, receivers)
     txn.put(_event_key(hub_id, hub.end), event.packed())
+    if context.supports("traced_events"):
+        addressees.start(txn, hub_id, hub.end, [run_id for run_id, _ in receivers])
     if receipts.must_read(txn, hub_id):
         receipts.mark(txn, hub_id, delivered_id)
     hub = hub._replace(end=hub.end + 1, size=hub.size + len(payload))
@@ -233,6 +241,7 @@ def _share_kept(context: CommandContext, hub_id: str, number: int, event: _Event
 def _drop_oldest(txn: Transaction, hub_id: str, hub: Hub, oldest: _Event) -> Hub:
     txn.delete(_event_key(hub_id, hub.first))
     receipts.on_dropped(txn, hub_id, oldest.delivered_id)
+    addressees.remove(txn, hub_id, hub.first)
     if txn.get(shared := _shared_key(hub_id, hub.first)) is not None:
         txn.delete(shared)
     return hub._replace(first=hub.first + 1, size=hub.size - len(oldest.payload))
@@ -345,6 +354,7 @@ def add_subscriber(
         if (event.written_at or event.at) >= command.since:
             shared = _share_kept(context, hub_id, number, event)
             _forward(context, hub_id, event, shared, [(run_id, subscriber)])
+            addressees.add(txn, hub_id, number, run_id)
 
 
 def _take_turn(context: CommandContext, hub_id: str) -> None:

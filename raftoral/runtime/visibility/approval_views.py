@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftoral.codec import pack, strip_tags, unpack_trusted
 from raftoral.errors import CodecFailed, InvalidInput
 from raftoral.interface.views import ApprovalView
-from raftoral.machines.records import approvals
-from raftoral.replay.history import without_secrets
+from raftoral.machines.records import approvals, runs
+from raftoral.replay import history
 from raftoral.runtime.base.sealing import mask_value
 
 if TYPE_CHECKING:
@@ -38,6 +38,19 @@ def view_of(run_id: RunId, record: approvals.Record, request: Value) -> Approval
     )
 
 
+def outcome_of(reader: Reader, run_id: RunId, record: approvals.Record) -> ApprovalView:
+    """Return the view of an approval that has ended, with its decision as it is stored."""
+    view = replace(view_of(run_id, record, None), state=record.state, by=record.by)
+    if record.state != approvals.DECIDED:
+        return view
+    for data in reversed(runs.history(reader, run_id, generation=record.generation)):
+        if history.is_kind(data, history.CallbackEnded):
+            event = history.decode(data)
+            if isinstance(event, history.CallbackEnded) and event.path == record.path and event.ok:
+                return replace(view, has_decision=True, decision=event.value)
+    return view
+
+
 def of_run(reader: Reader, run_id: RunId) -> list[ApprovalView]:
     """Return the open approvals of a run, with their requests as they are stored."""
     return [
@@ -62,17 +75,23 @@ def parse_cursor(cursor: str) -> tuple[int, str]:
 def as_data(request: Value) -> Value:
     """Return a stored request without its classes, and without the secrets of callback tokens."""
     return unpack_trusted(
-        without_secrets(strip_tags(pack(request, floats=True, bytes_max=sys.maxsize)))
+        history.without_secrets(strip_tags(pack(request, floats=True, bytes_max=sys.maxsize)))
     )
 
 
+async def readable_value(stored: Value, encryption: Encryption) -> Value:
+    """Return a stored value as plain data. One that this node cannot decrypt is shown as "encrypted"."""
+    try:
+        return as_data(await encryption.open(stored))
+    except CodecFailed:
+        return mask_value(stored)
+
+
 async def readable(views: Iterable[ApprovalView], encryption: Encryption) -> list[ApprovalView]:
-    """Return views whose requests are plain data. One that this node cannot decrypt is shown as "encrypted"."""
+    """Return views whose requests and decisions are plain data."""
     shown = []
     for each in views:
-        try:
-            request = as_data(await encryption.open(each.request))
-        except CodecFailed:
-            request = mask_value(each.request)
-        shown.append(replace(each, request=request))
+        name = "decision" if each.has_decision else "request"
+        plain: Any = await readable_value(getattr(each, name), encryption)
+        shown.append(replace(each, **{name: plain}))
     return shown

@@ -68,7 +68,8 @@
       event.preventDefault();
       stops[stops.indexOf(document.activeElement) + step]?.focus();
     } else if (event.key === "Enter" && event.target === input) {
-      results.firstElementChild?.click();
+      // The index may still be loading, and the results may be those of an earlier text.
+      update().then(() => dialog.open && results.firstElementChild?.click());
     } else if (event.key === "Escape") {
       dialog.close();
     }

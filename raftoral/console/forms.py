@@ -1,0 +1,162 @@
+"""Turns a JSON schema into the inputs of a form. `static/ask.js` builds the request's body from them."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+Schema: TypeAlias = "dict[str, Any]"
+
+DEPTH_MAX: Final = 5
+"""What is nested deeper is entered as JSON. A type may contain itself."""
+ITEM: Final = "item"
+"""The path of the value in the body of a group's item."""
+_EXAMPLES: Final = {
+    "date": "2030-01-31",
+    "date-time": "2030-01-31T09:00:00Z",
+    "time": "09:00:00",
+    "decimal": "0.60",
+    "base64": "bytes in base64",
+    "base64url": "bytes in base64",
+    "binary": "text, taken as UTF-8",
+}
+"""The placeholder of a string, by its ``format`` or ``contentEncoding``."""
+
+
+class Field(NamedTuple):
+    """A form input for a string, for JSON, or for one of ``choices``. ``name`` is a dotted path in the body.
+
+    ``null`` says how the user sends None: by leaving the input ``empty``, or because the input is a ``checkbox``.
+
+    To a ``group``, the user adds items: any number to a list or a map, and at most one to an optional record. Each item
+    is a small form with the inputs ``items`` and the body ``item_body``.
+    """
+
+    name: str
+    label: str
+    is_text: bool = True
+    required: bool = True
+    example: str = ""
+    choices: tuple[tuple[str, str], ...] = ()
+    null: Literal["", "empty", "checkbox"] = ""
+    default: str = ""
+    """What an empty input selects, as text."""
+    description: str = ""
+    or_text: bool = False
+    """Whether an input that is no JSON number is sent as a string."""
+    group: Literal["", "list", "map", "optional"] = ""
+    items: tuple[Field, ...] = ()
+    item_body: Mapping[str, Any] = {}
+
+
+def form_fields(
+    schema: Schema, components: Schema, path: str, body: dict[str, Any], depth: int = 0
+) -> tuple[Field, ...]:
+    """Return the inputs for the JSON schema of ``path``: one per property, or a single one if it has none.
+
+    A required record is opened into its properties. ``body`` gets an empty object for each, which the browser fills.
+    """
+    resolved = _resolve(schema, components)
+    if "properties" not in resolved:
+        required = resolved.get("type", "null") != "null"
+        field = _field(path, "value", schema, components, depth, required=required)
+        return (_null_if_empty(field) if required and _is_nullable(schema) else field,)
+    fields: list[Field] = []
+    record = body.setdefault(path.rpartition(".")[2], {})
+    for name, one in resolved["properties"].items():
+        required = name in resolved.get("required", ())
+        inner = f"{path}.{name}"
+        is_record = "properties" in _resolve(one, components) and not _is_nullable(one)
+        if required and is_record and "." not in name and depth + 1 < DEPTH_MAX:
+            fields += form_fields(one, components, inner, record, depth + 1)
+            continue
+        label = inner.partition(".")[2]
+        field = _field(inner, label, one, components, depth + 1, required=required)
+        if not required and "default" in one:
+            field = field._replace(default=_default_text(one["default"], field))
+        fields.append(_null_if_empty(field) if required and _is_nullable(one) else field)
+        # An empty input selects the default, which may be another value than None.
+        if not required and _is_nullable(one) and one.get("default", ...) is not None:
+            fields.append(Field(field.name, f"no {field.label}", required=False, null="checkbox"))
+    if fields and _is_nullable(schema):
+        fields = [each._replace(required=False) for each in fields]
+        fields.append(Field(path, "no value", required=False, null="checkbox"))
+    return tuple(fields)
+
+
+def _resolve(schema: Schema, components: Schema) -> Schema:
+    """Return a schema without its alternative None, and what it refers to in place of a reference."""
+    kinds = [each for each in schema.get("anyOf", ()) if each.get("type") != "null"]
+    schema = kinds[0] if len(kinds) == 1 else schema
+    resolved: Schema = components.get(schema.get("$ref", "").rpartition("/")[2], schema)
+    return resolved
+
+
+def _is_nullable(schema: Schema) -> bool:
+    return any("null" in each.get("type", ()) for each in schema.get("anyOf", [schema]))
+
+
+def _null_if_empty(field: Field) -> Field:
+    return field._replace(required=False, null="empty")
+
+
+def _default_text(default: object, field: Field) -> str:
+    if default is None:
+        return "none"
+    return dict(field.choices).get(json.dumps(default)) or json.dumps(default, ensure_ascii=False)
+
+
+def _field(
+    name: str, label: str, schema: Schema, components: Schema, depth: int, *, required: bool
+) -> Field:
+    resolved = _resolve(schema, components)
+    field = _single_input(Field(name, label, required=required), resolved)
+    field = field._replace(description=str(schema.get("description", "")))
+    return _as_group(field, resolved, components, depth) if depth < DEPTH_MAX else field
+
+
+def _single_input(field: Field, schema: Schema) -> Field:
+    kind, choices = schema.get("type", "JSON"), _choices(schema)
+    is_text = "string" in kind and not choices
+    form = schema.get("format") or schema.get("contentEncoding", "")
+    example = _EXAMPLES.get(form, form) if is_text else kind
+    # Pydantic describes a `Decimal` just as `float | str`, so a number stays a number.
+    kinds = {str(each.get("type")) for each in schema.get("anyOf", ())} - {"null"}
+    if or_text := kinds == {"number", "string"}:
+        example = _EXAMPLES["decimal"]
+    example = (schema.get("examples") or [example])[0]
+    return field._replace(is_text=is_text, example=str(example), choices=choices, or_text=or_text)
+
+
+def _choices(schema: Schema) -> tuple[tuple[str, str], ...]:
+    """Return the JSON and the label of each value that a schema allows; nothing if it does not list them."""
+    if schema.get("type") == "boolean":
+        return ("true", "yes"), ("false", "no")
+    values = schema.get("enum", [schema["const"]] if "const" in schema else [])
+    if names := schema.get("x-names"):
+        return tuple(zip(map(json.dumps, values), names, strict=True))
+    return tuple((json.dumps(each), str(each)) for each in values)
+
+
+def _as_group(field: Field, schema: Schema, components: Schema, depth: int) -> Field:
+    """Return a list, a map or a record as a group. Any other field stays as it is."""
+    key: tuple[Field, ...] = ()
+    if "properties" in schema:
+        field, item = field._replace(group="optional"), schema
+    elif schema.get("items") and "prefixItems" not in schema:
+        field, item = field._replace(group="list"), schema["items"]
+    elif isinstance(item := schema.get("additionalProperties"), dict) and item:
+        field, key = field._replace(group="map"), (Field("key", "key"),)
+    else:
+        return field
+    body: dict[str, Any] = {}
+    items = form_fields(item, components, ITEM, body, depth + 1)
+    # An item without a value would be no JSON.
+    items = tuple(
+        each._replace(required=True) if each.name == ITEM and not each.null else each
+        for each in items
+    )
+    return field._replace(items=key + items, item_body=body)

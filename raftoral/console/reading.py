@@ -1,0 +1,100 @@
+"""Lays out a value for a person who decides by it, such as the request of an approval.
+
+A claim of 260.50 must not read as 26, nor the key "pay_7 " as pay_7. So a number keeps the digits of its JSON and is
+never cut, and a string is quoted if it has anything that cannot be seen.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.advice.wording import plural
+from raftoral.convert import to_json
+
+if TYPE_CHECKING:
+    from raftoral.values import Value
+
+DEPTH_MAX: Final = 5
+LENGTH_MAX: Final = 50_000
+"""What is nested deeper, or has longer JSON, is shown as that JSON."""
+PREVIEW_FIELDS_MAX: Final = 6
+PREVIEW_TEXT_MAX: Final = 80
+
+
+class Part(NamedTuple):
+    """A value: its named ``parts`` if it is a record or a list, or else a ``text``, which may be JSON."""
+
+    text: str = ""
+    is_json: bool = False
+    parts: tuple[tuple[str, Part], ...] = ()
+    is_list: bool = False
+
+
+class _Number(NamedTuple):
+    digits: str
+
+
+def exact(text: str) -> str:
+    """Return a string as it is if all of it can be seen, and otherwise in quotes, with the escapes of JSON."""
+    is_visible = text.replace("\n", "").isprintable() and text == text.strip()
+    if text and is_visible and not text.startswith('"'):
+        return text
+    return _printable(json.dumps(text, ensure_ascii=False))
+
+
+def _printable(json_text: str) -> str:
+    if json_text.isprintable():
+        return json_text
+    return "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in json_text)
+
+
+def layout(value: Value) -> Part:
+    """Return the whole of a value."""
+    text = to_json(value).decode()
+    return (
+        Part(_printable(text), is_json=True) if len(text) > LENGTH_MAX else _part(_parse(text), 0)
+    )
+
+
+def _parse(text: str) -> Any:
+    return json.loads(text, parse_int=_Number, parse_float=_Number)
+
+
+def _part(data: Any, depth: int) -> Part:
+    if isinstance(data, str):
+        return Part(exact(data))
+    if not (data and isinstance(data, dict | list)) or depth == DEPTH_MAX:
+        return Part(_printable(_json(data)), is_json=True)
+    named = data.items() if isinstance(data, dict) else enumerate(data, 1)
+    parts = tuple((exact(str(name)), _part(each, depth + 1)) for name, each in named)
+    return Part(parts=parts, is_list=isinstance(data, list))
+
+
+def _json(data: Any) -> str:
+    if isinstance(data, _Number):
+        return data.digits
+    if isinstance(data, list):
+        return f"[{', '.join(map(_json, data))}]"
+    if isinstance(data, dict):
+        return f"{{{', '.join(f'{_json(name)}: {_json(each)}' for name, each in data.items())}}}"
+    return json.dumps(data, ensure_ascii=False)
+
+
+def preview(value: Value) -> list[tuple[str, str]]:
+    """Return the first fields of a value, each with a short text. What is no record has one field without a name."""
+    if not isinstance(value, dict) or not value:
+        return [("", _brief(value))]
+    named = [*value.items()]
+    fields = [(_brief(name), _brief(each)) for name, each in named[:PREVIEW_FIELDS_MAX]]
+    if omitted := len(named) - len(fields):
+        fields.append(("", f"and {plural(omitted, 'more field')}"))
+    return fields
+
+
+def _brief(value: object) -> str:
+    if isinstance(value, dict | list | tuple):
+        return plural(len(value), "field" if isinstance(value, dict) else "item")
+    part = _part(_parse(to_json(value).decode()), DEPTH_MAX)
+    is_long = not part.is_json and len(part.text) > PREVIEW_TEXT_MAX
+    return f"{part.text[:PREVIEW_TEXT_MAX]}…" if is_long else part.text

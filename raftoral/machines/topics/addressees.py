@@ -1,0 +1,62 @@
+"""Records the runs to which a hub has posted each kept event, its *addressees*.
+
+A payment for ``pay_2007`` is published to ``pay_2070``. A minute later, that key keeps one event and has no subscriber.
+So does every healthy key whose run has received its event and completed. Only this record tells them apart.
+
+It names the first few runs, and their own mailboxes know whether they have received the event. So no receipt is sent.
+An event from before format 10 has no record.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.machines import keyspace
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.kv import Reader, Transaction
+
+SECTION: Final = b"Ea/"
+NAMED_MAX: Final = 3
+
+
+class Addressees(NamedTuple):
+    """The ``first`` runs to which an event was posted, and whether there were others."""
+
+    first: Sequence[str] = ()
+    has_more: bool = False
+
+
+def _key(hub_id: str, number: int) -> bytes:
+    return keyspace.run_prefix(hub_id) + SECTION + keyspace.u64(number)
+
+
+def _of(run_ids: Sequence[str]) -> bytes:
+    return pack_record([[*run_ids[:NAMED_MAX]], len(run_ids) > NAMED_MAX])
+
+
+def find(reader: Reader, hub_id: str, number: int) -> Addressees | None:
+    """Return the record of a kept event, if it has one."""
+    data = reader.get(_key(hub_id, number))
+    return None if data is None else Addressees(*unpack_record(data))
+
+
+def start(txn: Transaction, hub_id: str, number: int, run_ids: Sequence[str]) -> None:
+    """Give a new event its record."""
+    txn.put(_key(hub_id, number), _of(run_ids))
+
+
+def add(txn: Transaction, hub_id: str, number: int, run_id: str) -> None:
+    """Record that a kept event was posted to a later subscriber."""
+    old = find(txn, hub_id, number)
+    if old is not None and not old.has_more and run_id not in old.first:
+        txn.put(_key(hub_id, number), _of([*old.first, run_id]))
+
+
+def remove(txn: Transaction, hub_id: str, number: int) -> None:
+    """Delete the record of an event that leaves its hub."""
+    if txn.get(key := _key(hub_id, number)) is not None:
+        txn.delete(key)
