@@ -15,6 +15,7 @@ from pydantic import BaseModel, Field
 from raftoral import (
     Approval,
     BlockingNode,
+    Compute,
     Flow,
     Parallel,
     Race,
@@ -24,6 +25,7 @@ from raftoral import (
     Sleep,
     Subscribe,
     Topic,
+    activity,
     durable,
 )
 from raftoral.formats import FEATURES, NEWEST
@@ -125,10 +127,22 @@ def napping() -> Flow[None]:
     yield from Saga(_nap())
 
 
+@activity("charge")
+def charge() -> None:
+    raise ConnectionResetError("no response")
+
+
+@durable
+def charging() -> Flow[None]:
+    yield from Compute("charge", charge)
+
+
 @pytest.fixture(scope="module")
 def node():
     anywhere = dict.fromkeys(("listen", "http"), "127.0.0.1:0")
-    registry = Registry.of(claim, leave, many, order, ticket, napping, PAYMENTS, NEWS, NOTES)
+    registry = Registry.of(
+        claim, leave, many, order, ticket, napping, charging, charge, PAYMENTS, NEWS, NOTES
+    )
     with BlockingNode(registry, data=":memory:", groups=2, dev=True, **anywhere) as made:
         yield made
 
@@ -417,3 +431,21 @@ def test_a_cancelled_sleep_shows_how_long_it_has_lasted(node):
     node.cancel(run.id)
     node.wait(run.id)
     assert [each.summary[:16] for each in node.stops(run.id).lanes] == ["stopped after 9m"]
+
+
+@pytest.mark.release
+def test_the_dialog_of_many_verdicts_takes_a_reason_and_drops_its_error(tab, node):
+    """Steps in doubt that are not idempotent are selected by a tick."""
+    runs = [node.start(charging) for _ in range(2)]
+    until(lambda: all(node.show(each.id).holds for each in runs))
+    page = tab("/")
+    page.get_by_role("button", name="Attempt again").click()
+    page.get_by_label("Reason").fill("the bank has neither")
+    page.locator("dialog .first").click()
+    expect(page.locator("dialog .wrong")).to_have_text("No run is selected.")
+    page.locator("dialog .children input").check()
+    expect(page.locator("dialog .wrong")).to_be_hidden()
+    page.locator("dialog .first").click()
+    expect(page.locator("#said")).to_contain_text("Done for 2 of 2")
+    page.goto(f"/runs/{runs[0].id}/events")
+    expect(page.locator("#events")).to_contain_text("the bank has neither")

@@ -133,7 +133,7 @@ def test_the_debugger_names_its_test_and_marks_only_current_code(page):
             break
     expect(page.locator("#diagram")).to_contain_text("The debugger is in hello.rwf")
     expect(page.locator("#diagram .current")).to_have_count(1)
-    command(page, "goto start")
+    command(page, "reverse-step")
     expect(page.locator("#diagram")).to_contain_text("workflow blocks")
 
 
