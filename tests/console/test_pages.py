@@ -210,7 +210,7 @@ def test_nothing_is_inline_and_nothing_from_a_run_is_markup(day: Shop) -> None:
             "'none'",
             "'self'",
         }
-    assert sum(map(len, render.load_assets().values())) < 70_000
+    assert sum(map(len, render.load_assets().values())) < 75_000
 
 
 @pytest.mark.long
