@@ -148,8 +148,8 @@ def _as_group(field: Field, schema: Schema, components: Schema, depth: int) -> F
         field, item = field._replace(group="optional"), schema
     elif schema.get("items") and "prefixItems" not in schema:
         field, item = field._replace(group="list"), schema["items"]
-    elif isinstance(item := schema.get("additionalProperties"), dict) and item:
-        field, key = field._replace(group="map"), (Field("key", "key"),)
+    elif isinstance(values := schema.get("additionalProperties"), dict) and values:
+        field, item, key = field._replace(group="map"), values, (Field("key", "key"),)
     else:
         return field
     body: dict[str, Any] = {}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from raftoral.codec import pack, strip_tags, unpack_trusted
 from raftoral.errors import CodecFailed, InvalidInput
@@ -84,7 +84,7 @@ async def readable_value(stored: Value, encryption: Encryption) -> Value:
     try:
         return as_data(await encryption.open(stored))
     except CodecFailed:
-        return mask_value(stored)
+        return cast("Value", mask_value(stored))
 
 
 async def readable(views: Iterable[ApprovalView], encryption: Encryption) -> list[ApprovalView]:
