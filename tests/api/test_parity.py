@@ -22,6 +22,7 @@ from raftoral.interface.blocking import BlockingRun
 from raftoral.interface.facade import Calls
 from raftoral.interface.operations import OPERATIONS
 from raftoral.interface.operations.runs import KeptEvents, Mailbox, WaitForAny
+from raftoral.interface.operations.start_batches import StartMany
 from raftoral.interface.operations.work import Work
 from raftoral.runtime.handlers import Handlers
 from tests.api.paths import SOURCE, Parcel, mirror, paths
@@ -234,5 +235,6 @@ def test_every_path_gives_the_same(tmp_path, monkeypatch, seed, examples):
                     break
     assert not differences, "\n".join(differences)
     # No method sends these; see tests/repl, test_many_waits.py and tests/runtime/remote.
-    assert executed == {*OPERATIONS} - {KeptEvents, Mailbox, WaitForAny, Work}
+    # A server takes `StartMany` apart, and executes a `Start` for each item.
+    assert executed == {*OPERATIONS} - {KeptEvents, Mailbox, StartMany, WaitForAny, Work}
     assert min(kinds["returns"], kinds["raises"]) > kinds.total() / 4, kinds

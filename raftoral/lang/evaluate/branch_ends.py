@@ -54,6 +54,8 @@ def inlets(waits: list[object], frame: Frame) -> frozenset[lookahead.Inlet]:
                 found.add(lookahead.Inlet(lookahead.UPDATE, name))
             case nodes.CallbackSource(callback_slot=slot) if isinstance(frame[slot], OpenCallback):
                 found.add(lookahead.Inlet(lookahead.CALLBACK, frame[slot].pending.path))
+            case _:
+                pass
     return frozenset(found)
 
 
@@ -67,6 +69,8 @@ def _at_end(block: nodes.Block) -> Iterator[object]:
             case nodes.Race(arms=arms):
                 on_arms = (arm for arm in arms if isinstance(arm, nodes.OnArm))
                 yield from (arm.source for arm in on_arms if all(map(_may_pass, arm.body)))
+            case _:
+                pass
         for inner in _blocks(statement):
             yield from _at_end(inner)
         if not _may_pass(statement):
