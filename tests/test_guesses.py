@@ -62,6 +62,9 @@ def failure_of(guess):
         ("welcome.apply_async()", AttributeError, "`node.start(function, ...)`"),
         ("node.execute_workflow(welcome)", AttributeError, "`run` or `start`"),
         ("node.handle(welcome, 'a').get()", AttributeError, "`result()`"),
+        ("node.schedule(welcome, cron='@daily')", TypeError, "`put_schedule("),
+        ("node.cancel('a', force=True)", TypeError, "Its parameters are id"),
+        ("RetryPolicy(maximum_attempts=3)", TypeError, "attempts, first, longest"),
         ("node.status('a')", TypeError, "`show(id)`"),
         ("Compute('a', MagicMock())", UsageError, "`mocks={function: result}`"),
     ],
@@ -85,6 +88,21 @@ def test_in_workflow_code_the_advice_stands_beside_the_message(guess, form):
         guess()
     assert form in advice_for(caught.value, str(caught.value))
     assert form not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("guess", "form"),
+    [
+        ("ForEach('a', [], print, concurrency=2)", "`.limit(...)`"),
+        ("Compute('a', 'b').start_to_close(1)", "`.deadline(...)`"),
+        ("Saga()", ".compensate(undo"),
+    ],
+)
+def test_the_advice_for_an_effect_lists_what_it_offers(guess, form):
+    """A parked run shows it beside the error."""
+    with pytest.raises((TypeError, AttributeError)) as caught:
+        exec(guess, {name: getattr(raftoral, name) for name in dir(raftoral)})
+    assert form in advice_for(caught.value, str(caught.value))
 
 
 def test_config_names_a_misspelt_variable(monkeypatch, capsys):

@@ -7,30 +7,41 @@ is guessed at: every unknown name gets the same text.
 from __future__ import annotations
 
 from functools import wraps
-from inspect import iscoroutinefunction, markcoroutinefunction
+from inspect import iscoroutinefunction, markcoroutinefunction, unwrap
 from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
+def parameters_of(function: Callable[..., Any]) -> str:
+    """Return a sentence that lists the parameters of a function or a method; empty if it has none."""
+    code = unwrap(function).__code__
+    names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    names = tuple(each for each in names if each != "self" and each[0] != "_")
+    return f"Its parameters are {', '.join(names)}." if names else ""
+
+
+def with_usage(error: TypeError, function: Callable[..., Any], usage: str = "") -> TypeError:
+    """Return the error of a call that does not fit, with the function's parameters; any other error as it is."""
+    # Without a further frame, the function has not begun.
+    if error.__traceback__ is None or error.__traceback__.tb_next is not None:
+        return error
+    return TypeError(" ".join(filter(None, [f"{error}.", parameters_of(function), usage])))
+
+
 def explains_arguments[F: Callable[..., Any]](usage: str = "") -> Callable[[F], F]:
-    """Decorate a function, so that a call that does not fit names its options, followed by ``usage``."""
+    """Decorate a function, so that a call that does not fit names its parameters, followed by ``usage``."""
 
     def decorate(function: F) -> F:
-        code = function.__code__
-        options = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
-        listed = f"Its options are {', '.join(options)}." if options else ""
-
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
             try:
                 return function(*args, **kwargs)
             except TypeError as error:
-                # Without a further frame, the function has not begun.
-                if error.__traceback__ is None or error.__traceback__.tb_next is not None:
+                if (explained := with_usage(error, function, usage)) is error:
                     raise
-                raise TypeError(" ".join(filter(None, [f"{error}.", listed, usage]))) from None
+                raise explained from None
 
         return cast("F", markcoroutinefunction(call) if iscoroutinefunction(function) else call)
 

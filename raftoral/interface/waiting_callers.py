@@ -18,6 +18,7 @@ from raftoral.replay.display.notation import PYTHON
 if TYPE_CHECKING:
     from raftoral.interface.views import HoldView, RunView, StandingView
 
+LONG_SLEEP_MS: Final = 60_000
 _BUSY: Final = ("compute", "call", "ask")
 
 
@@ -34,7 +35,7 @@ def _call(method: str, *arguments: str, last: str = "") -> str:
 
 
 def why_waiting(run: RunView, now: int) -> Reason | None:
-    """Say what a run waits for, if that is not just its own work or a timer. ``now`` is in milliseconds."""
+    """Say what a run waits for, if that is not just its own work or a short sleep. ``now`` is in milliseconds."""
     if run.status == "parked":
         text = f"is parked until its cause is fixed; `raftoral show {shlex.quote(run.id)}` says why"
         return Reason((run.name, "parked", ""), text)
@@ -58,6 +59,10 @@ def why_waiting(run: RunView, now: int) -> Reason | None:
                 limit = "" if any(each.due for each in run.standing) else " without a time limit"
             text = f"waits for the {step.kind} `{step.name or step.path}`{limit}. Another thread or process must call "
             return Reason((run.name, step.kind, step.name), text + sender)
+    due = min((each.due for each in run.standing if each.kind == "sleep"), default=0)
+    if due - now > LONG_SLEEP_MS:
+        text = f"sleeps for another {duration_text(due - now)}. In a test, `raftoral.testing.run` skips that time"
+        return Reason((run.name, "sleep", ""), text)
     return None
 
 

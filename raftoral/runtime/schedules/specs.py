@@ -123,7 +123,9 @@ class Schedule(DeclaredSchedule):
     wrong expression or zone. The registry checks the input.
     """
 
-    @explains_arguments("`when` takes a cron expression or an interval.")
+    @explains_arguments(
+        '`when` takes a cron expression such as "0 3 * * *", or an interval such as "every 10m".'
+    )
     def __init__(
         self,
         id: str,
