@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.replay.waits import ComputeWait
 from raftoral.runtime.execution.driver.step_counts import attempt_states
-from raftoral.runtime.execution.remote.backlogs import SlotPermit
+from raftoral.runtime.execution.remote.backlogs import TakerPermit
 from raftoral.runtime.execution.remote.sessions import RemoteJob
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = Tr
     ):
         return "node that can run it"
     slot_permit = None if cached is None else cached.permits.get(path)
-    if isinstance(slot_permit, SlotPermit) and not (
+    if isinstance(slot_permit, TakerPermit) and not (
         slot_permit.is_granted or slot_permit in slot_permit.backlog.queued
     ):
         return "worker"
@@ -74,7 +74,7 @@ def wait_reason(executor: Executor, run_id: RunId, path: str) -> str:
         return ""
     cached = executor.cached[run_id]
     slot_permit = cached.permits.get(path) or cached.attempts[path].permit
-    return slot_permit.backlog.wait_reason() if isinstance(slot_permit, SlotPermit) else ""
+    return slot_permit.backlog.wait_reason() if isinstance(slot_permit, TakerPermit) else ""
 
 
 def missing_fields(executor: Executor, run_id: RunId) -> list[str]:

@@ -1,0 +1,139 @@
+"""Steps that wait at their owner until there is room to run them.
+
+A run with an attempt stays in memory, so a million steps must not become attempts when only a few can run. Such a step
+first needs a *slot permit*. Its run treats that like a queue's permit, so the step is not claimed while it waits, and
+the run can be evicted. `remote.backlogs` grants the slots of takers, and `driver.pool_lines` those of this node.
+"""
+
+from __future__ import annotations
+
+import heapq
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.runtime.queues.permits import Permit
+
+
+class Line:
+    """The steps that wait for the same slots, oldest first. ``on_change`` is called when one may be granted."""
+
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self.on_change = on_change
+        self.queued: dict[SlotPermit, None] = {}
+        """The steps that still wait for the permit of a queue."""
+        self.waiting = 0
+        """How many steps wait for their slot permit."""
+        self.granted = 0
+        """How many steps have their slot permit. Most of them are running."""
+        self._heap: list[tuple[int, int, SlotPermit]] = []
+        self._entered = 0
+
+    def enter(self, slot_permit: SlotPermit) -> None:
+        """Let a step wait for its slot permit."""
+        del self.queued[slot_permit]
+        self.waiting += 1
+        self._entered += 1
+        heapq.heappush(self._heap, (slot_permit.since, self._entered, slot_permit))
+        self.on_change()
+
+    def leave(self, slot_permit: SlotPermit) -> None:
+        """Remove a slot permit that has been released."""
+        if slot_permit in self.queued:
+            del self.queued[slot_permit]
+        elif slot_permit.is_granted:
+            self.granted -= 1
+            slot_permit.vacate()
+        else:
+            self.waiting -= 1
+            if len(self._heap) > 2 * self.waiting:
+                self._heap = sorted(each for each in self._heap if not each[2].is_released)
+
+    def oldest(self) -> int:
+        """Return when the oldest of the steps that are ``waiting`` was requested."""
+        while self._heap[0][2].is_released:
+            heapq.heappop(self._heap)
+        return self._heap[0][0]
+
+    def take_oldest(self) -> SlotPermit:
+        """Count the oldest step's slot permit as granted, and return it."""
+        self.oldest()
+        slot_permit = heapq.heappop(self._heap)[2]
+        self.waiting -= 1
+        self.granted += 1
+        slot_permit.is_granted = True
+        return slot_permit
+
+
+class SlotPermit:
+    """One step's request for a slot, with the interface of a `Permit`. A step in a queue gets its ``permit`` first."""
+
+    __slots__ = (
+        "_released",
+        "backlog",
+        "is_granted",
+        "is_released",
+        "on_change",
+        "permit",
+        "since",
+        "token",
+    )
+
+    def __init__(
+        self, backlog: Line, since: int, on_change: Callable[[SlotPermit, bool], None]
+    ) -> None:
+        """``since`` is when the step was requested."""
+        self.backlog, self.since, self.on_change = backlog, since, on_change
+        self.is_granted = self.is_released = False
+        self.permit: Permit | None = None
+        self._released: Permit | None = None
+        self.token: Any = None
+
+    def request(self, permit: Permit | None) -> None:
+        """Start to wait. ``permit`` must have been requested with `on_permit` as its callback."""
+        self.permit, self.backlog.queued[self] = permit, None
+        if permit is None:
+            self.backlog.enter(self)
+
+    def vacate(self) -> None:
+        """Free the slot that it was granted."""
+
+    def on_permit(self, _permit: Permit, held: bool) -> None:
+        """Continue after the permit was granted or lost."""
+        if self.is_released:
+            return
+        if held:
+            self.backlog.enter(self)
+        else:
+            self.on_change(self, False)
+
+    @property
+    def awaits_start(self) -> bool:
+        """See `Permit`."""
+        return self.permit is not None and self.permit.awaits_start
+
+    def report_start(self) -> None:
+        """See `Permit.report_start`."""
+        if self.permit is not None:
+            self.permit.report_start()
+
+    def report_end(self, run: str, activity: str) -> None:
+        """See `Permit.report_end`."""
+        if self.permit is not None:
+            self.permit.report_end(run, activity)
+
+    def delay_key(self, delay: int) -> None:
+        """See `Permit.delay_key`."""
+        if permit := self.permit or self._released:
+            permit.delay_key(delay)
+
+    def release(self) -> None:
+        """Release the slot and the queue's permit, or withdraw their requests. Idempotent."""
+        if not self.is_released:
+            self.is_released = True
+            self.backlog.leave(self)
+            permit, self.permit = self.permit, None
+            if permit is not None:
+                permit.release()
+                self._released = permit
