@@ -17,10 +17,11 @@ from raftoral.errors import InvalidInput, RaftoralError, Unauthenticated, Unavai
 from raftoral.interface.operations import start_batches
 from raftoral.interface.operations.base import lacks_path
 from raftoral.registry.screening import caller_warnings, warn_caller
+from raftoral.registry.start_order import subjects_of
 from raftoral.replay.effects.queues import PRIORITY
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable, Hashable, Mapping
     from contextlib import AbstractContextManager
     from datetime import datetime
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from raftoral.interface.operations.base import Transport
     from raftoral.interface.operations.runs import Start
     from raftoral.interface.views import Policy
+    from raftoral.registry.loader import Loader
     from raftoral.replay.effects import Queue, Span, Workflow
 
     Send: TypeAlias = Callable[[list[Start]], Awaitable[list[Exception | None]]]
@@ -158,16 +160,18 @@ def _wrong_type_error(given: object) -> InvalidInput:
 
 
 async def start_here(
-    batch: list[Start], start: Callable[[Start], Awaitable[object]]
+    batch: list[Start], loader: Loader, start: Callable[[Start], Awaitable[object]]
 ) -> list[Exception | None]:
     """Execute a batch on a node of this process, and return each start's refusal."""
+
+    def subjects(op: Start) -> list[Hashable]:
+        return subjects_of(loader, op.id, op.code or op.workflow, op.queue, op.key, op.queue_limits)
+
     # The tasks of the starts do not know the caller's line.
     warnings: list[str] = []
     token = caller_warnings.set(warnings)
     try:
-        return await start_batches.start_each(
-            batch, lambda op: start_batches.subjects_of(op.id, op.queue, op.key), start
-        )
+        return await start_batches.start_each(batch, subjects, start)
     finally:
         caller_warnings.reset(token)
         for warning in warnings:

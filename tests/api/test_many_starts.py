@@ -15,11 +15,23 @@ from decimal import Decimal
 import httpx2
 import pytest
 
-from raftoral import AsyncClient, Client, Interceptor, NewRun, Queue, errors
+from raftoral import (
+    AsyncClient,
+    Client,
+    Interceptor,
+    NewRun,
+    Queue,
+    Registry,
+    activity,
+    errors,
+)
 from raftoral.cli import main
 from raftoral.codec import unpack_message
 from raftoral.interface import many_starts
 from raftoral.interface.operations import start_batches
+from raftoral.registry.loader import Loader
+from raftoral.registry.offers import Offer
+from raftoral.registry.start_order import subjects_of
 from tests.api.paths import PATHS, Parcel, idle, label, member, mirror, paths, send
 from tests.virtual import run as run_virtual
 
@@ -267,7 +279,7 @@ def test_starts_that_share_an_id_or_a_key_keep_their_order():
         raise errors.Unavailable("down")
 
     def subjects(each):
-        return start_batches.subjects_of(*each)
+        return subjects_of(Loader(Registry()), each[0], "w", *each[1:], "")
 
     run_virtual(start_batches.start_each(starts, subjects, start))
     assert ended == [4, 3, 0, 1, 2]
@@ -275,6 +287,66 @@ def test_starts_that_share_an_id_or_a_key_keep_their_order():
     with pytest.raises(errors.Unavailable):
         run_virtual(start_batches.start_each(starts[:3], subjects, fail))
     assert ended == starts[:1]
+
+
+POSTED = []
+serial = Queue("serial", concurrency=1)
+
+
+@activity(task=True, queue=Queue("accounts", per_key=1), key="account", idempotent=True)
+async def post(account: str, number: int) -> None:
+    """Have the key in a parameter."""
+    POSTED.append(number)
+
+
+@activity(task=True, queue=serial, idempotent=True)
+async def append(account: str, number: int) -> None:
+    """Run one at a time."""
+    POSTED.append(number)
+
+
+@activity(task=True, idempotent=True)
+async def note(account: str, number: int) -> None:
+    """Have no queue."""
+    POSTED.append(number)
+
+
+def test_a_declared_key_or_a_queue_of_one_keeps_the_order_by_every_path(tmp_path):
+    """The caller of the command has no code."""
+    activities, numbers = [post, append, note], range(12)
+    with (
+        member(tmp_path / "data", [], activities=activities) as node,
+        member(tmp_path / "data", [], activities=activities) as worker,
+    ):
+
+        def command(runs):
+            lines = [json.dumps({"id": each.id, "input": each.input}) for each in runs]
+            (file := tmp_path / "starts.jsonl").write_text("\n".join(lines))
+            assert main(["start-many", post.name, str(file), "--node", worker.url]) == 0
+
+        for case, (start, task, queue) in enumerate(
+            [
+                (node.start_many, post.task, None),
+                (worker.start_many, post.task, None),
+                (command, post.task, None),
+                (node.start_many, append.task, None),
+                (node.start_many, note.task, "serial"),
+                (worker.start_many, note.task, Queue("new", concurrency=1)),
+            ]
+        ):
+            POSTED.clear()
+            start([NewRun(task, ["a", n], id=f"{case}-{n}", queue=queue) for n in numbers])
+            for number in numbers:
+                node.wait(f"{case}-{number}", 20)
+            assert [*numbers] == POSTED, case
+
+
+def test_a_node_without_a_tasks_code_orders_it_by_the_offers_of_others():
+    """A task without a queue shares nothing."""
+    loader = Loader(Registry())
+    loader.offers.by_name = {each.name: (Offer.of(each),) for each in (post, note)}
+    assert subjects_of(loader, "a", post.name, None, "", "") == ["a", ("accounts",)]
+    assert subjects_of(loader, "a", note.name, None, "", "") == ["a"]
 
 
 def test_a_single_start_passes_a_batch_whose_starts_wait(callers, new, monkeypatch):

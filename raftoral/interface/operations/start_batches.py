@@ -71,10 +71,9 @@ def request_of(item: dict[str, Any]) -> Request:
     return Request([], {}, body, {name: body.pop(name) for name in _HEADERS if name in body})
 
 
-def subjects_of(run_id: object, queue: object, key: object) -> list[Hashable]:
-    """Return what a start may share with others whose order it must keep: its id, and its queue's key."""
-    has_key = queue and key not in (None, "")
-    return [str(run_id), (str(queue), str(key))] if has_key else [str(run_id)]
+def order_fields(item: dict[str, Any]) -> list[object]:
+    """Return the fields of an item that decide its order; see `raftoral.registry.start_order`."""
+    return [item.get(name) for name in ("id", "name", "queue", "key", "raftoral-queue-limits")]
 
 
 async def start_each(
