@@ -90,11 +90,20 @@ class SlotPermit:
         self._released: Permit | None = None
         self.token: Any = None
 
+    @property
+    def waits_for(self) -> str:
+        """What the step needs until this is granted, as in `Attempt.waits_for`."""
+        raise NotImplementedError
+
     def request(self, permit: Permit | None) -> None:
         """Start to wait. ``permit`` must have been requested with `on_permit` as its callback."""
         self.permit, self.backlog.queued[self] = permit, None
         if permit is None:
-            self.backlog.enter(self)
+            self.enter()
+
+    def enter(self) -> None:
+        """Wait for the slot itself."""
+        self.backlog.enter(self)
 
     def vacate(self) -> None:
         """Free the slot that it was granted."""
@@ -104,7 +113,7 @@ class SlotPermit:
         if self.is_released:
             return
         if held:
-            self.backlog.enter(self)
+            self.enter()
         else:
             self.on_change(self, False)
 

@@ -420,6 +420,6 @@ def test_attempts_leave_the_queue_of_a_thread_pool_and_still_run_once(monkeypatc
             assert await run.result() == 5
 
     monkeypatch.setattr(Host, "_propose_entry", stalled)
-    monkeypatch.setattr(runners, "Threads", lambda _size: Threads(1))
+    monkeypatch.setattr(runners, "Threads", lambda _size, crowded: Threads(1, crowded))
     asyncio.run(asyncio.wait_for(main(), 60))
     assert sorted(FINISHED) == [*range(5)]

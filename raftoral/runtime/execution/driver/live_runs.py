@@ -10,6 +10,7 @@ from raftoral.replay.waits import ComputeWait
 from raftoral.runtime.execution.driver.step_counts import attempt_states
 from raftoral.runtime.execution.remote.backlogs import TakerPermit
 from raftoral.runtime.execution.remote.sessions import RemoteJob
+from raftoral.runtime.execution.slot_permits import SlotPermit
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,10 +44,10 @@ def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = Tr
     ):
         return "node that can run it"
     slot_permit = None if cached is None else cached.permits.get(path)
-    if isinstance(slot_permit, TakerPermit) and not (
+    if isinstance(slot_permit, SlotPermit) and not (
         slot_permit.is_granted or slot_permit in slot_permit.backlog.queued
     ):
-        return "worker"
+        return slot_permit.waits_for
     attempt = None if cached is None else cached.attempts.get(path)
     return "" if attempt is None else attempt.waits_for
 

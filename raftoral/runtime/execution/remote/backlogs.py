@@ -84,6 +84,11 @@ class TakerPermit(SlotPermit):
         super().__init__(backlog, since, on_change)
         self.session: Session | None = None
 
+    @property
+    def waits_for(self) -> str:
+        """See `SlotPermit.waits_for`."""
+        return "worker"
+
     def count_at(self, session: Session | None) -> None:
         """Occupy a slot of ``session``: at first of any that has one, and then of the one that has taken the job."""
         earlier, self.session = self.session, session

@@ -1,0 +1,127 @@
+"""Keeps a backlog of steps out of memory while their activity's threads or processes are busy.
+
+A million slow tasks arrive, and a few dozen threads run them. If all became attempts, none of their runs could be
+evicted. So once a pool is *crowded*, with `WAITING_MAX` attempts that wait, further steps need a slot permit
+(`raftoral.runtime.execution.slot_permits`). Their runs still react to messages and timers, as they do in a queue.
+
+A slot is the right to wait in the pool, and is free again when the attempt starts. So it never limits how many
+attempts run. Each group has its own slots, since one without a leader could not use those that it was granted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from raftoral.runtime.execution.slot_permits import Line, SlotPermit
+from raftoral.runtime.execution.threads import WAITING_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sized
+
+    from raftoral.replay.waits import ComputeWait
+
+SLOTS: Final = 32
+"""How many steps of one activity and group may have their slot permit without having started."""
+
+
+class PoolLines:
+    """The lines of one group, by activity."""
+
+    def __init__(self, crowded: Mapping[str, Sized]) -> None:
+        """``crowded`` has the waiting attempts of each activity whose pool has ever been crowded."""
+        self.crowded = crowded
+        self._lines: dict[str, PoolLine] = {}
+
+    def must_wait(self, wait: ComputeWait) -> bool:
+        """Return whether a step needs a slot permit. One that has its claim does not, since that counts as a start."""
+        is_claimed = wait.effect.options.once and wait.claimed_attempt == wait.attempt
+        return not is_claimed and self.line_of(wait.effect.call.activity).is_needed()
+
+    def line_of(self, activity: str) -> PoolLine:
+        """Return the line of an activity."""
+        if activity not in self._lines:
+            self._lines[activity] = PoolLine(lambda: len(self.crowded.get(activity, ())))
+        return self._lines[activity]
+
+
+class PoolLine(Line):
+    """The steps of one activity and group that wait for a slot."""
+
+    def __init__(self, count_pooled: Callable[[], int]) -> None:
+        """``count_pooled`` returns how many attempts wait in the pool."""
+        super().__init__(self._grant_soon)
+        self.unstarted: set[SlotPermit] = set()
+        """The permits that occupy a slot."""
+        self._count_pooled = count_pooled
+        self._loop = asyncio.get_running_loop()
+        self._is_scheduled = False
+
+    def is_needed(self) -> bool:
+        """Return whether a further step must join the line: the pool is crowded, or the step would pass others."""
+        return self.waiting > 0 or self._count_pooled() >= WAITING_MAX
+
+    def _grant_soon(self) -> None:
+        # Not at once, because the run that asks is being processed.
+        if self.waiting and len(self.unstarted) < SLOTS and not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._grant)
+
+    def _grant(self) -> None:
+        self._is_scheduled = False
+        for _ in range(SLOTS):
+            if not self.waiting or len(self.unstarted) >= SLOTS:
+                return
+            slot_permit = self.take_oldest()
+            self.unstarted.add(slot_permit)
+            slot_permit.on_change(slot_permit, True)
+        self._grant_soon()
+
+
+class PoolPermit(SlotPermit):
+    """A request for a slot in a pool of this node."""
+
+    __slots__ = ("_is_in_process",)
+    backlog: PoolLine
+
+    def __init__(
+        self,
+        line: PoolLine,
+        since: int,
+        on_change: Callable[[SlotPermit, bool], None],
+        *,
+        is_in_process: bool,
+    ) -> None:
+        super().__init__(line, since, on_change)
+        self._is_in_process = is_in_process
+
+    @property
+    def waits_for(self) -> str:
+        """See `SlotPermit.waits_for`."""
+        return "worker process" if self._is_in_process else "thread"
+
+    def enter(self) -> None:
+        """Wait for a slot, unless the step has come through its queue and finds no backlog."""
+        if self.permit is None or self.backlog.is_needed():
+            super().enter()
+            return
+        del self.backlog.queued[self]
+        self.backlog.granted += 1
+        self.is_granted = True
+        self.on_change(self, True)
+
+    @property
+    def awaits_start(self) -> bool:
+        """See `Permit`."""
+        return self in self.backlog.unstarted or super().awaits_start
+
+    def report_start(self) -> None:
+        """Free the slot, and see `Permit.report_start`."""
+        self.vacate()
+        if super().awaits_start:
+            super().report_start()
+
+    def vacate(self) -> None:
+        """See `SlotPermit.vacate`."""
+        self.backlog.unstarted.discard(self)
+        self.backlog.on_change()
