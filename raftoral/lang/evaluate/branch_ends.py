@@ -54,19 +54,23 @@ def inlets(waits: list[object], frame: Frame) -> frozenset[lookahead.Inlet]:
                 found.add(lookahead.Inlet(lookahead.UPDATE, name))
             case nodes.CallbackSource(callback_slot=slot) if isinstance(frame[slot], OpenCallback):
                 found.add(lookahead.Inlet(lookahead.CALLBACK, frame[slot].pending.path))
+            case _:
+                pass
     return frozenset(found)
 
 
 def _at_end(block: nodes.Block) -> Iterator[object]:
     for statement in reversed(block):
         match statement:
-            case nodes.Await(source):
-                yield source
+            case nodes.Await():
+                yield statement.source
             case nodes.Receive() | nodes.ReceiveWhere():
                 yield statement
             case nodes.Race(arms=arms):
                 on_arms = (arm for arm in arms if isinstance(arm, nodes.OnArm))
                 yield from (arm.source for arm in on_arms if all(map(_may_pass, arm.body)))
+            case _:
+                pass
         for inner in _blocks(statement):
             yield from _at_end(inner)
         if not _may_pass(statement):
@@ -89,6 +93,10 @@ def _blocks(statement: nodes.Statement) -> list[nodes.Block]:
             return [*(arm.body for arm in arms), *([] if otherwise is None else [otherwise])]
         case nodes.Match(cases=arms) | nodes.Race(arms=arms):
             return [arm.body for arm in arms]
+        case nodes.Parallel(limits=limits, branches=branches):
+            # If it needs several branches that block, a message for one of them does not end it.
+            waiting = [each.body for each in branches if not all(map(_may_pass, each.body))]
+            return waiting if len(waiting) == 1 or limits.least is not None else []
         case nodes.For(body=body) | nodes.While(body=body) | nodes.Saga(body) | nodes.Try(body):
             return [body]
         case _:
