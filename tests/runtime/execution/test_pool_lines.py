@@ -24,6 +24,7 @@ from raftoral.runtime import engine
 from raftoral.runtime.execution import threads
 from raftoral.runtime.execution.activities import runners
 from raftoral.runtime.execution.driver import pool_lines
+from raftoral.runtime.execution.driver.agenda import PASSES_MAX
 
 pytestmark = pytest.mark.long
 
@@ -138,15 +139,16 @@ def is_mostly_evicted(node):
 
 
 @pytest.mark.parametrize("how", ["", "queued", "once"])
-def test_a_backlog_is_evicted_and_runs_in_order(tmp_path, how):
-    """Also if a queue admits all of it."""
+def test_a_backlog_is_evicted_and_runs_oldest_first(tmp_path, how):
+    """Also if a queue admits all of it. A run that happens to be cached may pass one that is being loaded."""
     with running(tmp_path) as node:
         fill(node, how)
         until(lambda: is_mostly_evicted(node))
         until(lambda: node.show("job-30").attempts[0].waits_for == "thread")
         gate.set()
         assert {node.wait(f"job-{n}", 30).status for n in range(COUNT)} == {"completed"}
-        assert [*range(COUNT)] == CALLS
+        assert sorted(CALLS) == [*range(COUNT)]
+        assert all(abs(number - position) <= PASSES_MAX for position, number in enumerate(CALLS))
 
 
 def test_runs_in_and_beside_a_backlog_are_served(tmp_path):
@@ -167,9 +169,11 @@ def test_runs_in_and_beside_a_backlog_are_served(tmp_path):
         node.pause("job-31")
         gate.set()
         node.wait(f"job-{COUNT - 1}", 30)
+        assert 31 not in CALLS
         node.resume("job-31")
-        node.wait("job-31", 30)
-        assert [*range(30), *range(32, COUNT), 31] == CALLS
+        for number in range(COUNT):
+            node.wait(f"job-{number}", 30)
+        assert sorted(CALLS) == [*range(30), *range(31, COUNT)]
 
 
 def test_a_restart_evicts_its_backlog_again(tmp_path):
