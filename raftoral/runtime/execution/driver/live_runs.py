@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 from raftoral.replay.waits import ComputeWait
 from raftoral.runtime.execution.driver.step_counts import attempt_states
-from raftoral.runtime.execution.remote.backlogs import SlotPermit
+from raftoral.runtime.execution.remote.backlogs import TakerPermit
 from raftoral.runtime.execution.remote.sessions import RemoteJob
+from raftoral.runtime.execution.slot_permits import SlotPermit
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -46,7 +47,7 @@ def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = Tr
     if isinstance(slot_permit, SlotPermit) and not (
         slot_permit.is_granted or slot_permit in slot_permit.backlog.queued
     ):
-        return "worker"
+        return slot_permit.waits_for
     attempt = None if cached is None else cached.attempts.get(path)
     return "" if attempt is None else attempt.waits_for
 
@@ -74,7 +75,7 @@ def wait_reason(executor: Executor, run_id: RunId, path: str) -> str:
         return ""
     cached = executor.cached[run_id]
     slot_permit = cached.permits.get(path) or cached.attempts[path].permit
-    return slot_permit.backlog.wait_reason() if isinstance(slot_permit, SlotPermit) else ""
+    return slot_permit.backlog.wait_reason() if isinstance(slot_permit, TakerPermit) else ""
 
 
 def missing_fields(executor: Executor, run_id: RunId) -> list[str]:
