@@ -43,7 +43,7 @@ IO: Final = Rule(
 ENVIRONMENT: Final = Rule(
     "RPY12",
     "depends on the process that runs it",
-    "pass it in the run's input, or read it in an activity: "
+    "pass it in the run's input, or read it in an `@activity` of your own: "
     '`yield from Compute("key", function, ...)`',
 )
 DJANGO: Final = Rule(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hmac
 import json
 import os
+import shlex
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from itertools import repeat
@@ -107,7 +108,8 @@ class KeyRing:
         if key_id not in self._keys:
             raise CodecFailed(
                 f"a value is encrypted with key {key_id.hex()}, which is not in {self._path}; add it "
-                f"with `raftoral keys merge {self._path} OTHER`, where OTHER is a key file that has it"
+                f"with `raftoral keys merge {shlex.quote(str(self._path))} OTHER`, "
+                "where OTHER is a key file that has it"
             )
         try:
             cipher = self._cipher(head[: ID_BYTES + NONCE_BYTES])

@@ -48,7 +48,7 @@ def sign(path: Path, definitions: Iterable[bytes]) -> bytes:
         key = None
     if not isinstance(key, Ed25519PrivateKey):
         raise UsageError(
-            f"{path} holds no key for deployments; create one with `raftoral certs deployer`"
+            f"{path} holds no key for deployments; give the file deploy.key from `raftoral certs deployer`"
         )
     return key.sign(_signed_bytes(definitions))
 
@@ -64,7 +64,7 @@ class Verifier:
             key = None
         if not isinstance(key, Ed25519PublicKey):
             raise UsageError(
-                f"{path} holds no public key for deployments; create one with `raftoral certs deployer`"
+                f"{path} holds no public key for deployments; give the file deploy.pub from `raftoral certs deployer`"
             )
         self._key = key
 

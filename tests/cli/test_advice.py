@@ -19,6 +19,7 @@ EXPANSIONS = {
     ],
     "schedules VALUE VALUE": [f"schedules {verb} ID" for verb in ("trigger", "pause", "resume")],
     "certs issue VALUE --forceVALUE": ["certs issue NAME --force --host HOST"],
+    "list VALUE": ["list --limit 5 --after ID"],
     "resend --since VALUE": ["resend --since 2026-05-01T09:30:00Z"],
     "start --tls": ["start --tls FOLDER"],
     "start --encryption": ["start --encryption FILE"],

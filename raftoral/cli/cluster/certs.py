@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -42,7 +43,9 @@ def init(
     except UsageError as error:
         refuse(str(error))
     print(f"certificate authority of {cluster}: {certificate}, key {key} (keep it off the nodes)")
-    print(f"next, for each node: raftoral certs issue NAME --host HOST --dir {folder}")
+    print(
+        f"next, for each node: raftoral certs issue NAME --host HOST --dir {shlex.quote(str(folder))}"
+    )
 
 
 @app.command()
@@ -59,7 +62,7 @@ def deployer(folder: Dir = Path("certs"), force: Force = False) -> None:
     except UsageError as error:
         refuse(str(error))
     print(f"private key, for signing deployments: {private}")
-    print(f"next, on each node: raftoral start --deploy-key {public}")
+    print(f"next, on each node: raftoral start --deploy-key {shlex.quote(str(public))}")
 
 
 @app.command()
@@ -95,7 +98,7 @@ def issue(
     print(f"hosts: {', '.join(issued.hosts) or 'only localhost; --host adds those of the node'}")
     if dropped := [each for each in former if each not in issued.hosts]:
         print(f"no longer valid for: {', '.join(dropped)}")
-    print(f"next, on that node: raftoral start --tls {node_folder}")
+    print(f"next, on that node: raftoral start --tls {shlex.quote(str(node_folder))}")
 
 
 @app.command("client")

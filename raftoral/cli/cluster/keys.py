@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -25,7 +26,7 @@ def create(file: File) -> None:
         refuse(str(error))
     keep_out_of_git(file)
     print(f"created {file}; keep a copy, separate from the data folders and backups")
-    print(f"next, on each node: raftoral start --encryption {file}")
+    print(f"next, on each node: raftoral start --encryption {shlex.quote(str(file))}")
 
 
 @app.command()

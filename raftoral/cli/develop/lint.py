@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from enum import Enum
 from pathlib import Path
@@ -81,7 +82,7 @@ def _lint_target(target: str) -> Checked:
 
     path = Path(target)
     if path.suffix.lower() == ".rwf":
-        refuse(f"{target} is not Python; check it with: raftoral check {target}")
+        refuse(f"{target} is not Python; check it with: raftoral check {shlex.quote(target)}")
     if path.exists():
         try:
             checked = check_paths([path])

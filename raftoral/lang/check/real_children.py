@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -70,6 +71,6 @@ class RealChildren:
                 bodies += (Workflow(each, origin, local) for each in origin.workflows)
         bodies, local = self._checked[origin.path]
         if local.has_errors:
-            label = f"`raftoral check {origin.path}` shows them"
+            label = f"`raftoral check {shlex.quote(origin.path)}` shows them"
             self._diagnostics.error("RWF0132", f"`{origin.path}` has errors", step.name.span, label)
         return bodies
