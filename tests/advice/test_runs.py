@@ -6,9 +6,10 @@ To follow new advice, add a row: how to get the message, which advice to take fr
 import io
 import re
 import shlex
+import tomllib
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 
 import pytest
@@ -26,9 +27,11 @@ from raftoral.cli import main
 from raftoral.interface import facade
 from raftoral.testing import run
 from tests.advice import stuck
+from tests.advice.following import followed_entries
 from tests.cli.advice import VALUE, all_advice
 
 UNFOLLOWED = Path(__file__).with_name("unfollowed.txt")
+MENTIONS = Path(__file__).with_name("mentions.toml")
 FILLED = {"JSON": "3", "payload": "3", "result=...": "result=3"}
 """What a reader writes in the place of a placeholder."""
 
@@ -180,18 +183,23 @@ def test_the_advice_reaches_its_goal(node, workflow, message, advice, goal):
 
 
 @pytest.mark.long
-def test_a_new_command_in_a_message_needs_a_row(rewrite):
-    """`unfollowed.txt` lists the commands that are only parsed. Add a row above, rather than a line there."""
-    followed = {(f"raftoral/{row[0]}", row[3]) for row in ROWS}
-    followed |= {(f"raftoral/{file}", advice) for file, advice in ELSEWHERE}
+def test_a_new_command_in_a_message_needs_a_test(rewrite):
+    """`unfollowed.txt` lists the advice that is only parsed. Add a row or a `follow`, rather than a line there."""
     found = {
-        f"{file}: raftoral {line}"
+        f"{file.removeprefix('raftoral/')}: {line}"
         for file, line, is_docstring in all_advice()
-        if file.endswith(".py") and not is_docstring and (file, f"raftoral {line}") not in followed
+        if file.endswith(".py") and not is_docstring
     }
+    rows = [(row[0], row[3]) for row in ROWS] + ELSEWHERE
+    followed = {f"{file}: {advice.removeprefix('raftoral ')}" for file, advice in rows}
+    calls = {*followed_entries()}
+    mentions = {*chain(*tomllib.loads(MENTIONS.read_text()).values())}
+    assert (calls | mentions) - found == set()
+    assert (calls | followed) & mentions == set()
+    left = found - followed - calls - mentions
     if rewrite:
-        UNFOLLOWED.write_text("".join(f"{each}\n" for each in sorted(found)))
-    assert found == {*UNFOLLOWED.read_text().splitlines()}
+        UNFOLLOWED.write_text("".join(f"{each}\n" for each in sorted(left)))
+    assert left == {*UNFOLLOWED.read_text().splitlines()}
 
 
 @pytest.mark.long

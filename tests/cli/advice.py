@@ -43,7 +43,7 @@ def _texts(node):
     return [VALUE]
 
 
-def _strings(node, is_part=False):
+def strings(node, is_part=False):
     """Yield each whole string of a syntax tree, and whether it is a docstring."""
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
         yield str(node.value.value), True
@@ -52,12 +52,12 @@ def _strings(node, is_part=False):
     if not is_part:
         yield from ((each, False) for each in texts)
     for child in ast.iter_child_nodes(node):
-        yield from _strings(child, bool(texts) and not isinstance(node, ast.Call))
+        yield from strings(child, bool(texts) and not isinstance(node, ast.Call))
 
 
 def commands_in(source, is_python=True):
     """Yield what follows `raftoral` in each command of a file, and whether it is in a docstring."""
-    for text, is_docstring in _strings(ast.parse(source)) if is_python else [(source, False)]:
+    for text, is_docstring in strings(ast.parse(source)) if is_python else [(source, False)]:
         for pattern in _COMMANDS:
             for command in pattern.findall(text):
                 yield " ".join(re.sub(r"\{\{.*?\}\}", VALUE, command).split()), is_docstring

@@ -17,7 +17,6 @@ from raftoral import (
     Saga,
     WorkflowFailed,
     activity,
-    cli,
     durable,
 )
 from raftoral.sqlalchemy import Transactions
@@ -143,7 +142,7 @@ class Bank:
         """Return the runs that `doctor` names."""
         return {run for each in self.warnings() for run in re.findall(r"(\S+) \(step", each.text)}
 
-    def follow(self, reason, verb):
-        """Run the command with this verb, exactly as a reason prints it."""
-        words = shlex.split(re.findall(f"`raftoral ({verb} [^`]+)`", reason)[0])
-        assert cli.main([*words, "--node", str(self.data)], ends_process=False) == 0
+    @property
+    def option(self):
+        """The option with which a command finds the node."""
+        return shlex.join(["--node", str(self.data)])

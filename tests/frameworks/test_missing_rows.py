@@ -35,6 +35,7 @@ from raftoral.runtime.transactions import damaged_runs
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import loss_report, missing_rows, relay, sending
+from tests.advice.following import follow
 from tests.frameworks.bank import Bank, transfer
 from tests.frameworks.urls import new_url
 from tests.restoring import restore_open
@@ -173,11 +174,15 @@ def test_each_printed_road_leads_to_a_right_ledger(bank, road):
         if road == "insert":
             bank.query("insert into ledger values ('it''s debit')")
             bank.query(re.search("INSERT .*;", reason)[0])
-            bank.follow(reason, "resume")
+            follow(reason, "runtime/transactions/loss_reasons.py: resume VALUE", bank.option)
+        elif road == "skip":
+            follow(reason, "runtime/transactions/loss_reasons.py: skip VALUE VALUE", bank.option)
         else:
-            bank.follow(reason, "skip" if road == "skip" else "terminate")
+            follow(reason, "runtime/transactions/loss_reasons.py: terminate VALUE", bank.option)
         if road == "fork":
-            bank.follow(reason, "fork")
+            follow(
+                reason, "runtime/transactions/loss_reasons.py: fork VALUE --at VALUE", bank.option
+            )
             (fork,) = (each.id for each in node.list() if each.id != "it's")
             bank.decide(fork, False)
         until(lambda: node.show("it's").ended)
@@ -324,7 +329,9 @@ def test_a_skip_does_not_let_a_run_continue_on_its_lost_step(bank, compare, cred
         compare()
         assert bank.named() == {"a"}
         assert "raftoral skip" not in node.show("a").reason
-        bank.follow(node.show("a").reason, "cancel")
+        follow(
+            node.show("a").reason, "runtime/transactions/loss_reasons.py: cancel VALUE", bank.option
+        )
         until(lambda: node.show("a").status == "cancelled")
         until(lambda: not bank.warnings())
     assert (bank.ledger(), bank.wired) == ([], [])
@@ -491,7 +498,7 @@ def test_no_parent_builds_on_a_lost_commit_of_a_descendant(bank, watches):
         assert bank.decide("kept").status == "completed"
         bank.query("insert into ledger values ('child debit')")
         bank.query(re.search("INSERT .*;", reasons["child"])[0])
-        bank.follow(reasons["child"], "resume")
+        follow(reasons["child"], "runtime/transactions/loss_reasons.py: resume VALUE", bank.option)
         until(lambda: node.show("child").ended)
     assert bank.ledger() == ["child credit", "child debit", "kept credit", *["kept debit"] * 2]
 

@@ -13,6 +13,7 @@ from raftoral import Node, UsageError, cli
 from raftoral.runtime.backup.series import LAST_BACKUP
 from raftoral.runtime.backup.survey import Survey
 from raftoral.runtime.cluster.bootstrap import Newcomer, may_bootstrap
+from tests.advice.following import follow
 from tests.ports import next_port
 from tests.runtime.backup.regular import header, node_of, old_files
 from tests.waiting import until, until_async
@@ -94,10 +95,12 @@ def test_an_older_copy_is_refused_beside_a_later_backup(tmp_path, backups, way_o
     work_and_back_up(data, backups)
     with pytest.raises(UsageError, match="is an older copy") as refusal:
         node_of(copy, backups=backups).start()
-    words = shlex.split(str(refusal.value).split("`")[1 + 2 * way_on])[1:]
-    if words[0] == "restore":
+    message = str(refusal.value)
+    if way_on:
+        follow(message, "runtime/backup/older_copy.py: recover --data VALUE --force-new-cluster")
+    else:
         shutil.rmtree(copy)
-    assert cli.main(words, ends_process=False) == 0
+        follow(message, "runtime/backup/older_copy.py: restore VALUE --data VALUE")
     with node_of(copy, backups=backups) as node:
         assert node.reopen()
 
