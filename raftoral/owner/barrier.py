@@ -118,7 +118,7 @@ def earlier_at(
         oldest = mailboxes.arrival_at(reader, run.id, inlet)
         return oldest is not None and oldest < arrival
 
-    for inlet in sorted(inlets):
+    for inlet in sorted(inlets, key=lambda each: each.name):
         if is_earlier(inlet) and all(any(map(is_earlier, each)) for each in inlet.beside):
             return inlet
     return None

@@ -55,7 +55,7 @@ def arrival_at(reader: Reader, run_id: RunId, inlet: Inlet) -> mail.Arrival | No
     """Like `arrival`, for a wait that need not be open."""
     if inlet.is_prefix:
         kind = mail.SIGNAL if inlet.kind == SIGNAL else mail.UPDATE
-        return mail.oldest_with_prefix(reader, run_id, kind, inlet.name)
+        return mail.oldest_with_prefix(reader, run_id, kind, inlet.name, inlet.others)
     return mail.oldest_arrival(reader, run_id, _mailbox_at(inlet))
 
 

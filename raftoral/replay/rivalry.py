@@ -14,6 +14,7 @@ from raftoral.replay.bytecode.lookahead import (
     SIGNAL,
     UPDATE,
     Inlet,
+    awaited_names,
     is_last,
     last_inlets,
     may_end,
@@ -94,7 +95,7 @@ def rivals_of(replay: Replay, own: MessageWait) -> Rivals | None:
             elif isinstance(wait, AskWait) and wait.effect.name == topic_ids.SUBSCRIBE:
                 is_subscribing |= topic_ids.is_hub_id(wait.effect.target)
         if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
-            ahead |= _ahead_of(rival)
+            ahead |= {_narrowed(inlet, rival) for inlet in _ahead_of(rival)}
     return Rivals(open_now, ahead, is_subscribing) if open_now or ahead else None
 
 
@@ -142,6 +143,17 @@ def _ahead_of(branch: Branch) -> set[Inlet]:
             if isinstance(each.blocked, (*_WORK, Join)):
                 inner |= _ahead_of(each)
     return last_inlets(branch.generator, inner)
+
+
+def _narrowed(inlet: Inlet, branch: Branch) -> Inlet:
+    """Keep a wait whose name is unknown from claiming the messages of the workflow's other waits."""
+    if inlet.name or not inlet.is_prefix:
+        return inlet
+    others = awaited_names(branch.generator)
+    while branch.join is not None:
+        branch = branch.join.parent
+        others |= awaited_names(branch.generator)
+    return inlet._replace(others=others)
 
 
 def _is_contest(join: Join) -> bool:

@@ -102,12 +102,6 @@ def _by_method(claim=7):
     yield from ReceiveSignal("withdraw-{}".format(claim))  # noqa: UP032
 
 
-def _from_step():
-    yield from step()
-    name = yield from ReceiveSignal("early")
-    yield from ReceiveSignal(name)
-
-
 def _assigned(claim=7):
     yield from step()
     name = f"withdraw-{claim}"
@@ -123,6 +117,11 @@ def _built(claim=7):
 def _looked_up(claim=7):
     yield from step()
     yield from ReceiveSignal(BY_CLAIM[claim])
+
+
+def _joined(claim="7"):
+    yield from step()
+    yield from ReceiveSignal("-".join(["withdraw", claim]))
 
 
 def _name_of(claim):
@@ -149,14 +148,13 @@ def _typed():
     ("branch", "prefixes"),
     [
         *((each, {"withdraw-"}) for each in (_formatted, _added, _for_helper)),
-        *((each, {"withdraw-"}) for each in (_by_method, _from_call, _assigned, _built)),
-        (_looked_up, {"withdraw-"}),
-        (_from_step, set()),
+        *((each, {"withdraw-"}) for each in (_by_method, _assigned, _built)),
+        *((each, {""}) for each in (_from_call, _looked_up, _joined)),
         *((each, set()) for each in (_typed, _literal, _by_argument, _in_a_loop, _either)),
     ],
 )
 def test_a_computed_name_is_known_by_its_prefix(branch, prefixes):
-    """A name that is not computed has none, and neither has one of which nothing is known."""
+    """A name that is not computed has none."""
     next(generator := branch())
     assert {each.name for each in last_inlets(generator) if each.is_prefix} == prefixes
 

@@ -6,9 +6,9 @@ Another branch takes notes in a ``while True``. No note can end it, so none has 
 
 A *last* effect is one after which the function can end without another that blocks. Only the names in its expression
 are read, and nothing is called. So of a name that the code computes, such as ``f"withdraw-{claim}"``, only a prefix is
-known, and any message with that prefix counts. If not even that is known, as for the result of a step, no message
-counts: an unrelated one would delay the signal that stops the work. No replay depends on the result. It only makes an
-owner delay a message (`raftoral.owner.barrier`).
+known, and any message with that prefix counts. If not even that is known, as for ``claim.signal()``, any message
+counts that the workflow does not await by name elsewhere (`awaited_names`). No replay depends on the result.
+It only makes an owner delay a message (`raftoral.owner.barrier`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from __future__ import annotations
 import dis
 import re
 from bisect import bisect_right
-from enum import Enum
 from functools import lru_cache
 from inspect import CO_GENERATOR
 from itertools import takewhile
@@ -52,7 +51,7 @@ class Inlet(NamedTuple):
     """A way by which a message reaches a wait. A callback's ``name`` is its path.
 
     If the wait is in a `Parallel`, ``beside`` has the possible inlets of each wait there. All of those need a message.
-    If ``is_prefix``, the code computes the name, and ``name`` is what it starts with.
+    If ``is_prefix``, the code computes the name, and ``name`` is what it starts with. It is none of the ``others``.
     """
 
     kind: str
@@ -60,6 +59,7 @@ class Inlet(NamedTuple):
     outbox: bool = False
     beside: tuple[tuple[Inlet, ...], ...] = ()
     is_prefix: bool = False
+    others: frozenset[str] = frozenset()
 
 
 class _Load(NamedTuple):
@@ -85,6 +85,7 @@ class _Name(NamedTuple):
     prefixes: list[str] | None
 
 
+_FORMAT: Final = _Load("LOAD_ATTR", "format")
 _WAIT: Final = _Load("LOAD_ATTR", "wait")
 _ENOUGH: Final = _Load("LOAD_ATTR", "enough")
 _METHODS: Final = {"wait": _WAIT, "enough": _ENOUGH}
@@ -226,7 +227,7 @@ def _inlets_of(wait: Any, values: list[Any]) -> Iterator[Inlet]:
 def _named(inlet: Inlet, names: list[str], values: list[Any]) -> Iterator[Inlet]:
     """Yield an inlet with each name that it may have."""
     yield from (inlet._replace(name=name) for name in names)
-    arguments = [each.text for each in values if type(each) is _Prefix]
+    arguments = [each.text for each in values if type(each) is _Prefix] or ([] if names else [""])
     for name in (each for each in values if type(each) is _Name):
         for prefix in arguments if name.prefixes is None else name.prefixes:
             yield inlet._replace(name=prefix, is_prefix=True)
@@ -245,8 +246,10 @@ def _values(
         value = _loaded(loads[n - 1], value, names, variables)
         if loads[n : n + 1] != (("LOAD_ATTR", "token"),) or type(value) is not Pending:
             yield value
-        if opname != "LOAD_ATTR":
+        if loads[n - 1] == _OPERANDS or loads[n : n + 1] == (_FORMAT,):
             yield from map(_Prefix, _prefixes(loads[n - 1 :], names, variables))
+        if type(value) in (FunctionType, MethodType) and not _flow_of(value):
+            yield _Prefix("")  # It may compute the name that a helper gets.
         if (value is ReceiveSignal or value is Update) and loads[n:]:
             is_argument = loads[n].opname in _VARIABLES and loads[n].argument not in variables
             yield _Name(None if is_argument else _prefixes(loads[n:], names, variables))
@@ -260,23 +263,38 @@ def _values(
 def _prefixes(
     loads: tuple[_Load, ...], names: Mapping[str, Any], variables: Mapping[str, Any]
 ) -> list[str]:
-    """Return what a text may start with that the first of some loads compute; nothing if they compute none."""
+    """Return what the text starts with that the first of some loads compute; nothing if they only name one."""
     is_operand = loads[0] == _OPERANDS
     first, *others = loads[is_operand:] or loads
-    chain = [_loaded(first, None, names, variables)]
+    value = _loaded(first, None, names, variables)
     for load in takewhile(lambda load: load.opname == "LOAD_ATTR", others):
-        chain.append(_loaded(load, chain[-1], names, variables))
-    *owners, last = chain
-    texts: list[Any] = owners[-1:]  # As in `"a-{}".format(n)`, or `Name.WITHDRAW.value`.
-    if type(last) is FunctionType and not _flow_of(last):
-        texts = [each for each in last.__code__.co_consts if each is not last.__doc__]
-    elif is_operand and type(last) in (dict, list, tuple):
-        texts = [*(last.values() if type(last) is dict else last)]
-    elif is_operand and last is not None:
-        texts = [str(last) if type(last) is int else last]
-    texts = [stored_attribute(it, "_value_") if issubclass(type(it), Enum) else it for it in texts]
-    constant = (re.split(r"[{%]", each)[0] for each in texts if issubclass(type(each), str))
-    return [*filter(None, constant)]
+        if load == _FORMAT and issubclass(type(value), str):
+            is_operand = True
+            break
+        value = _loaded(load, value, names, variables)
+    if issubclass(type(value), str):
+        return [re.split(r"[{%]", value)[0]] if is_operand else []
+    return [] if type(value) is Topic and not is_operand else [""]
+
+
+def awaited_names(generator: object) -> frozenset[str]:
+    """Return the names of the waits anywhere in a generator's functions and their helpers, unless they are computed."""
+    frames = _frames(generator)
+    found: set[str] = set()
+    todo: list[tuple[CodeType, Mapping[str, Any]]] = (
+        [] if isinstance(frames, Declared) else [(each.f_code, each.f_globals) for each in frames]
+    )
+    seen = {code for code, _ in todo}
+    for code, names in todo:  # The list grows during iteration.
+        for loads in _graph_of(code).loads.values():
+            values = [*_values(loads, names, {}, HELPERS_DEEP)]
+            if not any(type(each) is _Name and each.prefixes for each in values):
+                found.update(each.name for each in _inlets(values) if not each.is_prefix)
+            for helper in filter(None, map(_flow_of, values)):
+                if helper.__code__ not in seen:
+                    seen.add(helper.__code__)
+                    todo.append((helper.__code__, helper.__globals__))
+    return frozenset(found)
 
 
 def _flow_of(value: Any) -> FunctionType | None:
@@ -303,10 +321,15 @@ def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping
     )
 
 
+@lru_cache(maxsize=64)
+def _graph_of(code: CodeType) -> _Graph:
+    return _Graph(code)
+
+
 @lru_cache(maxsize=1024)
 def _rest_of(code: CodeType, offset: int) -> _Rest:
     """Analyze a function that is suspended at ``offset``; -1 is its start. Exceptions are not followed."""
-    graph = _Graph(code)
+    graph = _graph_of(code)
     starts = graph.after(offset)
     reachable = graph.walk(starts, stops=set())
     assigned = graph.assigned(reachable)

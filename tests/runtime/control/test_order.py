@@ -96,9 +96,13 @@ def busy(ends_there: bool, asks: bool = False):
     return (yield from Race("race", rival=rival, branch=branch)).name
 
 
+def _name_of(claim):
+    return f"withdraw-{claim}"
+
+
 def _remind_and_listen_for(claim):
     yield from Compute("remind", work, 20).best_effort()
-    yield from ReceiveSignal(f"withdraw-{claim}")
+    yield from ReceiveSignal(_name_of(claim))
 
 
 def _pay_until_receipt():
