@@ -8,6 +8,7 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -244,6 +245,21 @@ def test_a_failed_file_stops_the_store_and_leaves_nothing(data, monkeypatch, cal
             append(store, b"small")
     with closing(FolderStore(data)) as store:
         assert (store.group(GROUP).last_index(), len(value_files(data))) == (1, 1)
+
+
+def test_a_read_without_a_file_descriptor_uses_the_spare_one(disk, monkeypatch):
+    """The open fails until one is closed."""
+    closed, read, close = [], Path.read_bytes, os.close
+
+    def read_if_free(path):
+        if not closed:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return read(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", read_if_free)
+        patch.setattr(os, "close", lambda number: closed.append(close(number)))
+        assert dict(disk.scan(*ALL)) == STATE
 
 
 def test_without_a_file_descriptor_the_engine_keeps_the_value(disk, data, monkeypatch):

@@ -159,6 +159,7 @@ class FileDisk:
         self._is_closed = True
         with self._sweeping:
             self._offered = {}
+        self._files.close()
         self.inner.close()
 
     # -------------------------------------------------------------- reading

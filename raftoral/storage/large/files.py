@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -37,6 +38,9 @@ class Files:
         self._path = path
         self._folder = Path(path, FOLDER).absolute()
         self._is_folder_synced = False
+        self._spare: int | None = None
+        self._spare_lock = threading.Lock()
+        self._keep_spare()
 
     def numbers(self) -> set[int]:
         """Return the files that exist. Those of other programs, such as ``.DS_Store``, are left alone."""
@@ -61,7 +65,7 @@ class Files:
         # Each of these calls releases the GIL, which a busy thread would then keep for 5 ms.
         with short_switches:
             try:
-                content = (self._folder / str(file.number)).read_bytes()
+                content = self._read(self._folder / str(file.number))
             except FileNotFoundError:
                 raise self.damage(file.number, key, "missing") from None
             except OSError as error:
@@ -69,6 +73,36 @@ class Files:
             if file_for(file.number, content) != file:
                 raise self.damage(file.number, key, "corrupt")
         return content
+
+    def _read(self, path: Path) -> bytes:
+        try:
+            return path.read_bytes()
+        except OSError as error:
+            if error.errno != errno.EMFILE:
+                raise
+        # The application has used up the process's file descriptors. A failed read could stop the node.
+        with self._spare_lock:
+            self._release_spare()
+            try:
+                return path.read_bytes()
+            finally:
+                self._keep_spare()
+
+    def _keep_spare(self) -> None:
+        """Reserve a file descriptor for reading, if one is free."""
+        if self._spare is None:
+            with suppress(OSError):
+                self._spare = os.open(os.devnull, os.O_RDONLY)
+
+    def _release_spare(self) -> None:
+        spare, self._spare = self._spare, None
+        if spare is not None:
+            os.close(spare)
+
+    def close(self) -> None:
+        """Release the reserved descriptor."""
+        with self._spare_lock:
+            self._release_spare()
 
     def damage(self, number: int, key: bytes, state: str) -> CorruptionError:
         """Note that a file of ``key`` is missing or corrupt, and return the error."""
