@@ -77,6 +77,8 @@ def form_fields(
         field = _field(inner, label, one, components, depth + 1, required=required)
         if not required and "default" in one:
             field = field._replace(default=_default_text(one["default"], field))
+        elif not required and field.group:  # A factory makes it, so it need not be empty.
+            field = field._replace(default="set by the code")
         fields.append(_null_if_empty(field) if required and _is_nullable(one) else field)
         # An empty input selects the default, which may be another value than None.
         if not required and _is_nullable(one) and one.get("default", ...) is not None:

@@ -7,6 +7,7 @@ never cut, and a string is quoted if it has anything that cannot be seen.
 from __future__ import annotations
 
 import json
+import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.advice.wording import plural
@@ -31,22 +32,32 @@ class Part(NamedTuple):
     is_list: bool = False
 
 
+_BLANK: Final = re.compile(
+    "[\u034f\u115f\u1160\u2800\u3164\uffa0\U000e0100-\U000e01ef]|(?<=[A-Za-z])[\ufe00-\ufe0f]|^[\ufe00-\ufe0f]"
+)
+"""Printable characters that show nothing: fillers, and a variation selector that follows no emoji."""
+
+
 class _Number(NamedTuple):
     digits: str
 
 
 def exact(text: str) -> str:
     """Return a string as it is if all of it can be seen, and otherwise in quotes, with the escapes of JSON."""
-    is_visible = text.replace("\n", "").isprintable() and text == text.strip()
+    is_visible = _is_visible(text.replace("\n", "")) and text == text.strip()
     if text and is_visible and not text.startswith('"'):
         return text
     return _printable(json.dumps(text, ensure_ascii=False))
 
 
 def _printable(json_text: str) -> str:
-    if json_text.isprintable():
+    if _is_visible(json_text):
         return json_text
-    return "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in json_text)
+    return "".join(each if _is_visible(each) else json.dumps(each)[1:-1] for each in json_text)
+
+
+def _is_visible(text: str) -> bool:
+    return text.isprintable() and not _BLANK.search(text)
 
 
 def layout(value: Value) -> Part:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from raftoral.lint.names import Target
 
 _DEPTH_MAX: Final = 20
+_ROOTS: Final = ("Exception", "BaseException", Builtin("Exception"), Builtin("BaseException"))
 
 
 class Declarations:
@@ -95,6 +96,8 @@ class Declarations:
         lineage = _lineage(names, caught)
         known = {_name_of(each) for each in lineage if each is not None}
         for error in self.errors:
+            if error in _ROOTS:
+                continue  # Declaring one of these gives a failure no class.
             if isinstance(error, str):
                 is_match = error in known or None in lineage
             elif isinstance(error, Class):

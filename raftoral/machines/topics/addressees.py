@@ -52,7 +52,12 @@ def start(txn: Transaction, hub_id: str, number: int, run_ids: Sequence[str]) ->
 def add(txn: Transaction, hub_id: str, number: int, run_id: str) -> None:
     """Record that a kept event was posted to a later subscriber."""
     old = find(txn, hub_id, number)
-    if old is not None and not old.has_more and run_id not in old.first:
+    if old is None or old.has_more:
+        return
+    if run_id in old.first:
+        # An earlier run with this id may have received the event, and its mailbox is gone.
+        txn.put(_key(hub_id, number), pack_record([[*old.first], True]))
+    else:
         txn.put(_key(hub_id, number), _of([*old.first, run_id]))
 
 
