@@ -23,7 +23,7 @@ from raftoral import (
 from raftoral.cli import main
 from raftoral.cli.shared.options import parse_seconds
 from raftoral.replay.calls.oversized_calls import explain
-from raftoral.replay.slips.advice import advice_for
+from raftoral.replay.display.advice import advice_for
 
 
 @activity
