@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -22,6 +23,7 @@ from raftoral.registry.python import caller_input, screen_input
 from raftoral.registry.schedules import DeclaredSchedule
 from raftoral.registry.screening import Screening
 from raftoral.replay import topic_ids
+from raftoral.replay.bytecode.discarded import is_bare_statement
 from raftoral.replay.effects import Workflow, as_span
 from raftoral.replay.rules import CURRENT
 from raftoral.runtime.schedules.calendars import Calendar
@@ -163,6 +165,12 @@ class Schedule(DeclaredSchedule):
                 raise InvalidInput("its `start` is after its `end`, so it would never fire")
         except UsageError as error:
             raise InvalidInput(f"schedule {id!s:.200}: {error}") from None
+        # The frame between is that of `explains_arguments`.
+        if is_bare_statement(sys._getframe(2)):  # noqa: SLF001
+            raise UsageError(
+                f"schedule {op.id} would never fire, since `Registry.of` finds only those in variables; "
+                "write `schedule = Schedule(...)`"
+            )
         if advice := zone_advice(when, zone):
             OwnLogger("raftoral.django").warning("schedule %s: %s", id, advice)
         self.id, self.name, self.version = op.id, spec.name, spec.version
