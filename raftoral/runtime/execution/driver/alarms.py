@@ -1,7 +1,14 @@
 """Wake-up times for runs, measured on the group's clock.
 
-A *wait* is a pending step of a run, such as a timer, and its *path* is the step's name in the run. The group's
-clock is the time that the members of the run's Raft group share.
+An order sleeps for 30 days. Meanwhile its node may drop the run from memory, and keeps little more than an entry such
+as ``(due time, "order-1", "cooling_off")`` in this heap. The last field is the *path*, the name of a pending step (a
+*wait*) in its run. When the time comes, `executor` loads the run, and the run decides what is due.
+
+So an alarm is only a reminder, and one too many does no harm. Alarms are never cancelled one by one; the heap is
+compacted from time to time instead.
+
+The group's clock is the time that the members of the run's Raft group share. It may jump, so one long timer of the
+event loop could fire late.
 """
 
 from __future__ import annotations
@@ -55,6 +62,7 @@ class Alarms:
         heapq.heappush(self._heap, (at, run_id, sys.intern(path)))
         if len(self._heap) > self._compact_above:
             self._compact()
+        # The loop's timer needs a reset only if the earliest alarm is for this run and path.
         if self._heap[0][1:] == (run_id, path):
             self._schedule()
 

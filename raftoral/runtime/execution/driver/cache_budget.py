@@ -1,8 +1,14 @@
 """Bounds the memory of a node's waiting runs, across its groups.
 
-To *weigh* a run is to estimate its memory, which costs as much as several steps. So a run is weighed when it starts to
-wait only if it may be large: its code has used much time, or its version is not known to have small runs. The tick
-weighs the others once they have been idle for `IDLE_S`.
+A node caches the suspended generators of up to 2,000 runs, so that it need not replay a history for every step. That
+limit alone is not enough: if each run keeps a list of 5 MB in a variable while it awaits an approval, they take 10 GB.
+So the waiting runs also share a budget of bytes, 128 MB by default. Over the budget, the node *evicts* runs: it drops
+their generators, which a replay rebuilds on demand. A wrong estimate costs memory or a replay, and never changes a
+result.
+
+To *weigh* a run is to estimate its memory (`object_sizes`), which costs as much as several steps. So a run is weighed
+as soon as it waits only if it may be large: its code has used much time, or its workflow version is not known to have
+small runs. The tick weighs the others once they have been idle for `IDLE_S`.
 
 Invariant: the weights of the runs that can be evicted exceed the budget by at most one run.
 """
@@ -30,6 +36,7 @@ SMALL_BYTES: Final = 64 * 1024
 """Runs below this size fill the default budget no sooner than they reach the limit on their number."""
 IDLE_S: Final = 1.0
 TICK_SLICE_S: Final = 0.005
+"""How long one tick may spend on weighing."""
 REWEIGH_FACTOR: Final = 20
 """A busy run is weighed again when its code has used this many times as long as the last estimate took."""
 LOW_WATER: Final = 15 / 16
@@ -37,6 +44,7 @@ LOW_WATER: Final = 15 / 16
 EVENT_S: Final = 50e-6
 """The least time that reading and replaying an event takes."""
 RECENT_S: Final = 600.0
+"""For how long after the budget was exceeded `CacheBudget.largest_use` names a cause."""
 
 
 class Cache(Protocol):
@@ -86,7 +94,9 @@ class CacheBudget:
         self._guard = guard
         self._runs: dict[RunId, _Weighed] = {}
         self._full_at: float | None = None
+        """When the budget was last exceeded."""
         self._newest: RunId | None = None
+        """The run that was weighed last."""
 
     def weigh(self, cached: CachedRun, cache: Cache) -> None:
         """Estimate a run's memory if it is waiting, and evict others if that exceeds the budget."""
@@ -97,6 +107,7 @@ class CacheBudget:
         with suppress(BaseException):  # `__sizeof__` is application code.
             estimate = partial(estimate_size, replay.root, replay.cells)
             size += self._guard.run((RUN, run.name, run.version), estimate, run, is_final=True)
+        # `cost` is the time that the run's code has used. The executor weighs the run again when that passes this.
         cached.weigh_at = cached.cost + REWEIGH_FACTOR * (self._guard.clock() - started)
         self.total += size - cached.size
         cached.size, self._newest = size, cached.id

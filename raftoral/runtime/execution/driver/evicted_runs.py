@@ -1,4 +1,12 @@
-"""What a node keeps in memory of a live run that is not in its cache."""
+"""What a node keeps in memory of a live run that is not in its cache.
+
+A node may own a million runs, and keeps the generators of only a few thousand. The others are *evicted* (`eviction`).
+When an operator lists the runs with what each is waiting for, replaying them all would take far too long. So an evicted
+run leaves an `EvictedRun` behind, which has what such views show.
+
+A million orders that await the same signal have equal summaries. So summaries are interned: `evicted_run` returns the
+same tuple for equal fields, and such a run costs one entry in a dict.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +25,19 @@ class EvictedRun(NamedTuple):
 
     owner: NodeId
     waiting_for: str
+    """What the run waits for, in words. Empty if that is unknown, as for a run that this node has not replayed."""
     pending_steps: tuple[PendingStep, ...]
     attempts: tuple[AttemptState, ...]
+    """The attempt number and the last error of each pending activity."""
     progress: tuple[Progress, ...]
     is_failing: bool
-    """Whether its Python code is failing. The release check cannot see that in the history."""
+    """Whether its Python code is failing. The check of live runs against edited code cannot see that in the history."""
     missing_fields: tuple[str, ...] = ()
+    """The fields of its stored objects that this node's classes lack, and do not declare as removed."""
 
     @staticmethod
     def unpacked(owner: NodeId, fields: tuple[Any, ...]) -> EvictedRun:
-        """Return the summary whose other ``fields`` were stored as plain tuples."""
+        """Rebuild a summary from the plain tuples that `idle_marks` has stored: all ``fields`` after the owner."""
         waiting_for, steps, attempts, progress, is_failing, missing_fields = fields
         return evicted_run(
             owner,
@@ -39,7 +50,7 @@ class EvictedRun(NamedTuple):
         )
 
     def with_owner(self, owner: NodeId) -> EvictedRun:
-        """Return the summary after a change of the owner, which outdates it if the run has attempts."""
+        """Return the summary for a new owner. If it describes attempts, it is outdated, and only the owner is kept."""
         return evicted_run(owner) if self.attempts else evicted_run(owner, *self[1:])
 
 

@@ -1,4 +1,13 @@
-"""What an executor knows about its live runs without loading one, whether they are cached or evicted."""
+"""What an executor knows about its live runs without loading one, whether they are cached or evicted.
+
+An operator asks why `order-1` makes no progress. Its history shows only that the step `charge` has no result. That the
+step waits for a thread, or that all 8 slots of the workers are busy, is known only in the memory of the run's owner.
+These functions read that for views and metrics, and change nothing.
+
+A *cached* run has its replay and its attempts in memory. Of an *evicted* run, there is only a summary (`evicted_runs`).
+A step is identified by its ``path`` in its run. Before its attempt, it may need a *slot permit*: room on a worker, or
+in a pool of this node (`raftoral.runtime.execution.slot_permits`).
+"""
 
 from __future__ import annotations
 
@@ -37,13 +46,17 @@ def attempts(
 
 
 def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = True) -> str:
-    """Return `Attempt.waits_for` for a step that this node is attempting, or what one that it does not start needs."""
+    """Return what a step needs before it can start, such as "worker" or "thread", or an empty string.
+
+    Unset ``is_due`` for a step whose next attempt is not due yet: that this node is leaving does not delay it then.
+    """
     cached = executor.cached.get(run_id)
     if cached is not None and (
         cached.core.is_unrunnable(path) or (is_due and _is_left(cached, path))
     ):
         return "node that can run it"
     slot_permit = None if cached is None else cached.permits.get(path)
+    # A step in `backlog.queued` still waits for its queue's limits, and not yet for a slot.
     if isinstance(slot_permit, SlotPermit) and not (
         slot_permit.is_granted or slot_permit in slot_permit.backlog.queued
     ):
@@ -58,6 +71,8 @@ def _is_left(cached: CachedRun, path: str) -> bool:
     wait = core.replay.waits.get(path) if core.replay and core.is_owner else None
     if not isinstance(wait, ComputeWait) or wait.is_held or core.is_in_flight(path):
         return False
+    # `core.held`: the node starts no step of this run. `held_activities`: it starts none of those activities.
+    # (`wait.is_held` above is something else: the step waits for an operator.)
     return core.held or wait.effect.call.activity in core.held_activities
 
 

@@ -1,6 +1,11 @@
 """Tracks since when the steps of a node's own runs have been failing, for `raftoral doctor`.
 
-It reads committed events, so evicted runs count too. A new owner learns of a step at its next failure.
+A step whose service is down may be retried for hours, while its run looks like any other running one. So doctor counts
+the runs with a step that has been failing for 15 minutes. For that, the executor passes on the committed events of its
+runs, from which this module keeps ``{"order-1": {"charge": time of the first failure}}``.
+
+It needs no replay, so runs that are not in memory count too. Nothing is stored: each `AttemptFailed` says since when
+its step has been failing, so a new owner learns of a step at its next failure.
 """
 
 from __future__ import annotations
@@ -29,11 +34,14 @@ class LongRetries:
         """Process the committed events of a run that is tracked, or that has a failed attempt among them."""
         steps = self.by_run.pop(run.id, {})
         for event in map(decode, events):
+            # A held step is no longer retried: it waits for an operator.
             if isinstance(event, AttemptFailed) and not event.held:
                 if event.failing_since:
+                    # Events are in the run's own time. The offset converts that to the log's time.
                     steps[event.path] = event.failing_since + run.clock_offset
             elif isinstance(event, AttemptFailed | ActivityEnded | StepSkipped):
                 steps.pop(event.path, None)
+                # Under this path, a saga repeats the step to learn its unknown outcome.
                 steps.pop(event.path + OUTCOME, None)
         if steps and run.status == runs.RUNNING:
             self.by_run[run.id] = steps

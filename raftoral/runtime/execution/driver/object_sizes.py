@@ -1,5 +1,11 @@
 """Estimates the memory that a replay keeps alive, by visiting a bounded sample of its objects.
 
+A waiting run keeps a list of 100,000 dicts in a local variable, and `cache_budget` needs to know roughly how large the
+run is. Visiting every object would block the node's loop, and `tracemalloc` would slow down the whole application. So
+about 32 of the dicts are visited, and each counts for its share of the list, some 3,000 *copies*. Two corrections keep
+a sample from misleading: items far above the average size are sampled apart, and an object that many items refer to is
+not multiplied.
+
 Classes, modules, their globals and compiled `.rwf` code are shared by all runs, and do not count.
 """
 
@@ -61,6 +67,7 @@ def estimate_size(*roots: object) -> int:
             continue
         is_detailed = copies == 1 and len(queue) < VISITS_MAX // 8
         queue.extend(_sample_of(parts, copies, is_detailed=is_detailed))
+        # Searching a container for outliers takes time too.
         visits += len(parts) // 100 if len(parts) <= MEASURED_MAX else 0
     return int(total)
 

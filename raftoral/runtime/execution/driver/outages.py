@@ -1,4 +1,12 @@
-"""Notes when a group could not take heartbeats, so that its owners do not count that time as a holder's silence."""
+"""Notes when a Raft group was unavailable, so that the heartbeats which it could not accept are not missed.
+
+A run hands a callback to an outside service, which must send a heartbeat every minute until it has the result. Then the
+cluster is down for ten minutes. The service has kept trying, but on its return the run's owner sees ten minutes of
+silence, and would fail the callback at once.
+
+So each node remembers the last period in which it did not see the group work. The owner gives the service more time
+after such a period (`raftoral.owner.state`).
+"""
 
 from __future__ import annotations
 
@@ -23,14 +31,15 @@ class Outages:
         self.heard_at: float | None = None
         """When the group was last known to work. It is None while there are no runs, and nothing is noted."""
         self._last = (0, 0)
+        """The result of `last` for the latest outage that is over."""
 
     def on_start(self) -> None:
-        """Count the time since the last entry that this node has applied."""
+        """Count the time since the last entry that this node has applied as an outage. A restart always is one."""
         down_ms = self._port.now() - runs.clock(self._port.reader)
         self.heard_at = self._clock() - max(down_ms / 1000, 2 * OUTAGE_MIN_S)
 
     def tick(self) -> None:
-        """Note whether the group works."""
+        """Note whether the group works: its leader is reachable, and it has marked this process as up."""
         if self._port.connected() and self._port.published():
             self._last = self.last()
             self.heard_at = self._clock()

@@ -1,4 +1,10 @@
-"""The executor of a storage-only node, which only counts a group's live runs and their owners."""
+"""The executor of a storage-only node, which only counts a group's live runs and their owners.
+
+A storage-only node replicates a Raft group's log and votes, but runs no application. An ordinary `Executor` would not
+leave it at that, even if it owned no run. It also replays other nodes' runs for views, adopts runs that have no owner,
+and calls activities to fence the transactional steps of terminated runs. This subclass turns all of that off, and keeps
+only the owner of each live run.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +24,7 @@ _WITH_RUN = (execution.Settled, execution.RunCreated, execution.OwnerChanged, ex
 
 
 class PassiveExecutor(Executor):
-    """Keeps every live run evicted. An ordinary executor also replays, adopts and bars runs that it does not own."""
+    """Keeps every live run *evicted*: known by its id and owner, and never replayed."""
 
     def _load_all(self) -> None:
         for run_id, owner, _ in runs.live_owners(self._port.reader):
@@ -33,10 +39,10 @@ class PassiveExecutor(Executor):
                 self.evicted.pop(run.id, None)
 
     def tick(self, *, leaves_cluster: bool = False) -> None:
-        """Do nothing."""
+        """Do nothing: this node has no timers or attempts."""
 
     def load_evicted(self, run_id: RunId) -> None:
-        """Do nothing."""
+        """Do nothing: this node replays no run."""
 
     def retry_bars(self) -> None:
-        """Do nothing."""
+        """Do nothing: this node calls no activity."""

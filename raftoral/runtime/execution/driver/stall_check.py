@@ -1,11 +1,16 @@
 """Periodically looks for cached runs whose owner has something to do and does not do it.
 
-The check is independent of the code that drives the runs, so that it also finds that code's bugs. It costs nothing
-per step, and examines a bounded number of runs at a time.
+Suppose that a bug in Raftoral loses the alarm of a timer. The run would show as running forever, and no error would
+point to it. So every five seconds this check samples the runs in memory (the *cached* ones) for work that is overdue.
+Such a run is a *suspect*. If seven consecutive checks find it unchanged, it has *stalled*, and is parked with a
+description of that work, where an operator sees it. The check reports and does not repair, since a silent repair would
+hide the bug.
 
-A run with overdue work is a *suspect*. It has *stalled* once `SIGHTINGS_MIN` consecutive checks find it unchanged.
+It is independent of the code that drives the runs, so that it also finds that code's bugs. It costs nothing per step,
+and examines a bounded number of runs at a time.
 
-An evicted run can only be examined by replaying it, so a check may load one. That also sets its alarms again.
+A run that is not in memory (an *evicted* one) can only be examined by replaying it, so a check may load one. That also
+sets its alarms again.
 """
 
 from __future__ import annotations
@@ -69,6 +74,7 @@ class StallCheck:
             if cached is None or not (neglected := _neglected_work(cached)):
                 continue
             run = cached.core.run
+            # Any sign of life changes this: a new owner, an event, a heartbeat, or another try of a failed action.
             state = (run.epoch, run.length, run.events_beside, cached.retries, neglected)
             previous, sightings = suspects.get(run_id, (None, 0))
             sightings = sightings + 1 if state == previous else 1
@@ -78,6 +84,7 @@ class StallCheck:
                 cached.core.obstacles.add(Kind.STALLED, stalls.REASON + neglected)
                 self.have_stalled.add(run_id)
                 stalled.append(run_id)
+        # The longer a replay takes, the more rarely a run is loaded.
         if now - self._loaded_at < replay_s / LOAD_SHARE:
             return stalled
         self._loaded_at = now

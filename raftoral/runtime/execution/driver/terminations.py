@@ -1,11 +1,16 @@
 """Deals with the steps that were open when their run was terminated: lists them as in doubt, or bars them.
 
-`raftoral.machines.runs.unrecorded_doubts` says why they are listed. A transactional step has one row in the
-application's database instead (`raftoral.replay.transactional`). A *bar* is a row that records the step's failure, so
-that no late attempt can commit.
+An operator terminates `order-1` while it charges a card. The run ends at once, and the attempt has left no event, so
+the history does not show that the card may have been charged. Each step that was open therefore gets one of two
+treatments:
 
-Every member does both, since the owner may be frozen. Only a replay shows those steps, so a member that has no
-current one replays the run in a job.
+- An ordinary step that may have done its work is *listed* as in doubt, for the operator
+  (`raftoral.machines.runs.unrecorded_doubts`).
+- A transactional step commits one row in the application's database together with its work. It gets a *bar*: a row that
+  records its failure, so that no late attempt can commit (`fences`).
+
+Every member of the run's Raft group does both, since the owner may be frozen. Only a replay shows the open steps (its
+*waits*), so a member that has no current replay makes one in a thread, as a *job*.
 
 The run may be retried, replaced or deleted while its job waits. So the job copies what it reads, within a budget.
 """
@@ -57,7 +62,7 @@ if TYPE_CHECKING:
 log = OwnLogger("raftoral.activities")
 
 TERMINATION: Final = "termination"
-"""The kind of the jobs. They have their own account, so that they delay no retry."""
+"""The kind of the jobs. The guard runs one job at a time for each kind and version, so these delay no retry."""
 
 DELAYS_S: Final = tuple(0.01 * 2**number for number in range(12))
 """The delays between checks for a run's definition and its decrypted history."""
@@ -105,10 +110,13 @@ class Terminations:
         """List and bar the steps of a run that has just been terminated. ``before`` is its record until then."""
         may_bar = transactional.DECLARED or self._fences.attempts.offers.has_transactional
         only_waited = run.unstarted or run.unadmitted or (before is not None and before.idle_until)
+        # Without transactional activities there is nothing to bar, and a run that only waited has nothing to list.
         if not may_bar and (only_waited or not self._port.supports("doubts")):
             return
         if cached is not None and (replay := cached.core.replay) is not None:
             is_current = not (replay.unfed or (cached.vault and cached.vault.backlog))
+            # A replay that is behind may show steps that have ended. Its running attempts are certain, and the job
+            # below finds the rest.
             waits = [
                 each for each in replay.waits.values() if is_current or each.path in cached.attempts
             ]
@@ -131,6 +139,7 @@ class Terminations:
             self._copy(job)
 
     def _list(self, run: Run, replay: Replay, waits: Sequence[Wait]) -> None:
+        """Report to the group those of the open steps that are in doubt."""
         command = terminations.report(
             run, replay, waits, self._env.is_limited, self._fences.applies
         )
@@ -151,6 +160,7 @@ class Terminations:
         """Give a deleted history to the job that lacks it, as after a termination in the same batch of entries."""
         for job in self._jobs.get(run_id, ()):
             has_room = self._copied_bytes < COPIED_BYTES_MAX
+            # `chain` is the hash of a history: these must be the events of the run that was terminated.
             if has_room and not job.events and extend_chain(b"", events) == job.run.chain:
                 job.events = events
                 self._charge(job, events)

@@ -1,6 +1,14 @@
 """Delays a timer that a topic's event could beat, until its run has the events that were committed before it was due.
 
-The answers are kept outside the cache, so a run may be evicted while it waits.
+An order awaits the event `paid` of a topic, and gives up at 12:00. The payment is published at 11:59:59. But the topic
+is kept in another Raft group, whose message reaches the order only at 12:00:01. If the timer fired on time, the order
+would be cancelled although the payment was acknowledged in time.
+
+So before such a timer fires, the run's owner (`raftoral.owner.barrier`) calls `TopicAnswers.delivered_until`. That
+starts a *question*: a wait until this node has the events that the run's topics have committed so far. The *answer* is
+the time until which the run has all its events. The timer waits for it, however long a group is down.
+
+The answers are kept here and not in the run's replay, so a run may be dropped from memory while it waits.
 """
 
 from __future__ import annotations
@@ -23,6 +31,7 @@ log = OwnLogger("raftoral.node")
 ASKING_MAX: Final = 256
 """How many runs of one group ask at once. After an outage, all of them may be due."""
 TURN_S: Final = 10.0
+"""How long one try may keep one of the `ASKING_MAX` places."""
 RETRY_S: Final = 1.0
 TRIES_BEFORE_WARNING: Final = 6
 
@@ -42,7 +51,11 @@ class TopicAnswers:
         return len(self._asking)
 
     def delivered_until(self, run: Run, due: int) -> int:
-        """Return until which of its own times a run has its events. If that is before ``due``, ask its hubs."""
+        """Return the time until which a run has all its events. If that is before ``due``, start a question.
+
+        Both are in the run's own time, which differs from the log's by ``clock_offset``. ``on_answer`` is called with
+        the run's id when the question is answered.
+        """
         at, until = due + run.clock_offset, self.by_run.get(run.id, 0)
         if until < at and run.id not in self._asking:
             self._asking[run.id] = asyncio.get_running_loop().create_task(self._ask(run.id, at))

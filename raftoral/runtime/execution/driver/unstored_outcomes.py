@@ -4,7 +4,7 @@ The nodes of a cluster are stopped in turn, and the last one finishes a charge w
 If it dropped the result, the step would be attempted again after the start. So the node writes the step's event to its
 own folder, encrypted if the run is. An attempt that the stop has cut off gets a row too; see `raftoral.owner.stops`.
 
-A row applies only while this node owns the run, and the step stands where it stood. Otherwise another owner has
+A row applies only while this node owns the run, and the step is in the same state. Otherwise another owner has
 decided on the step, and the row is dropped.
 """
 
@@ -33,12 +33,15 @@ class _Row(NamedTuple):
 
 
 def _state_of(run: Run, wait: ComputeWait) -> list[int]:
-    """Return what changes with a failed attempt of a step, a verdict, a retry of its run, or a new run of that id."""
+    """Return what changes when a step fails or is resolved, its run is retried, or a new run takes that id."""
     return [run.started_at, run.generation, wait.since, wait.not_before or 0]
 
 
 class UnstoredOutcomes:
-    """The rows of one group. ``write`` replaces the record that was read as ``stored``."""
+    """The outcomes of one group that are not committed yet, with one row for each step.
+
+    They are kept in one record of the node's folder. ``stored`` is its content at the start, and ``write`` replaces it.
+    """
 
     def __init__(
         self, stored: Iterable[list[Any]] = (), write: Callable[[list[Any]], None] = lambda _: None
@@ -49,14 +52,14 @@ class UnstoredOutcomes:
         self._write = write
 
     async def keep(self, cache: Iterable[CachedRun]) -> None:
-        """Write what these runs have not stored, beside the rows of an earlier stop that still wait."""
+        """At a stop, write what these runs have not committed, and keep the rows of an earlier stop that still wait."""
         rows = dict(self.by_run)
         for cached in [*cache]:
             run, vault, own = cached.core.run, cached.vault, []
             for wait, event in cached.core.unstored_ends():
                 state, stored = _state_of(run, wait), event
                 if event and vault is not None:
-                    stored = b""  # Without its codec, the step is held.
+                    stored = b""  # If the encryption fails, the attempt counts as cut off.
                     with suppress(RaftoralError):
                         stored = await vault.sealer.seal_event(event, run.search, vault.readable)
                 own.append(_Row(wait.path, state, stored))
@@ -80,12 +83,13 @@ class UnstoredOutcomes:
             if isinstance(wait, ComputeWait) and _state_of(core.run, wait) == state:
                 core.restore_end(wait, vault.event(event) if event and vault else event)
                 is_pending = True
+        # The rows stay until their steps have moved on, since the node may stop again before they commit.
         if not is_pending:
             self.drop([cached.id])
         return True
 
     def drop(self, run_ids: list[RunId]) -> None:
-        """Forget the rows of these runs. The record is deleted with the last one, since it holds values."""
+        """Forget the rows of these runs. The record has results in it, so it is cleared with the last row."""
         for run_id in run_ids:
             del self.by_run[run_id]
         if run_ids and not self.by_run:

@@ -1,6 +1,11 @@
 """Computes how long an attempt may be delayed, and which goes first, for the node's throttle.
 
-That delays attempts whose large results arrive faster than the log stores them; see `activities.throttle`.
+When an activity's large results arrive faster than the log stores them, `activities.throttle` delays its next attempts.
+Suppose that a workflow races such a download against a timer of 10 s. If the throttle delayed the download for that
+long, the timer would win only because of the throttle. So an attempt waits for at most a tenth of `remaining_s`, the
+time until the first timer of its run. Among the attempts that wait, `priority` decides.
+
+A *wait* is a pending step of a run, such as a timer or an activity's call.
 """
 
 from __future__ import annotations
@@ -40,11 +45,13 @@ def remaining_s(attempt: Attempt) -> float:
 
     Any of them may lead the code to cancel the step, so it does not matter in which branch it is.
     """
+    # The driver identifies an attempt by its run and the path of its step.
     cached, _ = attempt.token
     owner: RunOwner = cached.core
     now, run = owner.now(), owner.run
     dues: list[int | None] = []
     if run.cancels_at:
+        # The run's time limit, converted from the log's time to the run's own.
         dues.append(run.cancels_at - run.clock_offset)
     if owner.replay is not None:
         dues += [_due_of(wait, now) for wait in owner.replay.active_waits()]
@@ -58,6 +65,7 @@ def _due_of(wait: Wait, now: Millis) -> Millis | None:
             return wait.due or timer_due(wait.effect, now)
         case ComputeWait():
             return wait.due or _after(wait.effect.options.deadline, now)
+        # A callback that is not open yet. `beat` is set if it needs heartbeats.
         case TokenWait():
             return now if wait.effect.beat else _after(wait.effect.within, now)
         case CallbackWait():
@@ -73,9 +81,10 @@ def _after(limit: timedelta | None, now: Millis) -> Millis | None:
 
 
 def priority(run: Run, place: Place | None) -> tuple[int, int, bool]:
-    """Rank an attempt by the priorities of its step and its run, and then by whether an ancestor has a time limit.
+    """Return the sort key of an attempt; lower ones go first. ``place`` has the queue options of its step.
 
-    Lower ones go first. A run does not know when its ancestor's limit ends.
+    It ranks by the priority of the step, then by that of the run. Last, a run goes first if an ancestor has a time
+    limit (``reports_waits``): the run does not know when that limit ends, so `remaining_s` cannot include it.
     """
     of_step = PRIORITY if place is None else place.priority
     of_run = run.queue_priority if run.queue else PRIORITY
