@@ -1,8 +1,13 @@
 """Defers work so that one phase runs for all Raft groups before the next phase starts.
 
-A phase is a stage of processing, such as advancing runs or proposing their events. With many groups, each has
-little work per phase. Taking one group at a time through all phases would run the same code, but with cold CPU
-caches.
+A phase is a stage of processing, such as advancing runs or proposing their events. With many groups, each has little
+work per phase. Taking one group at a time through all phases would run the same code, but with cold CPU caches.
+
+Suppose that activities of groups 1 and 2 finish together. Each group passes its "advance" to `PhaseBatch.do`, which in
+turn passes its "propose":
+
+    outside a block     advance 1, propose 1, advance 2, propose 2
+    in a `with` block   advance 1, advance 2, propose 1, propose 2
 """
 
 from __future__ import annotations

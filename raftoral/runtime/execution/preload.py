@@ -1,4 +1,9 @@
-"""Runs imports and other one-time set-up in a thread, because the node's loop must keep sending heartbeats."""
+"""Runs imports and other one-time set-up in a thread, because the node's loop must keep sending heartbeats.
+
+The first schedule needs `cronsim`, and the first `.rwf` deploy needs the compiler. They are imported only then. But an
+import on the node's loop blocks Raft, and if that lasts too long, the other nodes elect new leaders. So such code first
+awaits ``preload("cronsim")``, after which its own import is only a lookup.
+"""
 
 from __future__ import annotations
 
@@ -44,4 +49,5 @@ async def preload(module: str, set_up: Callable[[], object] = bool) -> None:
     if (loading := _in_flight.get((loop, module))) is None:
         loading = _in_flight[loop, module] = loop.run_in_executor(None, load)
         loading.add_done_callback(lambda _: _in_flight.pop((loop, module)))
+    # One caller's cancellation must not cancel the others' wait.
     await asyncio.shield(loading)

@@ -1,8 +1,19 @@
 """Steps that wait at their owner until there is room to run them.
 
-A run with an attempt stays in memory, so a million steps must not become attempts when only a few can run. Such a step
-first needs a *slot permit*. Its run treats that like a queue's permit, so the step is not claimed while it waits, and
-the run can be evicted. `remote.backlogs` grants the slots of takers, and `driver.pool_lines` those of this node.
+A million steps call `render`, and the workers have ten slots. If each step became an attempt at once, all their runs
+would have to stay in memory. Worse, a step that must run at most once is recorded as started before its attempt, so
+after a crash it would count as interrupted although it had only waited.
+
+So such a step first needs a *slot permit*, and there are only as many as there are slots. Its run treats that like the
+`Permit` of a queue with limits: nothing is recorded while the step waits, and the run can be dropped from memory. A
+`SlotPermit` passes through three states in its `Line`:
+
+    queued    It waits for the permit of its queue, if the step has one.
+    waiting   It waits for a slot, oldest step first.
+    granted   The step may be attempted. `release` frees the slot and the queue's permit.
+
+Subclasses decide when there is a slot: `remote.backlogs` for workers, and `driver.pool_lines` for this node's threads
+and processes.
 """
 
 from __future__ import annotations
@@ -28,6 +39,7 @@ class Line:
         self.granted = 0
         """How many steps have their slot permit. Most of them are running."""
         self._heap: list[tuple[int, int, SlotPermit]] = []
+        """(time of the step's request, order of arrival, slot permit). Released ones are removed lazily."""
         self._entered = 0
 
     def enter(self, slot_permit: SlotPermit) -> None:
@@ -88,11 +100,12 @@ class SlotPermit:
         self.is_granted = self.is_released = False
         self.permit: Permit | None = None
         self._released: Permit | None = None
+        """The queue's permit after its release, since `delay_key` may be called later than that."""
         self.token: Any = None
 
     @property
     def waits_for(self) -> str:
-        """What the step needs until this is granted, as in `Attempt.waits_for`."""
+        """What the step needs until this is granted, for views: "worker", for example."""
         raise NotImplementedError
 
     def request(self, permit: Permit | None) -> None:
@@ -119,21 +132,21 @@ class SlotPermit:
 
     @property
     def awaits_start(self) -> bool:
-        """See `Permit`."""
+        """Whether the step's queue has a rate, and so needs `report_start`."""
         return self.permit is not None and self.permit.awaits_start
 
     def report_start(self) -> None:
-        """See `Permit.report_start`."""
+        """Report to the queue that the call's code has started."""
         if self.permit is not None:
             self.permit.report_start()
 
     def report_end(self, run: str, activity: str) -> None:
-        """See `Permit.report_end`."""
+        """Report to the queue that the attempt has ended, although its code may still run."""
         if self.permit is not None:
             self.permit.report_end(run, activity)
 
     def delay_key(self, delay: int) -> None:
-        """See `Permit.delay_key`."""
+        """Report to the queue that the called service has asked for a delay, in milliseconds."""
         if permit := self.permit or self._released:
             permit.delay_key(delay)
 

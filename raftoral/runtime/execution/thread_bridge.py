@@ -1,7 +1,12 @@
 """Passes work between the node's event loop and other threads.
 
-Waking a loop takes system calls, each of which yields the GIL to the other thread. That costs more than the rest
-of a short step, so items that are sent at about the same time share one wake-up.
+A node has its own thread and loop, and the application has others. `Bridge` carries a call such as ``await
+node.signal(...)`` to the node's loop, and its result back. `LoopQueue` carries single items, such as the outcomes of
+activities.
+
+`asyncio.run_coroutine_threadsafe` would wake the other loop for each item. That takes system calls, each of which
+yields the GIL to the other thread, and costs more than the rest of a short step. So items that are sent at about the
+same time share one wake-up.
 """
 
 from __future__ import annotations
@@ -96,6 +101,7 @@ class Bridge:
         try:
             return await call.response  # type: ignore[no-any-return]
         except asyncio.CancelledError:
+            # Sending a call a second time cancels it; see `_start`.
             requests.send(call)
             raise
         finally:

@@ -1,6 +1,13 @@
 """Lets uninterruptible attempts finish after the main thread has returned, before Python closes its executors.
 
-The node stops only after that. Any other attempt that meets a closed executor is repeated; these would have failed.
+A web server shuts down while a Django task runs. When the main thread returns, Python closes every
+`ThreadPoolExecutor`, and only later does `atexit` stop the node. In between, code that uses an executor raises
+`RuntimeError`. An ordinary attempt that meets this is repeated by the next process if that is safe. But a Django task,
+whose activity is *uninterruptible*, would have failed.
+
+So the exit first calls `ExitGate.finish`, which waits for the running attempts of such activities. If the node will
+stop, it also *closes the gate*: new attempts are not started, but wait here until the node's stop returns them to their
+runs.
 """
 
 from __future__ import annotations
@@ -20,11 +27,11 @@ if TYPE_CHECKING:
 REOPEN_AFTER_S: Final = 5.0
 """How long the gate waits for the node's stop. An executor's last job or an `atexit` hook may need the attempts."""
 GRACE_MIN_S: Final = 0.5
-"""What a stop keeps of its grace period, to hand runs over."""
+"""The least time that a stop gets to hand runs over, even if the wait at the gate has used up its grace period."""
 
 
 class ExitGate(Runner):
-    """Has the uninterruptible attempts that would start while the process exits. The stop withdraws them."""
+    """A runner that runs nothing: it keeps the uninterruptible attempts that would start while the process exits."""
 
     def __init__(self, sink: Sink, withdraw: Callable[[Attempt], bool]) -> None:
         """``withdraw`` returns an unstarted attempt to its run, which decides again."""
@@ -61,7 +68,10 @@ class ExitGate(Runner):
     def watch_grace(
         self, in_flight: Callable[[], list[Attempt]], grace_s: float
     ) -> Callable[[], bool]:
-        """For a stop that starts now, return a check that each attempt has had ``grace_s`` since the gate closed."""
+        """Return a function that says whether a stop which starts now has used up its grace period of ``grace_s``.
+
+        The time since the gate closed counts towards that period, so that an attempt does not get it twice.
+        """
         closed_at, stop_at = self.closed_at, self._sink.loop.time()
 
         def is_over() -> bool:
@@ -74,6 +84,7 @@ class ExitGate(Runner):
         return is_over
 
     def _open(self) -> None:
+        """Let the attempts start again, because the node has not been stopped after all."""
         self.closed_at = None
         for attempt in [*self._waiting]:
             self._return_to_run(attempt)
@@ -84,11 +95,11 @@ class ExitGate(Runner):
         self._waiting.add(attempt)
 
     def waits_for(self, attempt: Attempt) -> str:
-        """See `Runner.waits_for`."""
+        """Return what views show. The attempt counts as waiting for a thread."""
         return "thread"
 
     def withdraw(self, attempt: Attempt) -> bool:
-        """See `Runner.withdraw`."""
+        """Drop an attempt that waits here, and return whether it did wait."""
         if attempt not in self._waiting:
             return False
         self._waiting.remove(attempt)

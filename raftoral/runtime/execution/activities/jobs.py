@@ -1,4 +1,15 @@
-"""An attempt in the form in which it crosses a process boundary, to an activity process or to a taker."""
+"""An attempt in the form in which it crosses a process boundary, to an activity process or to a worker.
+
+The run `order-1` calls ``render(invoice)``, and another process executes that. The process has no replay of the run.
+Yet the activity must see the same arguments, idempotency key and last heartbeat as on the run's owner. So the owner
+sends a `JobRequest` (`JobRequest.of`), and the receiver rebuilds the activity's context from it (`JobRequest.context`).
+
+Nothing is pickled. The arguments travel in their stored form (`pack_arguments`), and the receiver converts them to the
+types in its own function's annotations (`read_arguments`).
+
+A *part* is an intermediate result that an activity has saved with `remember`. A run's *rules* are the replay behaviour
+of the release that started it.
+"""
 
 from __future__ import annotations
 
@@ -33,23 +44,31 @@ class JobRequest(NamedTuple):
     activity: str
     arguments: bytes
     errors: list[tuple[str, list[str]]] | None
+    """`Invocation.errors`, as pairs."""
     by_name: bool
-    """Whether the arguments are raw data, and the function's return type does not apply."""
+    """Whether the workflow knows the activity only by name. The arguments are then raw data, such as JSON for a model,
+    and the function's return type does not apply."""
     run_id: str
     workflow: str
     generation: int
     key_generation: int
+    """The generation in the default idempotency key. A retry of the run keeps it."""
     path: str
     attempt: int
     epoch: int
     heartbeat: bytes
+    """The packed details of the last heartbeat of an earlier attempt."""
     key: str | None
+    """The idempotency key, if the step has its own."""
     rules: int
     is_exact: bool
+    """False if values are converted as for a `.rwf` workflow."""
     info: StepInfo | None
+    """What a transactional activity needs to know about its step."""
     progress: tuple[int, int]
     newest_part: str
     part_refusal: bytes
+    """The packed error that the next new part gets, as when the history is full; empty for none."""
     run_labels: str = ""
     run_generation: int = 0
     """A node of 2.0 does not send it to a worker."""
@@ -93,6 +112,7 @@ class JobRequest(NamedTuple):
         # Its attempt must have the same key as one on a newer worker.
         if not key and rules_of(self.rules).fits_keys and fit_key(built) != built:
             key = fit_key(built)
+        # For an attempt, this field carries the run's earlier rows instead of a failure.
         if info is not None and info.failure and not info.probe:
             info = info._replace(failure=pack(None))
         return self._replace(rules=min(self.rules, RELEASE_2_0.number), key=key, info=info)
@@ -162,7 +182,10 @@ def read_arguments(
     by_name: bool,
     plain: bool,
 ) -> Arguments:
-    """Convert packed arguments to the types that the function declares. Those of a call ``by_name`` are raw data."""
+    """Convert packed arguments to the types that the function declares.
+
+    Those of a call ``by_name`` are raw data, and are validated. With ``plain``, raw data is passed on as it is.
+    """
     hints, raw = rules.hints.of(function), converted_parameters(function) if by_name else ()
 
     def convert(data: bytes, name: str) -> Any:
@@ -178,7 +201,7 @@ def read_arguments(
 def restore_arguments(
     function: Callable[..., Any], rules: Rules, packed: bytes, *, by_name: bool
 ) -> Arguments:
-    """Reverse `pack_arguments` for a taker. The raw data of a call ``by_name`` stays raw, as on its owner."""
+    """Reverse `pack_arguments` on a worker. The raw data of a call ``by_name`` stays raw, as on the run's owner."""
     args, kwargs = split_arguments(packed)
     if binds(function, args, kwargs):
         return read_arguments(function, rules, args, kwargs, by_name=by_name, plain=by_name)

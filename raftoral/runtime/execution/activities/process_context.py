@@ -1,4 +1,9 @@
-"""The context variables of an activity process: a job has those of the process, and none of an earlier job."""
+"""The context variables of an activity process: a job has those of the process, and none of an earlier job.
+
+One process runs many calls of activities (*jobs*), one after another in its main thread. If a job set a context
+variable to its tenant, or lowered the precision of `decimal`, the next job would inherit that. But what the
+application's modules have set at import must stay.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""`remember` in an activity process: its parts go to the node, which settles them."""
+"""`remember` in an activity process: its parts go to the node, which commits them.
+
+A long activity saves an intermediate result, a *part*, with `remember`, so that its next attempt can skip that work.
+The call returns only once the part is *settled*: committed to the run's log. An activity process has no log, so:
+
+    activity's thread   sends "part" to the node, and blocks on a future          `_settle`
+    node                commits the part, and responds with "settled"
+    reader thread       completes the future, and the activity continues          `on_settled`
+
+A node that stops may keep the activity blocked there instead, and send "end at". If the activity does nothing else, it
+then ends without losing work, and another node resumes it (`end_if_blocked`).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class ProcessParts:
-    """The parts of one job. Any thread may use it."""
+    """The parts of one call of an activity. Any thread may use it."""
 
     def __init__(self, memory: Memory, send: Callable[..., bool]) -> None:
         """``send`` returns False once the job has ended."""
@@ -38,7 +49,11 @@ class ProcessParts:
         return future
 
     def on_settled(self, part: str, error: bytes, refusal: bytes) -> None:
-        """Continue after a part; see `Attempt.on_part_settled`."""
+        """Wake the thread that waits for a part.
+
+        Both errors are packed, and empty for none. ``error`` rejects this part. ``refusal`` is for the next one, as
+        when the history is full, and is raised before that part's work is done.
+        """
         self.memory.refusal = unpack_error(refusal)
         with self._lock:
             future = self._pending.pop(part, None)
@@ -50,7 +65,7 @@ class ProcessParts:
             future.set_result(None)
 
     def end_if_blocked(self, parts: Collection[str]) -> None:
-        """See `Attempt.end_if_blocked`."""
+        """End the attempt without an outcome if it only waits for these parts, which the node keeps blocked."""
         if not self.memory.is_ending and self.memory.is_waiting_for(parts):
             self.memory.is_ending = True
             self._send("ending")

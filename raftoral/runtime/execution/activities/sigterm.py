@@ -1,4 +1,12 @@
-"""Recognizes the failures that a stop may have caused, since service managers signal all processes of a service."""
+"""Recognizes the failures that a stop may have caused, since service managers signal all processes of a service.
+
+An activity runs `ffmpeg` with ``subprocess.run(..., check=True)``, and systemd stops the service. `ffmpeg` may get its
+``SIGTERM`` before the node does. The activity then raises `CalledProcessError`, and the step would fail, although the
+stop should only have interrupted it.
+
+So `attempts` delays the report of such a failure. If the node starts to stop meanwhile, the attempt counts as
+interrupted instead.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +19,8 @@ from raftoral.replay.errors.tracebacks import causes_of
 PROGRAM_TERMINATED_S: Final = 1.0
 """How long such a failure is held back. It is short, because activities also end their own programs.
 
-For that reason a step with ``at_most_once`` keeps its failure: no further attempt could give it again.
+For the same reason, the failure of an ``at_most_once`` step is not held back. It may be genuine, and no further
+attempt could produce it again.
 """
 
 

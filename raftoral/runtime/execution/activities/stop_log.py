@@ -1,4 +1,9 @@
-"""Logs which activities a stop is waiting for."""
+"""Logs which activities a stop is waiting for.
+
+By default, a stopping node waits without a limit for an activity that is not safe to repeat, such as a charge. If that
+activity hangs, the operator would see only a process that does not exit. So every ten seconds the log names the
+activity, its run and its step, and says what killing the process would mean.
+"""
 
 from __future__ import annotations
 

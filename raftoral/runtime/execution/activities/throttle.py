@@ -1,12 +1,17 @@
 """Delays the attempts of activities whose large results arrive faster than the log stores them.
 
-A result that is only in memory is lost with its process, and its work is repeated. So a node keeps about as many bytes
-of them as its log has lately stored in one *period*, a fraction of ``stop_grace``. Running attempts may exceed that.
+A workflow starts 1,000 downloads of 2 MB each, which finish much faster than the log can store their results. Those
+would pile up in memory. If the node then stopped, it could not store them in time, and the work would be repeated.
 
-An attempt that starts reserves the size of its activity's recent results, so that those that wait do not all start at
-once. The reservation expires, so it limits the rate of starts, and never how many attempts run at a time.
+So a node keeps only about as many bytes of such results as its log has lately stored in one *period*: a quarter of
+``stop_grace``, but between 0.25 and 1 s. Beyond that, new attempts wait here before they go to their real runner.
+Attempts that are already running may exceed the limit.
 
-An attempt waits only while results of the same activity and workflow do, and for `IDLE_PERIODS` after the last one.
+- Only a *producer* is delayed: an activity of one workflow that has lately returned a large result. It stops being one
+  `IDLE_PERIODS` after its last such result is stored.
+- An attempt that starts *reserves* the size of its activity's recent results, so that those that wait do not all start
+  at once. The reservation expires, so it limits the rate of starts, and never how many attempts run at a time.
+- A delay must not make a timer of the run win. `driver.urgency` finds the first timer, and ranks the attempts.
 """
 
 from __future__ import annotations
@@ -43,7 +48,11 @@ _SAMPLE_MAX_S: Final = 4.0
 
 
 class LargeResult(NamedTuple):
-    """A result for the log. It does not count while it ``is_blocked``, so one run or group cannot stop the others."""
+    """A result that ``is_pending`` until the log has stored it.
+
+    It does not count while it ``is_blocked`` by something else, such as a lost leader, so that one run or group cannot
+    stop the others.
+    """
 
     size: int
     is_pending: Callable[[], bool]
@@ -59,9 +68,11 @@ class _Producer:
     load: float = 0
     """The bytes of its pending results and reservations."""
     has_overflowed: bool = False
+    """Whether it has reached its limit once, at which point the attempts in its pools were called back."""
     results: list[LargeResult] = field(default_factory=list)
     reserved_until: dict[Attempt, float] = field(default_factory=dict)
     waiting: dict[Attempt, tuple[Runner, Any]] = field(default_factory=dict)
+    """The delayed attempts, each with its real runner and what that needs to start it."""
 
 
 def producer_of(attempt: Attempt) -> tuple[str, str]:
@@ -70,7 +81,7 @@ def producer_of(attempt: Attempt) -> tuple[str, str]:
 
 
 class Throttle(Runner):
-    """Has the attempts of `producers` until the log has room for their results."""
+    """A runner that only delays: it keeps the attempts of `producers` until the log has room for their results."""
 
     def __init__(self, sink: Sink, withdraw: Callable[[Attempt], bool]) -> None:
         """``withdraw`` returns an unstarted attempt to its run, which decides again."""
@@ -111,11 +122,12 @@ class Throttle(Runner):
         self._changed_runs.add(run_id)
 
     def run(self, attempt: Attempt, prepared: Any) -> None:
-        """Pass an attempt to the runner that it has, now or in its turn."""
+        """Pass an attempt to its real runner, now or when there is room."""
         producer = self.producers[producer_of(attempt)]
         if not (producer.waiting or any(each.is_pending() for each in producer.results)):
             attempt.runner.run(attempt, prepared)
             return
+        # The load may be outdated, so count again before delaying the first attempt.
         if not producer.waiting and self._is_full(producer):
             self._recount()
         if producer.waiting or self._is_full(producer):
@@ -126,11 +138,11 @@ class Throttle(Runner):
             self._start(producer, attempt, prepared)
 
     def waits_for(self, attempt: Attempt) -> str:
-        """See `Runner.waits_for`."""
+        """Return what views show for a delayed attempt."""
         return "write of earlier results"
 
     def withdraw(self, attempt: Attempt) -> bool:
-        """See `Runner.withdraw`."""
+        """Drop an attempt that waits here, and return whether it did wait."""
         producer = self.producers.get(producer_of(attempt))
         if producer is None or producer.waiting.pop(attempt, None) is None:
             return False
@@ -192,6 +204,7 @@ class Throttle(Runner):
         started = self._loop.time()
         self._recount()
         self._limit_waits(since=previous_at)
+        # With many attempts, poll less often, so that polling takes about a twentieth of the time.
         pause_s = min(max(_POLL_S, 20 * (self._loop.time() - started)), self._period_s / 2)
         for key, producer in [*self.producers.items()]:
             if not producer.has_overflowed and self._is_full(producer):
@@ -210,6 +223,7 @@ class Throttle(Runner):
             self._loop.call_later(pause_s, self._poll, started)
 
     def _end_wait(self, producer: _Producer, attempt: Attempt) -> None:
+        """Start an attempt, or return it to its run if this node may no longer start it, as when it is leaving."""
         if attempt.may_start() or not self._return_to_run(attempt):
             attempt.runner, prepared = producer.waiting.pop(attempt)
             self._start(producer, attempt, prepared)
