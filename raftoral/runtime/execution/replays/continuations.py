@@ -1,4 +1,18 @@
-"""Finds out whether a run can continue as new on another version now, later or never."""
+"""Finds out whether a run can continue as new on another version now, later or never.
+
+A subscription loops for years: it bills, sleeps for a month, and continues as new when `HistoryIsLong` is true. Version
+2 has other steps, so it cannot replay the run's history, and a plain migration fails. `raftoral migrate --as-new` makes
+the run continue as new instead, which starts an empty history on version 2:
+
+    now     The run has only waited since its last `HistoryIsLong`, so no work is dropped if that call is taken
+            to have been true. One command ends the old history and starts the new one.
+    later   It has done more, or something else prevents that. `make_continue` marks the run, so that its next
+            `HistoryIsLong` is true.
+    never   For example, the run is being cancelled, or version 2 rejects its input. The caller gets `RunConflict`.
+
+The decision comes from *trials*, replays that change nothing (`trials`, `raftoral.replay.checking.idle_loops`).
+`version_changes` keeps the run still meanwhile, and proposes the move.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +50,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.replays.trials import Trials
 
 LISTED_MAX: Final = 200
+"""How many children, callbacks and updates a `MoveView` names, of each kind."""
 
 
 class Continuation:
@@ -90,6 +105,7 @@ class Continuation:
     ) -> tuple[str, list[bytes]]:
         """Return why the run can only move later, or else the events that move it."""
         run, new = self._run, self._new
+        # `started` would be the first event of the new history, with the input that the old code passes on.
         if plan.started is None:
             return plan.why_later, []
         start = [encode(plan.started, floats=True)]
@@ -126,7 +142,8 @@ class Continuation:
         reader, run, now = self._reader(), self._run, self._cached.core.now()
         if queued_runs.lacks_permit(run):
             return "it waits in its queue"
-        # The steps ahead of it must keep their idempotency keys.
+        # A retried run may have yet to reach steps of its earlier history. Those must keep their idempotency keys,
+        # which a new generation would change.
         is_retracing = run.retried and (
             any(histories_to_reuse(reader, run))
             or any(stalls.is_due(each, reader, run.id, now) for each in plan.waits)
@@ -134,6 +151,7 @@ class Continuation:
         return "it has yet to repeat what its retry has dropped" if is_retracing else ""
 
     def _open_work(self, plan: idle_loops.Plan) -> MoveView:
+        """Return the view of a move now, with the children, callbacks and updates that it would end."""
         reader, run_id = self._reader(), self._run.id
         ended = (child for _, child in children.open_children(reader, run_id))
         callbacks = (each for each in plan.waits if isinstance(each, CallbackWait))

@@ -1,8 +1,13 @@
 """Prepares encrypted runs for their owners, by decrypting everything that they will read.
 
+A signal arrives for an encrypted run. The run's state machine is synchronous, and reads the signal's payload as soon as
+it is called. But the application's codec may have to await a key service. So before each call, the executor asks
+`Decryptor.catch_up` whether all that the run may read is decrypted. If not, the decryption starts in the background,
+and the run is processed again when that ends.
+
 The plaintext is kept in each run's `raftoral.runtime.execution.replays.vault.Vault`. This module selects what must be
-decrypted: the history before a replay is built, new events before they are fed, and the oldest message in each
-mailbox that the run waits on.
+decrypted: the history before a replay is built, new events before they are fed, and what the run's pending steps (its
+*waits*) may read next, such as the oldest message in a mailbox.
 
 A run's *owner* is the node that runs its activities. Its *backlog* holds the committed events that wait for
 decryption. A *sealed* value is an encrypted one, and a *sealer* wraps the cluster's codec.
@@ -73,6 +78,7 @@ class Decryptor:
     def catch_up(self, cached: CachedRun, vault: Vault) -> bool:
         """Feed a run its decrypted events. Return whether everything that its owner may read is decrypted."""
         core, reader = cached.core, self._port.reader
+        # There is no replay yet. `ensure_decrypted(())` is true once no decryption is in progress, so try again.
         if (
             core.replay is None
             and not core.obstacles.prevents_replay
@@ -119,11 +125,13 @@ def _sealed_for(reader: Reader, run_id: RunId, waits: Iterable[Wait]) -> list[by
         if isinstance(wait, (SignalWait, UpdateWait)):
             oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
             mail = oldest(reader, run_id, wait.effect.name)
+            # `mail[1]` is the message's payload.
             if mail and (payload := sealed_in(mail[1])):
                 sealed.append(payload)
         elif type(wait) is CallbackWait:
             if result := callback_results.event_of(reader, run_id, wait.path):
                 sealed.append(result)
+        # A request to another run, such as an update, whose response may have arrived.
         elif type(wait) is AskWait:
             ask = asks.find(reader, run_id, wait.path)
             if ask and ask.value and (payload := sealed_in(unpack_trusted(ask.value))):
@@ -134,6 +142,7 @@ def _sealed_for(reader: Reader, run_id: RunId, waits: Iterable[Wait]) -> list[by
 def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
     """Return whether all events and calls that a new replay reads are decrypted. If not, start decrypting them."""
     run = cached.core.run
+    # Besides its history, a replay reads the state of open attempts, and what a retry has kept of earlier histories.
     others = (
         *runs.events_outside_history(reader, run),
         *reuse.events_of(reader, run),

@@ -1,7 +1,12 @@
 """Times the garbage collections of this process, so that the code which they interrupt is not taken for slow.
 
+A collection of 200 ms may start in any workflow's step. `guard` would blame that workflow and delay its runs, so it
+subtracts `seconds_since` the step's start.
+
 The callback consists only of C functions. Python would run signal handlers inside a Python function, and the collector
-discards what its callbacks raise, such as the `KeyboardInterrupt` of the host application.
+discards what its callbacks raise, such as the `KeyboardInterrupt` of the host application. The collector calls
+``callback(phase, info)``, which here is ``getattr(_Phases(), phase, info)``. That reads the property `start` or `stop`,
+whose getter advances an endless iterator, which appends ``(phase, time.monotonic())`` to `_recent`.
 """
 
 from __future__ import annotations

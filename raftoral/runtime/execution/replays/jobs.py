@@ -1,5 +1,9 @@
 """Runs application code in a thread of its own, as a *job*.
 
+Workflow code that takes too long on the node's loop is aborted there, since Raft needs that loop. But it may be sound,
+so `guard` gives it a second try here, where it blocks nothing. Each job has its own `Watchdog`, which aborts it at its
+limit by raising an exception in its thread. The caller then gets `TooSlow`.
+
 A job shares the GIL with the node's loop, which must get it back after each system call. At Python's default switch
 interval that takes 5 ms, so an iteration with a hundred calls would outlast the election timeout. The interval is
 therefore shortened while a job runs.
@@ -52,6 +56,7 @@ def run_here(job: Callable[[Watchdog], T], watchdog: Watchdog) -> T:
     """Run a job in the thread that ``watchdog`` watches. Raises `TooSlow`, even if the job catches its abort."""
     token = pacing.set(watchdog.pace)
     try:
+        # The base class's method starts the watch. That of `JobWatchdog` would only restart the limit.
         Watchdog.__enter__(watchdog)
         try:
             return job(watchdog)

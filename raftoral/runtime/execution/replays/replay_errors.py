@@ -1,6 +1,11 @@
 """Formats the reasons why a node cannot replay a run.
 
-A *divergence* occurs when workflow code yields other steps than its history records.
+Such a reason is stored with the run when it parks, and is what an operator reads. There are two causes:
+
+- A *divergence*: the workflow's code yields other steps than its history records, as after an edit that swaps two
+  calls.
+- An exception. Even printing that runs application code, its `__str__`, which may loop. So it is formatted under the
+  `guard`, which aborts slow code, before any log handler sees it.
 """
 
 from __future__ import annotations
@@ -39,12 +44,12 @@ def describe_divergence(error: NonDeterminismError, divergence: Divergence | Non
 
 
 def without_commands(reason: str) -> str:
-    """Return the part of a reason that several runs can share."""
+    """Return a reason without the commands that `describe_divergence` has added, which name the run."""
     return reason.partition(f"\n{_COMMANDS}")[0]
 
 
 def report_exception(run_id: RunId, error: BaseException) -> str:
-    """Log an exception in a trial, and return it as the reason why the trial has no result."""
+    """Log an exception in a trial (a replay that changes nothing), and return it as the reason for no result."""
     name, message, _ = failure_of(error)  # First, so that no log handler is aborted in `__str__`.
     log.error("run %s", run_id, exc_info=error)
     return f"the replay failed: {name!s}: {message!s}"

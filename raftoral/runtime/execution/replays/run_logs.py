@@ -1,4 +1,13 @@
-"""Writes the `Log` events of runs, and the warnings about them, to the node's log."""
+"""Writes the `Log` events of runs, and the warnings about them, to the node's log.
+
+A workflow's code is replayed many times, but each of its log lines should appear once. So the `Log` that it yields
+becomes an event of its history, and the run's owner writes the line when that event commits.
+
+Warnings take the same way. The group's state machine notices, say, that a history is getting long. It runs on every
+member, so it only reports that, and the owner writes it.
+
+``cached`` is the run's state in this node's memory, if it has any.
+"""
 
 from __future__ import annotations
 

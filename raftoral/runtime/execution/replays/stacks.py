@@ -1,4 +1,15 @@
-"""Reads the stack of a thread that runs application code."""
+"""Reads the stack of a thread that runs application code.
+
+The `watchdog` aborts slow code by raising an exception in its thread. At the wrong instruction, that does lasting harm:
+between taking a lock and entering the block that releases it, the lock stays taken, and in an import, a module may stay
+broken. So the watchdog asks this module where the thread is:
+
+    protected_calls, may_keep_lock   Is it safe to raise here?
+    is_converting                    Is the time spent on converting a large value, and so not the code's fault?
+    application_line                 Which line should the error name?
+
+Reading the stack from outside adds no work to a step that is fast. All lists of frames are innermost first.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +38,7 @@ _LOCK_METHODS: Final = frozenset(
 
 IMPORT: Final = "_find_and_load"
 LOG_HANDLERS: Final = "Logger.handle"
+"""The functions that are on the stack during an import, and while a log record is handled."""
 BOUNDARIES: Final = frozenset(
     {"Watchdog.__enter__", "Watchdog.__exit__", "Watchdog.after_conversion"}
 )
@@ -60,6 +72,7 @@ def may_keep_lock(frames: list[FrameType], *, in_methods: bool) -> bool:
 
 @lru_cache(256)
 def _locking_lines(code: CodeType) -> set[int | None]:
+    """Return the lines of a function that have a `with` statement (`LOAD_SPECIAL`), or mention `acquire`."""
     return {
         each.positions.lineno
         for each in dis.get_instructions(code)

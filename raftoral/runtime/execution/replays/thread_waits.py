@@ -1,4 +1,9 @@
-"""Tells a thread that has blocked, as in a sleep or a query, from one that has only waited for a processor."""
+"""Tells a thread that has blocked, as in a sleep or a query, from one that has only waited for a processor.
+
+A call of workflow code takes 100 ms, but uses 1 ms of CPU time. If it has called `time.sleep`, it has blocked the
+node's loop, and `guard` should slow it down. If the machine was only busy, it is innocent. The kernel's count of
+voluntary context switches rises only in the first case.
+"""
 
 from __future__ import annotations
 

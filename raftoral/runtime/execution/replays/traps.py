@@ -1,7 +1,12 @@
 """Makes another thread raise an exception at a place that it chooses itself, through `sys.monitoring`.
 
-A thread may run on before it receives an asynchronous exception, and take a lock meanwhile. A *trap*
-is checked at the loops and entries of some functions, which run at full speed again once it is removed.
+The `watchdog` must abort an endless loop in another thread, but only where that leaves no lock taken. With
+`PyThreadState_SetAsyncExc`, it could check the thread's stack first. But the thread may run on before it receives the
+exception, and take a lock meanwhile.
+
+So the watchdog sets a *trap* instead: a callback at the backward jumps and entries of the functions that the thread is
+in. The callback runs in that thread, so nothing can move between its check of the stack and its `raise`. The functions
+run at full speed again once the trap is removed.
 """
 
 from __future__ import annotations
@@ -21,7 +26,9 @@ if TYPE_CHECKING:
     IsSafe = Callable[[list[FrameType]], bool]
 
 _traps: dict[int, tuple[type[BaseException], IsSafe]] = {}
+"""By thread: the exception to raise, and the check of its stack."""
 _functions: dict[int, list[CodeType]] = {}
+"""By thread: the functions in which events are turned on."""
 
 
 def set_trap(thread: int, error: type[BaseException], is_safe: IsSafe) -> bool:
@@ -63,6 +70,7 @@ def _tool() -> int:
 
 
 def _on_event(_code: CodeType, offset: int, jumps_to: int = 0) -> None:
+    # Only a backward jump is a loop. An entry passes no `jumps_to`, and always counts.
     if jumps_to <= offset and (thread := threading.get_ident()) in _traps:
         error, is_safe = _traps[thread]
         if is_safe(stacks.frames_of(thread)[2:]):  # Without this function and `frames_of`.

@@ -1,4 +1,12 @@
-"""Reads and decrypts what a trial needs. A ``sealer`` is None for a run that is not encrypted."""
+"""Reads and decrypts what a trial needs.
+
+Before a run moves to another version, a *trial* replays it on that code, without changing anything (`trials`). The
+trial needs the run's history, the earlier histories whose results a retry reuses, and the messages that the run has yet
+to read. It runs in a thread, where it must not touch the store. So these functions fetch its inputs on the node's loop,
+in plaintext.
+
+A ``sealer`` wraps the application's encryption codec. It is None for a run that is not encrypted.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +50,7 @@ async def plain_histories(
 async def unread_messages(
     sealer: Sealer | None, state: Callable[[], Reader], run: Run
 ) -> AsyncIterator[Message]:
-    """Yield each signal and update that is unread when the iteration starts."""
+    """Yield the kind, name and payload of each signal and update that is unread when the iteration starts."""
+    # Read them all first, since the mailboxes may change during an `await`.
     for noun, name, stored in [*mail.unread_messages(state(), run)]:
         yield noun, name, stored if sealer is None else await sealer.open(stored)

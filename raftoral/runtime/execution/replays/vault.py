@@ -1,10 +1,17 @@
 """Decrypts a run's events and encrypts its settlements.
 
-A codec may be asynchronous, but `RunOwner` is synchronous. So everything that the owner will read is decrypted
-before it is called, and its settlements are encrypted afterwards, in order. Plaintext is kept only in memory.
+The group stores only the ciphertext of an encrypted run, and the run's state machine (`RunOwner`) works only on
+plaintext. That machine is synchronous, but the application's codec may have to await a key service. So each such run
+has a `Vault` between the two, which keeps the plaintext in memory only:
 
-A *settlement* (`Settle`) is the command that appends events to a run's history. To *seal* is to encrypt, to *open*
-is to decrypt, and a `Sealer` does both with the cluster's codec.
+    group -> run   `ensure_decrypted` decrypts ahead of time. `event` and `payload` are then plain lookups.
+    run -> group   `seal` encrypts the run's new events, in order, before they are proposed.
+
+A *settlement* (`Settle`) is the command that appends events to a run's history. It names the history that it extends by
+a hash, its ``chain``. Suppose that the run builds a second settlement before the first has committed. It hashes the
+first one's plaintext, but the group will hash the ciphertext. So the vault translates that hash too (`_tips`).
+
+To *seal* is to encrypt, to *open* is to decrypt, and a `Sealer` does both with the cluster's codec.
 """
 
 from __future__ import annotations
@@ -64,7 +71,7 @@ class Vault:
         """The codec's last error message; empty once it works again."""
         self.sealer = sealer
         self.readable: ReadableCalls | None = None
-        """The calls that stay plain, if the run was so before its retry."""
+        """The calls that stay in plaintext, because the run recorded them before a retry made it encrypted."""
         self._run = run
         self._on_decrypted = on_decrypted
         self._plain: dict[bytes | Sealed, Any] = {}
@@ -117,6 +124,7 @@ class Vault:
         if sealer is None or count > INLINE_MAX:
             return None
         try:
+            # The codec never suspends, so the coroutine finishes in its first step.
             work(argument, sealer).send(None)
         except StopIteration as end:
             return cast("R", end.value)
@@ -125,7 +133,10 @@ class Vault:
         raise AssertionError("this codec has waited")
 
     def take_plaintext(self, stored: Sequence[bytes]) -> list[bytes] | None:
-        """Return the plaintext of a single committed event that was encrypted here, unless there is a backlog."""
+        """A fast path for the usual commit: return the plaintext of a single event that was encrypted here.
+
+        Returns None in any other case, or if earlier events still wait in the backlog.
+        """
         if self.backlog or len(stored) != 1 or is_beside(stored[0]):
             return None
         if (plain := self._proposed.pop(stored[0], None)) is None:
@@ -229,6 +240,7 @@ class Vault:
         """Return a settlement with its events encrypted, and its history digest (``chain``) translated to match."""
         search, calls = self._run.search, self.readable
         events = [await sealer.seal_event(data, search, calls) for data in settle.events]
+        # This settlement does not follow the last one that was encrypted here.
         if settle.chain not in self._tips:
             self._proposed.clear()  # Leftovers were rejected, or else are decrypted like any other event.
         self._proposed.update(zip(events, settle.events, strict=True))

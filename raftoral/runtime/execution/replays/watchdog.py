@@ -1,14 +1,21 @@
 """Aborts application code that computes for too long, so that it cannot stall a cluster.
 
-After the time limit, a second thread raises `StepTooLong` inside the code. This interrupts only Python code, not a
-call into C that never returns.
+A workflow has ``while True: pass``, and runs in the same thread as Raft. The node would stop sending heartbeats, and so
+would each node that took the run over. So the node runs such code in ``with watchdog: ...``. A second thread checks
+that block at intervals, and after the time limit raises `StepTooLong` inside it. This interrupts only Python code, not
+a call into C that never returns. A *step* here is one stretch of code with a limit of its own: a block, or its part
+between two calls of `pace`.
 
-Elapsed time is counted in checks by that thread, so it omits the time for which the process was suspended. The code
-must also have used the limit in CPU time, unless it is blocked for much longer: waiting for a processor or for the GIL
-is not computing.
+Sound code must not be aborted:
 
-An abort must leave no lock taken. So it is raised only at a safe instruction, and code that is in a log handler is
-aborted before its next record.
+- Elapsed time is counted in checks, so it omits the time for which the process was suspended.
+- The code must also have used the limit in CPU time, unless it is blocked for much longer. Waiting for a processor or
+  for the GIL is not computing. A caller that can repeat the code in a thread (a *job*) waives this with
+  `checks_allowed`.
+- The time in which the library converts a large value has an allowance of its own.
+
+An abort must leave no lock taken. So it is raised only at a safe instruction (`stacks`, `traps`), and code that is in a
+log handler is aborted before its next record. `guard` decides what follows an abort.
 """
 
 from __future__ import annotations
@@ -99,6 +106,7 @@ class Watchdog:
         """Whether the last check saw log handlers, and no record was created since."""
         self._aborts_at_record = False
         self._watched = 0
+        """The id of the watched thread."""
         self._step_started = threading.Event()
         """Set when a step starts, so that the watchdog thread can sleep while the node is idle."""
         self._stop = threading.Event()
@@ -171,7 +179,7 @@ class Watchdog:
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._watched), None)
 
     def pace(self) -> bool:
-        """Restart the limit within a block. This is a `Scheduler.pause` that never pauses."""
+        """Restart the limit within a block. Returns False, so that a replay can use it as its check for a pause."""
         if self._checks:
             self._checks = 0
         self._conversions_s = 0.0
@@ -228,6 +236,7 @@ class Watchdog:
                 return False
             self._aborts_at_record = False
             earlier_cpu, self._cpu_at_last_check = self._cpu_at_last_check, self._cpu_time()
+            # Most steps end before their second check, so the first one does not read the stack.
             frames = stacks.frames_of(self._watched) if self._checks or self.is_cancelled else []
             calls = stacks.protected_calls(frames)
             is_logging = stacks.LOG_HANDLERS in calls
@@ -259,6 +268,7 @@ class Watchdog:
         return stacks.is_converting(frames)
 
     def _before_record(self) -> None:
+        """Called before each log record is created, where no handler's lock is taken. Raises an abort that is due."""
         if self._watched == threading.get_ident():
             self._has_seen_record = False
             if self._aborts_at_record and (self._checks or self.aborts):
@@ -309,6 +319,7 @@ class Watchdog:
             return False
         if stacks.IMPORT in calls:
             return overtime_s > IMPORT_S
+        # The code has caught an earlier abort, or its result is no longer wanted.
         if self.aborts or self.is_cancelled:
             return True
         if self.checks_allowed:
