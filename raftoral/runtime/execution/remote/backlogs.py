@@ -1,6 +1,14 @@
-"""The steps that wait for a taker at one owner.
+"""The steps that wait for a worker at the node that owns their runs.
 
-A step needs a slot permit (`raftoral.runtime.execution.slot_permits`), and there are as many as takers have slots.
+A node has 10,000 steps that call `render`, and two workers with five slots each are connected. Only the ten oldest
+steps get a *slot permit*, and become attempts (*jobs*) that a worker can fetch. The others wait here, where they cost
+little: their runs need not stay in memory, and a crash does not leave them interrupted
+(`raftoral.runtime.execution.slot_permits`). Each job that ends frees a permit for the next step. Several owners may
+count the same slots, so a job may still have to wait.
+
+A *taker* is a worker, or a node that acts as one, and a `Session` is its connection with this node. There is one
+backlog for each `Shape`, an activity with the form of its arguments, since during a release not every taker accepts
+every call. `dispatcher` matches backlogs with sessions.
 """
 
 from __future__ import annotations
@@ -31,6 +39,7 @@ class Backlog(Line):
         self.jobs: OrderedDict[RemoteJob, None] = OrderedDict()
         """The jobs that any session may take."""
         self.probes: OrderedDict[RemoteJob, None] = OrderedDict()
+        """The calls that only consult the database row of a transactional step. They need no slot."""
 
     @property
     def needs_taker(self) -> bool:
@@ -38,7 +47,7 @@ class Backlog(Line):
         return bool(self.waiting or self.granted or self.jobs or self.probes)
 
     def wait_reason(self) -> str:
-        """Say why its steps have no taker."""
+        """Return why its steps are not running, for an operator."""
         slots = sum(
             each.slots[each.pool_of(self.shape)] for each in self.sessions if not each.is_silent
         )
@@ -48,6 +57,7 @@ class Backlog(Line):
 
     def set_sessions(self, sessions: list[Session], now: float) -> None:
         """Replace the sessions that can take its jobs."""
+        # If there was no session before either, the time of the first absence stays.
         if sessions or self.sessions:
             self.without_taker_since = None if sessions else now
         self.sessions = sessions
@@ -65,7 +75,8 @@ class Backlog(Line):
         return True
 
     def revoke(self) -> None:
-        """Return the steps that wait to their runs, which decide again where they go."""
+        """Return the waiting steps to their runs, which decide again where they go."""
+        # Those that wait for their queue's limits, and those that wait for a slot.
         for slot_permit in [*self.queued, *(each[2] for each in self._heap)]:
             if not slot_permit.is_released:
                 slot_permit.release()
@@ -86,11 +97,15 @@ class TakerPermit(SlotPermit):
 
     @property
     def waits_for(self) -> str:
-        """See `SlotPermit.waits_for`."""
+        """What views show while the step waits."""
         return "worker"
 
     def count_at(self, session: Session | None) -> None:
-        """Occupy a slot of ``session``: at first of any that has one, and then of the one that has taken the job."""
+        """Occupy a slot of ``session``, and free the one that it had. None only frees that.
+
+        A permit is granted on any session with a free slot. Another one may then fetch the job, and the count moves
+        there.
+        """
         earlier, self.session = self.session, session
         for each, change in (earlier, -1), (session, 1):
             if each is not None:
@@ -99,5 +114,5 @@ class TakerPermit(SlotPermit):
             self.backlog.on_change()
 
     def vacate(self) -> None:
-        """See `SlotPermit.vacate`."""
+        """Free the slot."""
         self.count_at(None)

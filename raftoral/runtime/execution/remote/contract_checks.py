@@ -1,7 +1,14 @@
 """Compares the activities that `.rwf` workflows declare with the functions of workers.
 
-Only a worker has its annotations, so it does the comparison. It gets the declarations, and not a workflow's code. Nodes
-check their own functions; see `Loader.breaches`.
+A workflow in Raftoral's own language declares that `render` takes an integer, but the Python function takes a string. A
+deploy should say so, before a run fails. Nodes check their own functions (`Loader.breaches`). If `render` is on a
+worker, only that worker has its annotations, so it makes the comparison (`mismatch`), at two times:
+
+- At a deploy, the node sends the new declarations to connected workers, and awaits their findings (`check_workers`). If
+  none responds, the deploy only warns, since an autoscaler may have stopped all workers.
+- A worker that starts gets the declarations of the deployed workflows, and logs what differs (`deployed_declarations`).
+
+A worker's token does not allow it to read workflow code, so it gets only the declarations.
 """
 
 from __future__ import annotations
@@ -38,6 +45,7 @@ def _declarations(definition: Definition, names: Container[str]) -> bytes:
     if definition.kind != "rwf":
         return b""
     unit = lang.compile.load(definition.ir).unit
+    # Each row starts with the activity's name. The records and enums are the types that rows may use.
     rows = [row for row in unit.activities if row[0] in names]
     return pack_record([rows, unit.records, unit.enums]) if rows else b""
 
@@ -68,7 +76,10 @@ async def deployed_declarations(topology: Reader, names: Container[str]) -> list
 async def check_workers(
     definition: Definition, sessions: Iterable[Session], offers: Offers
 ) -> WorkerCheckView:
-    """Have one worker for each signature compare its functions with a workflow: the one that connected last."""
+    """Have the connected workers compare their functions with a workflow's declarations.
+
+    Of the workers that have an activity with the same signature, only the one that connected last is asked.
+    """
     view = WorkerCheckView([], [])
     names = lang.compile.activities(definition.ir) if definition.kind == "rwf" else ()
     chosen = {
@@ -93,6 +104,7 @@ async def check_workers(
         *(each.activities for each in offers.by_node.values())
     )
     absent = [name for name in names if name in offers.elsewhere and name not in checked]
+    # The workflow's source can turn this warning off for an activity.
     allowed = allowed_in(definition.source, ACTIVITY_DIFFERS) if absent else ()
     if absent := [name for name in absent if (name, 0) not in allowed]:
         view.warnings.append(
@@ -103,6 +115,7 @@ async def check_workers(
 
 
 async def _ask(definition: Definition, session: Session, names: Collection[str]) -> str | None:
+    """Return a worker's finding: empty if all matches, and None if there is no result."""
     if len(data := _declarations(definition, names)) > REQUEST_BYTES_MAX:
         return None
     done, _ = await asyncio.wait([session.request_check(data)], timeout=TIMEOUT_S)

@@ -1,8 +1,22 @@
-"""A taker's side of one session.
+"""A worker's side of its session with one node.
 
-The lease counts from the sending of the last request that got a response, so it ends before the owner's does. A broken
-connection ends nothing: a request is repeated for as long as the lease lasts. A request that keeps failing for the
-length of a lease ends the session, even if other requests renew that lease.
+A *taker*, which is a worker or a node that acts as one, fetches attempts (*jobs*) from the node that owns their runs,
+the *owner*. `protocol` shows a sample session. Three tasks serve it:
+
+    `_listen`   repeats a long poll, the *wait*, whose response says that there are jobs or orders
+    `_run`      does one *exchange* at a time: it sends reports on the jobs, and gets orders, such as new jobs
+    `_watch`    ends the session when its lease is over
+
+Suppose that the network fails while a job runs. The owner will give the step to another taker, and this one must have
+stopped by then. So the lease counts from the *sending* of the last request that got a response. The owner counts from
+its arrival, so the taker's lease ends first.
+
+A broken connection ends nothing: a request is repeated for as long as the lease lasts. But suppose that a proxy drops
+every large exchange, while the small waits keep renewing the lease. The result would never arrive. So a request that
+keeps failing for the length of a lease ends the session too.
+
+Pairs of counts are indexed by *pool*: jobs outside and inside activity processes. A *permit* is a job's share of its
+queue's limit, and has a lease of its own.
 """
 
 from __future__ import annotations
@@ -52,7 +66,7 @@ UNREACHABLE_AFTER: Final = 3
 """After this many failed requests in a row, a stop does not wait for the owner."""
 
 STALLED_S: Final = 0.5
-"""After an exchange has taken this long, its owner's backlog no longer holds back the jobs of others."""
+"""After an exchange has taken this long, the free slots are no longer kept for that owner's jobs."""
 
 
 class Link:
@@ -74,12 +88,15 @@ class Link:
         self._unacknowledged: deque[tuple[str, str] | None] = deque()
         """An entry for each report that is queued or in flight: the run and the step if it is finished work."""
         self._known: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
+        """By job, the results that earlier attempts have saved (its *parts*). They arrive before the job itself."""
         self._with_items: dict[TakenJob, None] = {}
         self._just_freed = [0, 0]
+        """For each pool, the slots that this session's jobs have freed since the last exchange."""
         self._due = asyncio.Event()
         self._lease_s = 0.0
         self._used_at = self.loop.time()
         self._until = clock() + OPEN_S
+        """When the lease ends."""
         self._exchanging_since = math.inf
         self._last_error: RaftoralError | None = None
         """Why the last request has failed, unless one has succeeded since."""
@@ -235,6 +252,7 @@ class Link:
         """Renew the leases and execute the orders. Return whether more orders are ready."""
         news = protocol.read(protocol.News, response)
         self._until = max(self._until, sent_at + self._lease_s)
+        # The responses to a wait and an exchange may cross. Keep the later one: `serial` is the first field.
         self._news = max(self._news, news._replace(orders=[]))
         permits = {number: sent_at + ms / 1000 for number, ms in news.permits}
         for number, until in permits.items():
@@ -256,6 +274,7 @@ class Link:
     def _start(self, order: protocol.Run, permitted_until: float) -> None:
         taker, known = self.taker, self._known.pop(order.job, {})
         activity = taker.activities[order.request.activity]
+        # This taker is stopping, or the job's permit has expired on the way. Return the job unstarted.
         if taker.is_draining or self.clock() >= permitted_until:
             self.send(protocol.Interrupted(order.job, "withdrawn"))
             self.send(protocol.Exit(order.job))
@@ -264,6 +283,7 @@ class Link:
         job.permitted_until = permitted_until
         if not order.is_probe:
             taker.running[job.pool] += 1
+            # The job now counts as running, so it no longer needs its reservation.
             slots, processes = (max(0, self.reserved[pool] - (pool == job.pool)) for pool in POOLS)
             self.reserved = slots, processes
 
@@ -310,6 +330,7 @@ class Link:
         has_orders = self._news.has_orders or any(self.reserved)
         if not (self._send_buffer.size or any(self.reserved)):
             take = self.reserved = self.taker.share_for(self, self._just_freed)
+        # After the last job has ended, its run's next step is likely to follow, so the owner may wait for that.
         lingers, self._just_freed = any(self._just_freed) and not self.jobs, [0, 0]
         state: Literal["open", "draining", "closed"] = (
             "draining" if self.taker.is_draining else "open"
@@ -322,6 +343,7 @@ class Link:
         return None
 
     async def _listen(self) -> None:
+        """Repeat the long poll. If the owner keeps responding at once without news, pause between the requests."""
         wait_s, empty = 0.0, 0
         while True:
             before = self._news
