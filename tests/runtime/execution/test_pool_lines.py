@@ -25,6 +25,7 @@ from raftoral.runtime.execution import threads
 from raftoral.runtime.execution.activities import runners
 from raftoral.runtime.execution.driver import pool_lines
 from raftoral.runtime.execution.driver.agenda import PASSES_MAX
+from tests.runtime.control.asks import virtual
 
 pytestmark = pytest.mark.long
 
@@ -202,3 +203,24 @@ def test_a_backlog_for_processes_ends(tmp_path):
         node.start_many(NewRun(job, [n, "process"], id=f"job-{n}") for n in range(COUNT))
         assert [node.wait(f"job-{n}", 30).result for n in range(COUNT)] == [*range(COUNT)]
         assert "isolated" in node.node._engine._attempts.crowded
+
+
+@virtual
+async def test_a_line_is_first_come_first_served(monkeypatch):
+    """A step that enters it again, as for a retry, waits behind those that came meanwhile."""
+    monkeypatch.setattr(pool_lines, "SLOTS", 1)
+    line, granted = pool_lines.PoolLine(lambda: 9), []
+
+    def request(name):
+        def on_change(permit, _held):
+            granted.append(name)
+            permit.release()
+            if len(granted) == 1:
+                request("retry")
+
+        pool_lines.PoolPermit(line, on_change, is_in_process=False).request(None)
+
+    request("old")
+    request("new")
+    await asyncio.sleep(1)
+    assert granted == ["old", "new", "retry"]

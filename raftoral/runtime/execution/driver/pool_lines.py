@@ -87,12 +87,13 @@ class PoolPermit(SlotPermit):
     def __init__(
         self,
         line: PoolLine,
-        since: int,
         on_change: Callable[[SlotPermit, bool], None],
         *,
         is_in_process: bool,
     ) -> None:
-        super().__init__(line, since, on_change)
+        # The line is first come, first served. By the age of their steps, retries would starve every newer step, and a
+        # queue's backlog would pass the urgent step that the queue has admitted first.
+        super().__init__(line, 0, on_change)
         self._is_in_process = is_in_process
 
     @property
