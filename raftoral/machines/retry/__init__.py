@@ -1,1 +1,5 @@
-"""Retry an ended run: find the failures that ended it, truncate its history, and reuse finished steps."""
+"""Retry an ended run: find the failures that ended it, truncate its history, and remember what was dropped.
+
+Start with `truncation`, which draws a history and its cut. `raftoral.runtime.control.retry.retry_and_fork` follows one
+retry from the request to the run's next owner.
+"""

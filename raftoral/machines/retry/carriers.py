@@ -1,6 +1,19 @@
-"""Find the steps that may have handed out a callback's token, its *carriers*. Pure functions of events.
+"""Finds the steps that may have handed out a callback's token, its *carriers*. Pure functions of events.
 
-If a retry executes all carriers again, the token's holder gets a new request, so the old result must not be reused.
+A workflow opens a callback, and passes its token to the activity `book_courier`. The courier later completes the
+callback with that token. The run then fails, and a retry drops the event with the courier's result:
+
+- If `book_courier` is not executed again, the courier never responds again. The retry must keep the old result, or the
+  run could wait forever.
+- If it was compensated and is executed again, the courier gets a new request. The old result must not be reused.
+
+No event says which step has handed out a token, so this module searches for the token in everything that leaves the
+run: the arguments of activities, the inputs of children, checkpoints, and responses to updates.
+`raftoral.machines.retry.outcomes` and `raftoral.machines.retry.truncation` act on the result.
+
+A step's *lane* lists the concurrent branches that enclose it (`raftoral.machines.retry.lanes`).
+
+Only a retry that goes back past work drops such a result, as those of earlier releases did.
 """
 
 from __future__ import annotations
@@ -30,14 +43,19 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 _TOKEN_PREFIX: Final = re.compile(rb"rcb9[a-z2-7]+9")
-"""Matches the part of a token that a recorded call still shows."""
+"""Matches a token up to its secret, which is removed from a recorded call."""
 
 
 def early_results(events: Sequence[Event]) -> dict[str, list[str]]:
-    """Map each callback whose result arrived before any carrier had succeeded to the paths of those that did."""
+    """Return the callbacks whose result arrived before any of their carriers had succeeded.
+
+    A courier can respond while `book_courier` is still running. Each such callback's path is mapped to the paths of the
+    carriers that succeeded afterwards.
+    """
     carriers, early = find_carriers(events), {}
     for at, event in enumerate(events):
         if isinstance(event, CallbackEnded):
+            # An event without the field `ok`, such as a checkpoint, cannot fail.
             done = [n for n in carriers.get(event.path, ()) if getattr(events[n], "ok", True)]
             if done and at < done[0]:
                 early[event.path] = [getattr(events[n], "path", "") for n in done]
@@ -45,12 +63,13 @@ def early_results(events: Sequence[Event]) -> dict[str, list[str]]:
 
 
 def find_carriers(events: Sequence[Event]) -> dict[str, list[int]]:
-    """Return the positions of each callback's carriers, by its path.
+    """Return the positions of each callback's carriers, by the callback's path.
 
-    Long or encrypted arguments cannot be searched. They count for the callbacks of their branch and of those around
-    it, up to the callback's end, or else up to the first carrier.
+    Long or encrypted values cannot be searched. A step with such a value counts as a carrier of each callback that was
+    opened in its own branch or in an enclosing one, unless that callback has ended and has a carrier already.
     """
     carriers = defaultdict[str, list[int]](list)
+    # Fast path: the run has no callback.
     if not any(isinstance(each, CallbackOpened) for each in events):
         return carriers
     by_prefix: dict[bytes, str] = {}
@@ -75,6 +94,7 @@ def find_carriers(events: Sequence[Event]) -> dict[str, list[int]]:
 
 
 def _enclosing(lane: lanes.Lane) -> Iterator[lanes.Lane]:
+    """Return the lanes from the top of the workflow down to ``lane`` itself. Each level adds two items."""
     return (lane[:length] for length in range(0, len(lane) + 1, 2))
 
 
@@ -83,6 +103,7 @@ def _published(event: Event) -> bytes | None:
     match event:
         case ActivityEnded(path, call) if not path.startswith(UNDO):
             match unpack_trusted(call):
+                # The activity's name, its positional arguments and its keyword arguments.
                 case [_, list(), dict()]:
                     return call
                 case _:

@@ -1,6 +1,14 @@
-"""Remembers across retries that a step may have worked under an idempotency key which it would not send again.
+"""Keeps a retry from sending a step that may have worked under another idempotency key.
 
-The owner *withholds* such a step: it fails unattempted until a retry with new keys.
+`charge(100)` times out, so it is *in doubt*: the card may have been charged. The run ends and is retried. If the step
+makes the same call, it sends the same key, and the provider charges at most once. But suppose that corrected code calls
+`charge(90)`. With the old key the provider would reject the call or return the first charge, and with a new key it
+could charge twice.
+
+Neither key is safe, so the run's owner *withholds* the step: it fails the step without an attempt. An operator checks
+the provider, and retries with ``--new-key``. Until then, the doubt is carried from one retry to the next.
+
+The doubt is read from the record that a retry stores for each dropped step (`raftoral.machines.retry.reuse`).
 """
 
 from __future__ import annotations
@@ -23,23 +31,31 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import ComputeWait
 
 _WITHHELD: Final = AttemptOutcome.PARTIAL.value
-"""The outcome of a withheld step. A saga would attempt an unknown one, under the new key."""
+"""The outcome of a withheld step. If it were `UNKNOWN`, a saga would attempt the step under the new key to find out."""
 
 
 def must_withhold(reader: Reader, run: Run, wait: ComputeWait, call: bytes, key: bytes) -> bool:
-    """Return whether a step would leave the key of an attempt in doubt. ``call`` and ``key`` are stored forms."""
+    """Return whether a pending step was in doubt before the retry, and would now get another idempotency key.
+
+    ``call`` is its packed call. ``key`` is the stored form of the key that its code has chosen, or empty if it has
+    none.
+    """
     step, options = reuse.find(reader, run.id, wait.path), wait.effect.options
+    # No retry has dropped the step, the run is too old to record outcomes, or the step is a compensation.
     if step is None or not wait.rules.records_outcomes or wait.path.startswith(UNDO):
         return False
-    # A saga has resolved a handled failure that has a compensation.
+    # `step.answer` is a failure that the code handled. If the step has a compensation, its saga has resolved the doubt.
     if not _has_doubt(step) or (step.answer and options.undo is not None):
         return False
+    # A record without a call gives the step a new key. So does code that chooses another key than before.
     if not step.call or step.key != explicit_keys.identity(key):
         return True
+    # A chosen key stays when the arguments change. A generated key stays only for the same work.
     return not (key or step.is_same_work(call, is_marked=options.any_arguments))
 
 
 def _has_doubt(step: ReusableStep) -> bool:
+    """Return whether a dropped step may have taken effect, although the run has no result of it."""
     if step.answer and isinstance(end := decode(step.answer), ActivityEnded):
         return is_in_doubt(end) or is_withheld(end)
     return step.outcome in (AttemptOutcome.UNKNOWN, AttemptOutcome.DONE)
@@ -64,7 +80,11 @@ def is_withheld(end: ActivityEnded) -> bool:
 def remaining(
     reader: Reader, run: Run, dropped: Sequence[Event], cut: Cut, new_key: ReusableStep
 ) -> dict[str, ReusableStep]:
-    """Return the records of withheld steps and of clean-up in doubt. Call it before a retry stores any record."""
+    """Return the records that carry a doubt into the next retry, by path. Call it before that retry stores any record.
+
+    A withheld step keeps the record that it has. A clean-up step in doubt that runs again gets ``new_key``, the record
+    for a new key, together with its outcome, so it will be withheld.
+    """
     records = {}
     for end in dropped:
         if type(end) is not ActivityEnded or not end.outcome or end.path in cut.handled:

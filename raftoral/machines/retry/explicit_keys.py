@@ -1,7 +1,16 @@
-"""Renews the idempotency keys that the code has chosen, for every step that sends them.
+"""Renews an idempotency key that the code has chosen, for every step that sends that key.
 
-A service knows a key, not the path of a step. So when a retry renews the key of one step, it also stores that renewal
-under the key's `identity`. That includes the activity, since one order id may serve as the key for several services.
+A step calls `charge` with the *explicit* key ``order-7``, and is declined. The provider would repeat that response for
+the same key. So ``retry --new-key`` *renews* the key, and the step sends ``order-7/retry-1``. The number, called the
+*renewal*, is the generation that the retry started.
+
+Suppose that the retried code takes another branch, in which another step calls `charge` with ``order-7``. The provider
+knows keys, not steps, so that step needs the renewal too. A retry therefore stores a renewal twice: in the record of
+the step (`raftoral.machines.retry.reuse`), and in a shared record under the key's `identity`. The identity includes the
+activity, since one order id may serve as the key for several services.
+
+A *stored* key is an `ActivityEnded.attempted_key`. `raftoral.machines.starts.renewed_keys` does the same job for a
+fork, or for a run that replaces another.
 """
 
 from __future__ import annotations
@@ -27,30 +36,34 @@ if TYPE_CHECKING:
 
 
 def identity(stored: bytes) -> str:
-    """Return the path of the record for an `ActivityEnded.attempted_key`, which no step has; empty without a key."""
+    """Return the path of a stored key's shared record; "" without a key. Its first byte sets it apart from steps."""
     return f"\1{digest(stored)}" if stored else ""
 
 
 def digest(stored: bytes) -> str:
-    """Return what stands for an `ActivityEnded.attempted_key` in any run."""
+    """Return the digest of a stored key. It is the same in every run."""
     return digest_of(normalize_packed(stored).hex())
 
 
 def to_send(reader: Reader, run: Run, path: str, key: str, stored: bytes) -> str:
-    """Return the idempotency key of a step whose code has chosen ``key``. ``stored`` is as in `identity`."""
+    """Return the ``key`` that a step has chosen, with its renewal if it has one. ``stored`` is its stored form."""
     renewal = _renewal(reader, run, path, stored)
     return f"{key}/retry-{renewal}" if renewal else key
 
 
 def _renewal(reader: Reader, run: Run, path: str, stored: bytes) -> int:
+    """Return the renewal with which the step at ``path`` sends a key, or 0."""
     own = reuse.find(reader, run.id, path)
     if own and (own.answer or own.outcome):
-        return own.renewal  # It may have worked under that key.
+        return (
+            own.renewal
+        )  # The step may have worked under that key, so another step's renewal must not change it.
     shared = reuse.find(reader, run.id, identity(stored))
     return max((each.renewal for each in (own, shared) if each), default=0)
 
 
 def _keyed_ends(events: Sequence[Event]) -> list[ActivityEnded]:
+    """Return the ends of the steps with an explicit key, except a saga's checks of an unknown outcome."""
     ends = (each for each in events if isinstance(each, ActivityEnded) and each.attempted_key)
     return [end for end in ends if not end.path.endswith(OUTCOME)]
 
@@ -69,7 +82,10 @@ def record(
     sent: Mapping[str, int],
     new_key: ReusableStep,
 ) -> None:
-    """Complete the records that a retry has stored for steps. ``sent`` holds the `renewals` from before that."""
+    """Add the explicit keys to the records that a retry has just stored for steps, and store the shared records.
+
+    ``sent`` holds the `renewals` from before the retry. ``new_key`` is the record that gives a step a new key.
+    """
     if not sent:
         return
     outcomes, undone, ends = step_outcomes(events), compensated_steps(events), _keyed_ends(events)
@@ -87,12 +103,14 @@ def record(
         if step:
             renewal = max(step.renewal, sent[end.path])
             reuse.put(context, run, end.path, step._replace(renewal=renewal, key=key))
+    # If work under a key still stands, only the step that needed the renewal gets it. The service must still recognize
+    # the key when other steps send it.
     for key in sorted(renewed - in_use):
         reuse.put(context, run, key, new_key)
 
 
 def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
-    """Return the `digest` of each key whose work was undone, and of those compensations' keys."""
+    """Return the `digest` of each key under which all work was compensated, and of those compensations' own keys."""
     outcomes, ends = step_outcomes(events), _keyed_ends(events)
     undone = {*compensated_steps(events), *undone_by_hand}
     undone_work = {_work(end) for end in ends if end.path.removeprefix(UNDO) in undone}
@@ -104,4 +122,5 @@ def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
 
 
 def _work(end: ActivityEnded) -> tuple[str, bytes]:
+    """Return what a service sees of a step: its key and its call. Steps with equal results have done the same work."""
     return identity(end.attempted_key), normalize_packed(end.call)

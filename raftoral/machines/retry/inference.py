@@ -1,12 +1,23 @@
-"""The cut of a retry whose command carries none, as releases up to 0.5 inferred it. Frozen: never correct it.
+"""Guesses why a run ended from the order of its events, as releases up to 0.5 did. Frozen: never correct it.
 
-Their logs must give the same state here. It can repeat work; `raftoral.machines.retry.causes` has the current rules.
+A retry keeps the start of a failed run's history, and drops the rest so that those steps run again. Where it does so is
+the *cut* (`raftoral.machines.retry.truncation`). Today the command of a retry carries its cut. But an upgraded node may
+still have to apply a command of release 0.5, which carries none. It must then find exactly the cut that the other
+members found, or the replicas would differ. So this module keeps that release's guess, although the guess can repeat
+work. `raftoral.machines.retry.causes` has the current rules, and uses `evidence_of` if it has nothing better.
 
-The causes of a run's end are inferred from the order of events. A failure is
-*handled* if the run made progress after it, in the same branch or after the branch's group. Retrying it could
-duplicate the work of its fallback. Whatever follows the failure that ended the run is cleanup, not progress.
+    charge_card     failed: Declined    *handled*: the run made progress after it
+    send_invoice    ok                  *progress*
+    ship            failed: NoStock     the *cause*: its error equals the run's
+    RunEnded        failed: NoStock
 
-``at`` is always a position in the history. ``compensated`` holds the paths of undone steps.
+A cause is attempted again. A handled failure is not, since that could duplicate the work of its fallback. Progress
+counts if it is in the failure's own branch, or after the *group* of concurrent branches that contains the failure.
+Whatever follows the failure that ended the run is clean-up, not progress.
+
+``at`` is always a position in the history. ``compensated`` holds the paths of undone steps. An event's *lane* is
+``(group, branch, group, branch, ...)`` for the branches that enclose it, so ``lane[::2]`` are its groups and
+``lane[1::2]`` its branches. The *rules* of a run are the flags of the release that started it.
 """
 
 from __future__ import annotations
@@ -69,6 +80,7 @@ def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cu
         return cut
     if not thorough:
         repeated, cut_at = _failed_step(events, last)
+        # No step has the run's error, so the code itself has raised it.
         if cut_at == len(events) - 1 and last.status == "failed":
             cut_at = truncation.start_of_compensations(events)
         return truncation.cut_at_position(
@@ -86,9 +98,9 @@ def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cu
 
 
 def evidence_of(events: Sequence[Event]) -> Evidence:
-    """Return the evidence in a history that has recorded none, for a run that cannot be replayed.
+    """Return the causes and timeouts of a run that has recorded none, and cannot be replayed to find them.
 
-    A failure is a cause only if no other one equals the run's error.
+    A failure is a cause only if it is the single one that equals the run's error.
     """
     is_end = _equals_end(truncation.end_of(events))
     if matching := [each.path for each in events if is_failure(each) and is_end(each.value)]:
@@ -105,6 +117,7 @@ def failed_steps(events: Sequence[Event]) -> list[str]:
 
 
 def _equals_end(last: RunEnded) -> Callable[[Value], bool]:
+    """Return a test of whether a step's failure is the error with which the run has ended."""
     failure = _comparable_bytes(last.value)
     return lambda value: (
         _comparable_bytes(value) == failure or _matches_encrypted(value, last.value)
@@ -117,11 +130,13 @@ def blame_failure(
     """Return the blame for a failed run. ``is_end`` tests whether a failure is the one that the run ended with."""
     history = _History(events, compensated)
     matching = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
+    # If no step has the run's error, the code has raised its own. Blame the last thing that went wrong.
     last = history.deciding_failure(matching) if matching else history.last_failure_or_timeout()
     if last is None:
         return history.blame(len(events), None, (), lambda _at: False)
 
     def is_related(at: int) -> bool:
+        """Return whether an event may be a further cause, concurrent with ``last`` or before it."""
         if are_concurrent(history.lanes[at], history.lanes[last]):
             return is_failure(events[at]) or (not matching and history.is_timeout(at))
         has_same_name = not matching or failure_name(events[at]) == failure_name(events[last])
@@ -176,7 +191,7 @@ class _History:
         self._races = self._find_races()
 
     def _find_races(self) -> set[str]:
-        """Return the groups that ended before all their branches had finished."""
+        """Return the groups that seem to be races: one of their branches was cancelled, or has left no event."""
         active: defaultdict[str, set[str]] = defaultdict(set)
         races: set[str] = set()
         for event, lane in zip(self._events, self.lanes, strict=True):
@@ -189,10 +204,12 @@ class _History:
 
     @cached_property
     def _lone_steps(self) -> set[int]:
-        """The positions of the events that are the only progress of their branches; none under earlier rules.
+        """The positions of the events that are all that their branches have done; none under earlier rules.
 
-        Such a sleep may have won a race that `_find_races` misses: a loser leaves no event if it is cancelled in a
-        sleep or a wait for a message, or if its step returns all the same.
+        `Race` of a signal and a sleep is how code sets a time limit. If the sleep wins, the loser may leave no trace:
+        it has no event if it is cancelled in a sleep or in a wait for a message, and no cancellation if its step
+        returns all the same. `_find_races` can then miss the race. So a sleep that is a whole branch counts as a time
+        limit too.
         """
         started = self._events[0]
         if not (isinstance(started, RunStarted) and rules_of(started.rules).finds_race_limits):
@@ -210,6 +227,7 @@ class _History:
         event = self._events[at]
         if not isinstance(event, TimerFired):
             return False
+        # The last part of a sleep's path is like `sleep#0`. Any other timer is the timeout of a step.
         is_sleep = event.path.rpartition("/")[2].startswith("sleep#")
         is_in_race = not self._races.isdisjoint(self.lanes[at][::2])
         return not is_sleep or is_in_race or at in self._lone_steps
@@ -234,6 +252,7 @@ class _History:
 
     def _must_not_repeat(self, event: Event) -> bool:
         """Return whether an event is the failure of an ``at_most_once`` step that may have taken effect."""
+        # An `at_most_once` step records a *claim*, `AttemptClaimed`, before an attempt starts.
         if not (isinstance(event, ActivityEnded) and event.path in self._claimed):
             return False
         was_at_most_once = (
@@ -285,6 +304,7 @@ class _History:
         """
         causes, handled = set[int](), set[int]()
         progress, in_doubt = LaterEvents(), LaterEvents()
+        # The scan runs backwards, so `progress` and `in_doubt` hold the events after `at`.
         for at in reversed(range(len(self._events))):
             event, lane = self._events[at], self.lanes[at]
             if at == last:
@@ -294,12 +314,15 @@ class _History:
                 is_superseded = progress.has_event_after(lane) or (
                     in_doubt.has_event_after(lane) and not _is_in_doubt(event)
                 )
+                # The run's own error, once more after the failure that ended the run.
                 if at in matching and last is not None and at > last:
                     causes.add(at)
+                # Another error, which had a fallback or must not be risked again.
                 elif at not in matching and (is_superseded or self._must_not_repeat(event)):
                     handled.add(at)
                 elif not is_superseded and is_related(at):
                     causes.add(at)
+            # A timeout after which the run made no progress in that branch.
             elif (
                 isinstance(event, TimerFired)
                 and not progress.has_event_after(lane)
@@ -311,6 +334,7 @@ class _History:
             )
             if at >= until or is_cleanup:
                 continue
+            # A timer that is no cause counts as progress too.
             if self.has_effect(event) or (isinstance(event, TimerFired) and at not in causes):
                 progress.add(lane)
             elif is_failure(event) and _is_in_doubt(event) and event.path not in self._cleanup:

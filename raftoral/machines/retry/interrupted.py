@@ -1,8 +1,20 @@
-"""A retry continues what the engine itself has stopped: by a full history, a time limit or a close.
+"""Lets a retry continue a run that the engine itself has stopped in the middle of its steps.
 
-Such a stop interrupts the steps in flight. Refusing the retry for their sake would strand all finished work, so a step
-that may not be repeated is held again instead, and a closed child is retried with its parent. After a time limit,
-such a step of the run itself still refuses the retry.
+An import has done 9,000 steps when its history reaches the size limit. The engine cancels the ten steps in flight, and
+the run fails. Those ten may have had an effect, and a retry normally refuses to drop such steps
+(`raftoral.machines.retry.effectless`). Here that would strand all the finished work, although no step is at fault.
+
+So the retry goes back to the *stop*, the event with which the engine stopped the run, and continues from there:
+
+- An interrupted step that may be repeated is attempted again.
+- One that was *held*, waiting for an operator's verdict, is held again.
+- A child that the run's end has *closed* (cancelled or terminated) is retried with its parent.
+
+There are three such stops: a full history, the run's time limit, and the close of a child by its parent. After a time
+limit, a step of the run itself that is in doubt and may not be repeated still refuses the retry.
+
+Only a replay knows which steps were in flight; it reports them as `Evidence`. `raftoral.machines.retry.plans` calls
+`reopen` on the `Cut`, which lists the events that the retry keeps and drops.
 """
 
 from __future__ import annotations
@@ -24,7 +36,11 @@ if TYPE_CHECKING:
 
 
 def stop_of(events: Sequence[h.Event], options: Options, *, is_overdue: bool = False) -> int | None:
-    """Return the position at which the engine stopped an ended run; None if something else stopped it first."""
+    """Return the position at which the engine stopped an ended run; None if something else stopped it first.
+
+    A cancellation is the engine's if it came from the parent's close (``options.reopens``) or from the time limit
+    (``is_overdue``).
+    """
     for at, event in enumerate(events):
         if isinstance(event, h.HistoryFull):
             return at if truncation.is_extended(events) else None
@@ -57,8 +73,11 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
     interrupted, repeatable = {*evidence.interrupted}, {*evidence.repeatable}
     ends = [e for e in events if isinstance(e, h.ActivityEnded) and e.path in interrupted]
     held = _held(events, need_verdicts(events, evidence))
+    # The code can run ahead of its history. At the stop it may have yielded events, such as the opening of branches,
+    # that were recorded only afterwards. Steps in flight may depend on those, so they are kept.
     yielded = [at for at in cut.dropped if isinstance(events[at], LEAD_TO_STEPS)]
     kept = {*cut.kept, *yielded[: len(evidence.unrecorded)]}
+    # Keeping the attempts of a held step is what holds it again.
     kept.update(
         at for at, e in enumerate(events) if isinstance(e, h.AttemptState) and e.path in held
     )
@@ -69,12 +88,14 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
         handled={*cut.handled} - interrupted,
         pinned={*cut.pinned} - interrupted,
     )
+    # These steps have returned despite the stop, or have saved intermediate results. The retry reuses both.
     stored = {each.path for each in ends if has_whole_result(each) or has_only_parts(each)}
     return cut, repeatable | held | children | stored
 
 
 def _held(events: Sequence[h.Event], paths: Collection[str]) -> set[str]:
     """Return those of ``paths`` that were held when they ended."""
+    # Of the events of one path, the last one wins.
     is_held = {
         each.path: isinstance(each, h.AttemptFailed) and bool(each.held)
         for each in events

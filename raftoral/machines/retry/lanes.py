@@ -1,7 +1,18 @@
-"""Which events of a history follow each other in the code, and which are concurrent. Pure functions of events.
+"""Finds which events of a history follow each other in the code, and which are concurrent. Pure functions of events.
 
-Here a *group* is a set of concurrent branches, such as a race or a fan-out, and a *lane* says which branches
-enclose a step. `apply` uses these functions, so changing their results requires a new cluster format.
+A retry must know whether work came *after* a failure, since such work may be its fallback. The order in the history
+does not show that, because concurrent branches interleave. But a step's path does:
+
+    path                    lane
+    reserve                 ()
+    race#0/card/charge      ("race#0", "card")
+    race#0/bank/transfer    ("race#0", "bank")
+    ship                    ()
+
+`transfer` is recorded after `charge`, but is concurrent with it. `ship` follows both.
+
+Here a *group* is a set of concurrent branches, such as a race or a fan-out, and a *lane* says which branches enclose a
+step. Replicas use these functions when they apply commands, so changing their results requires a new cluster format.
 """
 
 from __future__ import annotations
@@ -26,6 +37,7 @@ Lane: TypeAlias = tuple[str, ...]
 def lanes_of(events: Sequence[Event]) -> list[Lane]:
     """Return the lane of each event."""
     groups = {each.path for each in events if isinstance(each, BranchesOpened)}
+    # Fast path: the run has no branches.
     if not groups:
         return [()] * len(events)
     return [_lane(getattr(each, "path", ""), groups) for each in events]
@@ -42,6 +54,7 @@ def _lane(path: str, groups: Collection[str]) -> Lane:
     lane: list[str] = []
     scopes, prefix = path.split("/"), ""
     for scope, inner in pairwise(scopes):
+        # A name or a key may itself contain "[", so try each one as the end of the group's name.
         keys = (prefix + scope[:at] for at, char in enumerate(scope) if char == "[")
         if prefix + scope in groups:
             lane += prefix + scope, inner
@@ -69,6 +82,7 @@ def following(lanes: Sequence[Lane], positions: Collection[int]) -> set[int]:
 
 
 def _reached(lanes: Sequence[Lane], positions: Collection[int], order: Iterable[int]) -> set[int]:
+    """Scan a history in ``order``, and return the events that are not concurrent with some of ``positions`` so far."""
     passed, found = LaterEvents(), set[int]()
     added: set[Lane] = set()
     is_reached: dict[Lane, bool] = {}  # Valid until an event in a new lane is passed.
@@ -86,7 +100,10 @@ def _reached(lanes: Sequence[Lane], positions: Collection[int], order: Iterable[
 
 
 class LaterEvents:
-    """Counts, by lane, the events of one kind that a backward scan of a history has passed."""
+    """Counts, by lane, the events of one kind that a scan of a history has passed. Most scans run backwards.
+
+    An event counts for every prefix of its lane: for the whole run, for each enclosing group, and for each branch.
+    """
 
     def __init__(self) -> None:
         self._inside: Counter[Lane] = Counter()

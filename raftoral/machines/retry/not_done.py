@@ -1,7 +1,16 @@
-"""The verdict *not done* on a step that has ended in doubt. A retry starts such a step again, without that doubt.
+"""Stores an operator's statement that a step in doubt was not done, so that a retry can start that step again.
 
-No history can record this verdict, since the step has ended, and perhaps the run. So it is stored beside the history,
-until the next generation starts. It does not cover a step with stored parts, which are work.
+A user cancels an order while `charge` is in flight. The step ends *in doubt*: the card may have been charged. So a
+retry is refused (`raftoral.machines.retry.effectless`). The operator finds no charge at the provider, and says so with
+``raftoral resolve order-7 charge --fail``. This *verdict* lifts the refusal, and the retry treats the step as if it had
+had no effect.
+
+The history cannot record the verdict, since the step has ended, and perhaps the run. So it is stored under a key of its
+own, until the retry starts the run's next history. It does not cover a step that has saved intermediate results with
+`remember`, since those prove that work was done.
+
+`raftoral.machines.runs.verdicts` calls `record`. The other functions serve the retry, whose `Cut` lists the positions
+of the events that it keeps.
 """
 
 from __future__ import annotations
@@ -45,6 +54,8 @@ NO_VERDICTS: Final = Verdicts()
 
 def record(context: CommandContext, run: Run, hold: held_steps.Hold) -> None:
     """Store the verdict with the length of the history, so that it covers no later attempt."""
+    # `hold.keys` is the generation in the step's idempotency key. If it is not the run's, the step is from before the
+    # run continued as new or started again, and no retry reaches it.
     if hold.keys == run.key_generation and context.supports("retry.not_done"):
         context.txn.put(keyspace.not_done_key(run.id, hold.path), keyspace.u64(run.length))
 
@@ -65,8 +76,10 @@ def find(reader: Reader, run: Run, events: Sequence[Event]) -> Verdicts:
     }
     if not (lengths or listed):
         return NO_VERDICTS
+    # A *part* is a result that was saved with `remember`.
     with_parts = {each.path for each in events if isinstance(each, Remembered)}
     last_at = {path_of(each): at for at, each in enumerate(events)}
+    # A verdict does not count if its step has an event from after it.
     given = {path for path, length in lengths.items() if last_at.get(path, 0) < length}
     return Verdicts(given - with_parts, listed - with_parts)
 
@@ -74,7 +87,8 @@ def find(reader: Reader, run: Run, events: Sequence[Event]) -> Verdicts:
 def unconfirmed(events: Sequence[Event]) -> set[str]:
     """Return the steps that an operator has failed, and that have ended in doubt all the same.
 
-    Only a transactional step does, if its table does not respond. Its next attempt has the same key, and reads that.
+    That happens only to a transactional step whose database does not respond. A retry may continue it: the next attempt
+    has the same key, and finds out from the database whether the step has committed.
     """
     verdicts = {each.path: each.verdict for each in events if isinstance(each, StepResolved)}
     return {
@@ -99,9 +113,10 @@ def without_doubt(events: Sequence[Event], steps: Collection[str]) -> Sequence[E
 
 
 def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
-    """Return the cut without the attempts of the ``steps`` that it leaves open, which would be in doubt again.
+    """Return the cut without the recorded attempts of those ``steps`` that it leaves open.
 
-    A saga's own step keeps them, since the run has gone on beside its hold. It gets its verdict from `for_sagas`.
+    A replay of those attempts would put the steps in doubt again. A compensation keeps its attempts, because the run
+    has continued while it waited for an operator. `for_sagas` gives it a verdict instead.
     """
     if not steps:
         return cut
@@ -116,9 +131,10 @@ def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
 
 
 def for_sagas(kept: Sequence[Event], steps: Collection[str], now: Millis) -> list[StepResolved]:
-    """Return the verdicts to append to a retry's history, for the ``steps`` of sagas that it leaves held.
+    """Return the verdicts to append to a retry's history, for the ``steps`` of sagas that still wait for an operator.
 
-    A compensation is attempted again. If the saga was asking for a step's outcome, there is nothing to compensate.
+    A compensation is attempted again. A saga's check of whether a step was done (`OUTCOME`) fails, so there is nothing
+    to compensate.
     """
     last = {path_of(each): each for each in kept}
     reason = "an operator has stated that it was not done"

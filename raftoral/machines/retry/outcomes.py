@@ -1,8 +1,20 @@
 """Records how the waits that a retry drops had ended, and in which order, so that they end in the same way again.
 
-A retry cuts a history before the first compensated step, which drops much that had nothing to do with the run's end.
-`raftoral.machines.retry.reuse` keeps the results of those activities. This module keeps the rest, and
-`raftoral.owner.retracing` follows it. For the *carriers* of a callback, see `raftoral.machines.retry.carriers`.
+A *wait* is a pending step: a timer, a callback, a child, an activity or the wait for a message. A retry drops all
+events from some position on (the `Cut`), and some of them had nothing to do with the run's end. Suppose that a signal
+had beaten a one-hour timer in a race, and that both are dropped. On the next day the retried code reaches that race
+again. The signal is back in its mailbox, but the timer is overdue, and nothing shows which of them had won.
+
+So the retry stores an `Outcome` for each dropped wait, with a *rank* that orders the ends. The signal has a rank, and
+the timer that lost has none. The run's owner ends ranked waits first, in their order (`raftoral.owner.retracing`). A
+callback or a child would not send its result again, so its `Outcome` holds that too.
+
+Today's retries drop only a few waits, such as timers. A retry of an earlier release can go back before a compensated
+step, and then drops much more, as in this example.
+
+`raftoral.machines.retry.reuse` keeps the results of dropped activities. A *carrier* of a callback is a step that may
+have handed out its token (`raftoral.machines.retry.carriers`). If all carriers are executed again, the token's holder
+gets a new request, and the old result is discarded.
 """
 
 from __future__ import annotations
@@ -63,7 +75,7 @@ class Outcome(NamedTuple):
     span: int = 0
     """The length of a timer, less the time that it took to record it."""
     code: str = ""
-    """The meaning hash of the code that started a timer."""
+    """The hash of the workflow's code when it started a timer."""
     token: str = ""
     opened: Sequence[int] = ()
     """The rank of a callback's opening."""
@@ -116,6 +128,8 @@ def note_activity(txn: Transaction, run: Run, path: str, *, is_reused: bool) -> 
     for carried in () if step is None else step.carries:
         callback = find(txn, run, carried, CALLBACK)
         if callback is not None and path in callback.carriers:
+            # One reused carrier is enough to keep the result, since its request is not sent again. The result is
+            # discarded only once the last carrier has been executed again.
             others = [] if is_reused else [each for each in callback.carriers if each != path]
             if not (is_reused or others):
                 callback = callback._replace(rank=(), event=b"")
@@ -134,10 +148,11 @@ def release_callback(txn: Transaction, run: Run, path: str) -> bool:
 def record(
     txn: Transaction, run: Run, events: Sequence[Event], times: Sequence[int], cut: Cut
 ) -> Cut:
-    """Store the outcomes that ``cut`` drops from the history of ``run``.
+    """Store the outcomes that ``cut`` drops from the history of ``run``, and return the cut to apply.
 
-    Returns the cut without the results that it kept from after its position: they get a rank too.
-    Records of an earlier retry stay, unless this generation has decided the same wait.
+    A cut may keep the result of a callback or a child from after its position. That result would end its wait too
+    early, ahead of the dropped ones. So it is dropped as well, and gets a rank. The records of an earlier retry stay,
+    unless this history has decided the same wait.
     """
     position = min(cut.dropped, default=len(events))
     recorder = _Recorder(txn, run, events, times, cut)
@@ -153,7 +168,7 @@ def record(
 def record_pinned_children(
     txn: Transaction, run: Run, events: Sequence[Event], times: Sequence[int], cut: Cut
 ) -> None:
-    """Store only the failures of pinned children, for a run whose rules keep no other outcomes."""
+    """Store only the failures of children that must stay (`Cut.pinned`), for a run too old to keep other outcomes."""
     ends = [
         at
         for at in cut.dropped
@@ -176,6 +191,7 @@ class _Recorder:
         self, txn: Transaction, run: Run, events: Sequence[Event], times: Sequence[int], cut: Cut
     ) -> None:
         self._txn, self._run, self._events, self._times, self._cut = txn, run, events, times, cut
+        # The events that are not part of the run's end, and so must happen again as they did.
         self._ordinary = cut.ordinary
         self._starts = {
             event.path: at
@@ -185,6 +201,7 @@ class _Recorder:
         self._carriers = find_carriers(events)
 
         self._ends = {each.path for each in events if isinstance(each, CallbackEnded)}
+        # The dropped ends of groups of branches, such as races, which must be decided in the same way again.
         self._closes = [
             at
             for at in cut.dropped
@@ -192,8 +209,9 @@ class _Recorder:
         ]
 
     def can_repeat(self, event: Event) -> bool:
-        """Return whether an event is a result from outside that the owner can settle again in its order."""
+        """Return whether an event is a result from outside that the owner can append again, in its order."""
         if isinstance(event, ChildEnded):
+            # A child's result is moved only if the cut goes back before the start of the run's end.
             return (
                 self._cut.dropped[0] < self._cut.origin
                 and not event.stopped
@@ -203,6 +221,8 @@ class _Recorder:
         return isinstance(event, CallbackEnded)
 
     def record(self) -> None:
+        """Store a record for each dropped wait, and delete the records of the waits that must end afresh."""
+        # A callback that stays open may have lost one of the dropped races, and must not win it now.
         for at in self._cut.kept if self._closes else ():
             if (
                 isinstance(event := self._events[at], CallbackOpened)
@@ -254,7 +274,10 @@ class _Recorder:
                 failing.discard(path)
 
     def _rank(self, at: int, *, after: bool = False) -> list[int]:
-        """Return the rank of the event at a position. What earlier generations recorded and this one lacks is later."""
+        """Return the rank of the event at a position. With ``after``, it sorts directly after that event's own rank.
+
+        The generation is negated, so a wait that only an earlier history has reached sorts after all of this one.
+        """
         return [-self._run.generation, at, after]
 
     def _put(self, path: str, outcome: Outcome) -> None:
@@ -268,15 +291,18 @@ class _Recorder:
         started = self._events[started_at]
         assert isinstance(started, TimerStarted), "a timer is started before it fires"
         timer = find(self._txn, self._run, path, TIMER)
+        # A timer with the same due time is the one that an earlier retry recorded, so its span and code stay.
         if timer is None or timer.due != started.due:
             span = started.due - self._times[started_at]
             timer = Outcome(TIMER, due=started.due, span=span, code=self._run.meaning_hash)
         if fired_at is not None:
+            # A timer that caused the run's end gets no rank, so it does not have to win again.
             is_cause = fired_at in self._cut.causes
             timer = timer._replace(rank=() if is_cause else self._rank(fired_at))
         self._put(path, timer)
 
     def _stays(self, end: CallbackEnded | ChildEnded) -> bool:
+        """Return whether the retried run must get this result again: a success, or a failure that the code handled."""
         return (end.ok or end.path in self._cut.handled) and end.path not in self._cut.cleanup
 
     def _request(self, path: str) -> ChildRequested:
@@ -314,6 +340,7 @@ class _Recorder:
         return path in self._cut.undone or path in self._cut.cleanup
 
     def _record_callback(self, path: str, ended_at: int | None) -> None:
+        """Store or delete the record of a callback. ``ended_at`` is the position of its end, if it has one."""
         opened_at = self._starts[path]
         opening, end = self._events[opened_at], None if ended_at is None else self._events[ended_at]
         assert isinstance(opening, CallbackOpened), "a callback is opened before it ends"
@@ -323,6 +350,8 @@ class _Recorder:
         if is_requested_again or (end is not None and not self._stays(end)):
             self._delete(path)
             return
+        # The result can be discarded later only if every carrier is a dropped activity. Any other carrier makes it
+        # stay.
         steps = [self._events[at] for at in lasting if at >= self._cut.dropped[0]]
         names = [each.path for each in steps if isinstance(each, ActivityEnded)]
         carriers = names if len(names) == len(lasting) else []
@@ -350,6 +379,7 @@ class _Recorder:
         self._put(path, callback)
 
     def _link_carriers(self, path: str) -> None:
+        """Add a callback to the `Outcome.carries` of each of its carriers, for `note_activity`."""
         callback = find(self._txn, self._run, path, CALLBACK)
         for carrier in () if callback is None else callback.carriers:
             step = find(self._txn, self._run, carrier, ACTIVITY) or Outcome(ACTIVITY)

@@ -1,9 +1,13 @@
-"""Lets a retry make a call anew if the start of its child was refused. Pure functions of events.
+"""Lets a retry make a corrected call if the start of a child was refused. Pure functions of events.
 
-A retry keeps the start of a history and drops the rest; its `Cut` lists both parts by position. A child's *request*,
-a `ChildRequested`, holds its version and input. If the retry kept the request of a child whose start was refused, it
-would ask for the same start again. So `drop_requests` drops that too, and the other functions find those that had to
-stay.
+A workflow calls a child with an input that the child rejects, and fails. A retry normally drops only the failure:
+
+    ChildRequested(invoice, bad input) | ChildEnded(InvalidInput)   RunEnded
+                                       ^ the `Cut`: the events before it are kept
+
+The kept *request* holds the child's version and input. So the retry would ask for the same start again, even on
+corrected code. `drop_requests` therefore moves the cut before the request. The other functions find the requests that
+had to stay, so that the operator can be advised to fork the run.
 
 ``never_started`` holds the steps that `raftoral.machines.children.earlier_children` has marked. The error of a step
 proves nothing, since a child that has started can pass on the same error from a call of its own.
@@ -65,7 +69,10 @@ def kept_request(events: Sequence[Event], cut: Cut) -> int | None:
 
 
 def awaited_start(events: Sequence[Event], cut: Cut) -> int | None:
-    """Return the position of the first kept start of a detached child that the run awaited, and that was refused."""
+    """Return the position of a kept request for a detached child that never started, and whose result the run awaited.
+
+    A retry reads that result again, but does not start the child again. Return None if there is no such request.
+    """
     failed = {
         path_of(events[at]) for at in cut.dropped if failure_name(events[at]) == START_REFUSED
     }.difference(cut.handled)

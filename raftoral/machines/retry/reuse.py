@@ -1,15 +1,32 @@
-"""Records of the steps that a retry dropped from a history, for use when the run reaches them again.
+"""Remembers the steps that a retry drops from a history, for the moment when the run reaches them again.
+
+`charge(100)` fails an order, and a retry drops that step's events so that it runs again. The history no longer shows
+the step, but the payment provider has seen its idempotency key. So the retry stores a `ReusableStep` under the step's
+path, and the run's owner looks it up when the code gets there:
+
+    before the retry              the code now calls    the step
+    it failed                     charge(100)           is attempted with the same key
+    it failed                     charge(90)            is attempted with a new key
+    it returned, or its failure   charge(100)           gets the recorded end, without an attempt
+      was handled by the code
+    it was compensated            anything              is attempted with a new key
+
+Under the old key, the provider would reject another call or return the earlier result, even a refunded one.
+
+A generated key contains a *generation*, the number of one history of the run. Each retry starts a generation, so "a new
+key" means the number of that one. `Run.key_generation` is the number to use by default. If it equals the current
+generation, the run was not retried, and has no records.
 
 Invariants:
 
-- A completed step that was not compensated is never repeated, unless it is in `Cut.cleanup`.
-- A *pinned* step, such as a failure with a fallback, ends as it did even if its call changes.
+- A completed step that was not compensated is never repeated, unless it is clean-up (`Cut.cleanup`).
+- A *pinned* step ends as it did even if its call changes. A failure is pinned if its fallback has done the work.
 - A repeated attempt keeps its idempotency key.
-- A different call never reuses an idempotency key, unless the code has chosen that key or is *marked* with
+- A different call never reuses an idempotency key, unless the code has chosen that key, or the step is *marked* with
   `Compute.allow_changed_arguments`.
 
-An idempotency key includes a generation. `Run.key_generation` is the generation to use by default; if it equals the
-current one, the run reuses nothing. A *part* is a result that an activity recorded with `remember` before it ended.
+A *part* is a result that an activity saved with `remember` before it ended. Parts are stored among these records, under
+the step's path, a zero byte and the part's name. `raftoral.machines.starts.retries` calls the functions that write.
 """
 
 from __future__ import annotations
@@ -66,17 +83,15 @@ if TYPE_CHECKING:
 class ReusableStep(NamedTuple):
     """The record of one dropped step.
 
-    ``keys`` is the generation in the step's idempotency key if the code makes the same ``call`` as before, and
-    ``other`` is the generation if it makes a different call. ``answer`` is the encoded event to reuse as the
-    step's outcome, or empty if the step must be attempted.
-
-    A record with an empty ``call`` matches no activity call, so ``other`` applies: the step gets a new key.
-
-    ``renewal`` is the generation in which the step last got a new key regardless of its call, or 0. It is appended to
-    an explicit key.
-
-    ``outcome`` is the `AttemptOutcome` of a step that must be attempted although it may have taken effect.
-    ``any_arguments`` is as in `ActivityEnded`. ``key`` is the `explicit_keys.identity` of the key that it has sent.
+    - ``call``: the packed call that it made. An empty one matches no call, so the step gets a new key.
+    - ``keys``: the generation in its idempotency key if the code makes the same call again.
+    - ``other``: the generation in its key if the code makes a different call.
+    - ``answer``: the encoded event to reuse as its end, or empty if it must be attempted.
+    - ``renewal``: the generation in which it last got a new key regardless of its call, or 0. That number is appended
+      to a key that the code has chosen (`raftoral.machines.retry.explicit_keys`).
+    - ``outcome``: its `AttemptOutcome`, if it must be attempted although it may have taken effect.
+    - ``any_arguments``: whether it was marked when it made that call.
+    - ``key``: the `explicit_keys.identity` of the chosen key that it has sent, if any.
     """
 
     call: bytes
@@ -139,7 +154,10 @@ def is_completed(reader: Reader, run: Run, path: str) -> bool:
 
 
 def renew_compensation(context: CommandContext, run: Run, path: str) -> bool:
-    """Drop the reusable compensation of a step that was executed again, and return whether it had succeeded."""
+    """Give a new key to the compensation of a step that was executed again; return whether it had succeeded before.
+
+    The recorded end of that compensation must not be reused, since there is new work to undo.
+    """
     txn, undo = context.txn, UNDO + path
     has_succeeded = is_completed(txn, run, undo)
     if has_succeeded or _has_pin(txn, run, undo):
@@ -188,6 +206,7 @@ def pinned_steps(reader: Reader, run: Run) -> set[str]:
 def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut: Cut) -> None:
     """Store the pins of a cut, and lift those of the steps that it repeats. Call it before `record_dropped`."""
     txn = context.txn
+    # A failed compensation that is no longer pinned is attempted again, so its recorded failure is removed.
     for path in sorted(failed_compensations(events) - {*cut.pinned}):
         if _has_pin(txn, run, path):
             txn.delete(keyspace.pinned_step_key(run.id, path))
@@ -195,6 +214,7 @@ def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut:
                 put(context, run, path, record._replace(answer=b""))
     for path in sorted({*cut.cleanup, *(path_of(events[at]) for at in cut.causes)}):
         txn.delete(keyspace.pinned_step_key(run.id, path))
+        # The step runs again, so what its saga had found out about it, or undone, no longer applies.
         for resolution in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
             if _has_pin(txn, run, resolution):
                 txn.delete(keyspace.pinned_step_key(run.id, resolution))
@@ -240,6 +260,7 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
         return []
     prefix = keyspace.dropped_step_key(run.id, "")
     events = (
+        # A key with a zero byte is that of a part, and its value is the event itself.
         data if b"\0" in key[len(prefix) :] else ReusableStep(*unpack_record(data)).answer
         for key, data in reader.scan(prefix)
     )
@@ -334,6 +355,7 @@ def record_dropped(
                     record = new_key
                 else:
                     record = _with_same_key(context, run, event, effects, is_reusable=is_reusable)
+            # A recorded value, such as a random number, is reused. Its kind stands in for the call.
             case ValueRecorded(path, kind):
                 record = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
@@ -412,12 +434,14 @@ def renew_keys(
     interrupted: Sequence[Event] | None,
     new_key: ReusableStep,
 ) -> None:
-    """Assign new idempotency keys to all further attempts.
+    """Give all further attempts new idempotency keys, for ``retry --new-key``.
 
-    A step with an unknown outcome keeps its old key, since it may have taken effect. ``interrupted`` is the whole
-    history of a terminated run. Any step without an event may then have been in flight, so these keep their keys
-    too; for those that had not started, the old key is still unused. An explicit key changes only for steps that
-    were attempted.
+    A kept step with an unknown outcome keeps its old key, since it may have taken effect. A key that the code has
+    chosen changes only for steps that were attempted.
+
+    ``interrupted`` is the whole history if the run was terminated, and otherwise None. Any step without an event may
+    have been in flight at a termination, so those steps keep their keys too. If one had not started, its key is still
+    unused.
     """
     for event in kept:
         if isinstance(event, ActivityEnded) and is_in_doubt(event):

@@ -1,6 +1,19 @@
-"""Find the failures, the cancellations and the clean-up in a history. Pure functions of events.
+"""Finds the failures, the cancellations and the clean-up in a history, for a retry. Pure functions of events.
 
-`apply` uses these functions, so changing their results requires a new cluster format.
+*Clean-up* is a step that code requests while an exception propagates, as in a `finally` block; its event says so. It
+needs special care when a retry drops it:
+
+    try:
+        yield lock_and_import()    # Fails the run, and is attempted again.
+    finally:
+        yield unlock()             # Has succeeded, but must run again: the new attempt takes the lock again.
+
+`raftoral.machines.retry.truncation` uses the last two functions to find such steps. A step's *lane* is ``(group,
+branch, group, branch, ...)`` for the concurrent branches that enclose it (`raftoral.machines.retry.lanes`).
+
+A new retry refuses to drop a step with an effect, such as `unlock` (`raftoral.machines.retry.effectless`). But a log
+may still hold the retry of an earlier release, which drops it. Replicas use these functions to apply such commands,
+so changing their results requires a new cluster format.
 """
 
 from __future__ import annotations
@@ -38,6 +51,7 @@ def path_of(event: Event) -> str:
 def failure_name(event: Event) -> Value:
     """Return the name of the error with which an event ends a step; None for any other event."""
     failed = isinstance(event, StepEnd) and not event.ok
+    # A failure is stored as a list that starts with the error's name.
     return event.value[0] if failed and isinstance(event.value, list) else None  # type: ignore[union-attr]
 
 
@@ -73,6 +87,7 @@ def final_cleanup(events: Sequence[Event], since: int) -> set[str]:
     These are the ones after that position, and the earlier ones after which the run took no ordinary step.
     """
     marked = cleanup_steps(events)
+    # Fast path: the run has no clean-up.
     if not marked:
         return marked
     lanes, ordinary, final = lanes_of(events), LaterEvents(), set[str]()
@@ -99,7 +114,8 @@ def cleanup_after_repeated(
     if not marked:
         return marked
     lanes, found = lanes_of(events), set[str]()
-    # The clean-up whose cause the backward scan has yet to reach, by lane, and these lanes by group.
+    # The scan runs backwards, so it meets clean-up before the step whose end has led to it. `pending` has the clean-up
+    # for which it has yet to reach that step, by lane. `branches` has those lanes by their innermost group.
     pending = defaultdict[Lane, set[str]](set)
     branches = defaultdict[str, set[Lane]](set)
 
@@ -113,10 +129,13 @@ def cleanup_after_repeated(
         if path in marked:
             add(lane, [path])
         elif isinstance(event, BranchesOpened):
+            # The scan leaves a group at its opening, so clean-up in its branches was caused outside it.
             add(lane, [each for inner in branches[path] for each in pending.pop(inner, ())])
         elif is_cancellation(event) or (is_failure(event) and path in repeated):
+            # This step runs again. So does the clean-up after it, in its own branch and in the enclosing ones.
             for length in range(0, len(lane) + 1, 2):
                 found |= pending.pop(lane[:length], set())
         elif isinstance(event, StepEnd) and not path.startswith(UNDO):
+            # The clean-up follows a step that is not attempted again.
             pending.pop(lane, None)
     return found

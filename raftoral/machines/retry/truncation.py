@@ -1,11 +1,26 @@
-"""Decide where a retry cuts a history, and find the open steps of a prefix. Pure functions of events.
+"""Decides where a retry cuts the history of an ended run. Pure functions of events.
 
-The events that are kept must form a history that the code could have produced, so that it replays.
+An order has reserved its goods, and has failed because its card was declined. Starting it again would reserve the goods
+twice. So a retry gives the run a new history, its next *generation*, which is a prefix of the old one. A replay of that
+prefix arrives at the step that failed, and attempts it again:
 
-A step is *open* if it has started and not ended. A *compensation* undoes a step of a saga. A history's *capacity* is
-the factor by which retries have raised its size limits.
+    generation 0:  RunStarted  reserve: ok | charge: Declined  RunEnded failed
+    generation 1:  RunStarted  reserve: ok | charge: ok        ship: ok  ...
+                                        the *cut*
 
-`apply` uses these functions for a command without a cut, so changing their results requires a new cluster format. That
+The kept events must form a history that the code could have produced, or they would not replay. That can move the cut
+further back. If a saga has undone `reserve` because of the failure, a cut after `reserve` would continue with a
+reservation that no longer exists. So the cut goes before every step whose *compensation*, the step that undoes it, is
+dropped.
+
+This module only places the cut. Its caller passes in which failures are to blame: `raftoral.machines.retry.causes`, or
+`raftoral.machines.retry.inference` for a command of release 0.5 or earlier. `raftoral.machines.retry.effectless` then
+refuses a cut that drops work, such as that compensation.
+
+A step is *open* if it has started and not ended. A history's *capacity* is the factor by which retries have raised its
+size limits.
+
+Replicas use these functions to apply those old commands, so changing their results requires a new cluster format. That
 includes the messages of refusals, which a parent's history may store; `raftoral.runtime.control.retry.refusals` rewords
 them.
 """
@@ -63,9 +78,12 @@ FindBlame: TypeAlias = "Callable[[int | None], Blame]"
 class Options(NamedTuple):
     """How a run is retried.
 
-    - ``on_other_code``: other code may end it differently, even if it failed long after a compensation.
-    - ``keeps_cancel``: as in `RetryRun`.
-    - ``reopens``: its parent's close is dropped, even if the run failed after it.
+    - ``on_other_code``: it continues on other code. So it is worth retrying even if its own code has failed it, long
+      after a compensation.
+    - ``keeps_cancel``: it was cancelled, and then terminated during a compensation. The retry keeps the cancellation,
+      so that the compensation finishes.
+    - ``reopens``: it is a child that its parent's end has cancelled. The retry drops that cancellation, even if the
+      child has failed afterwards.
     """
 
     on_other_code: bool = False
@@ -76,17 +94,21 @@ class Options(NamedTuple):
 class Cut(NamedTuple):
     """The positions in a history that a retry keeps, and those that it drops.
 
+    In the module's example, ``kept`` is [0, 1], ``dropped`` is [2], ``causes`` is {2}, and ``origin`` is 2.
+
     - ``undone``: the steps that were compensated, and are repeated.
-    - ``retries_compensations``: the retry only repeats failed compensations, and keeps every event.
+    - ``retries_compensations``: the retry only repeats failed compensations, and keeps every event. A real cut would
+      also repeat the compensations that succeeded after them.
 
     A retry before cluster format 3 sets none of the other fields:
 
     - ``causes``: the positions of the events that caused the run's end.
     - ``handled``: the steps whose failures the code handled, and the compensations that stay. None runs again.
     - ``cleanup``: the steps that ran only because the run was ending, or that cleaned up after a step which is
-      attempted again, as `releases` do. They are executed again.
+      attempted again, such as the release of a lock. They are executed again.
     - ``origin``: the position at which the run's end started. The cut is earlier if steps were compensated.
-    - ``ordinary``: the positions of the events that are neither causes nor consequences of the end. They happen again.
+    - ``ordinary``: the positions of the events that would have happened without that end, such as a timer that fired in
+      another branch. If they are dropped, they must happen again as they did (`raftoral.machines.retry.outcomes`).
     - ``pinned``: the steps that must end as they did, even with another call and in later retries. From format 5 on.
     """
 
@@ -180,7 +202,7 @@ def cut_for_compensations(events: Sequence[Event]) -> Cut | None:
 
 
 def is_code_failure(events: Sequence[Event], cut: Cut) -> bool:
-    """Return whether the workflow's own code failed a run, rather than a step. ``cut`` must be thorough."""
+    """Return whether the workflow's own code failed a run, rather than a step. ``cut`` must have its ``causes`` set."""
     last = events[-1]
     return (
         isinstance(last, RunEnded)
@@ -209,6 +231,7 @@ def _history_full_position(events: Sequence[Event]) -> int | None:
         ):
             full = (at for at, event in enumerate(events) if isinstance(event, HistoryFull))
             at, capacity = next(full, None), capacity_of(events)
+            # The history ran out of bytes, not events, and a higher capacity would add no more bytes.
             is_final = rules_of(rules).large_values and has_all_bytes(at or 0, capacity)
             return None if is_final else at
         case _:
@@ -222,6 +245,7 @@ def _start_of_end(
     end, stopped_at = len(events) - 1, stop_position(events)
     if (full_at := _history_full_position(events)) is not None:
         return full_at, find_blame(full_at)
+    # The run was cancelled or terminated.
     if end_of(events).status != "failed":
         stopped_at = end if options.keeps_cancel else stopped_at
         return stopped_at, find_blame(stopped_at)
@@ -231,6 +255,7 @@ def _start_of_end(
         if blame.causes
         else start_of_compensations(events, or_end=options.on_other_code or reopens)
     )
+    # The child failed only after its parent had cancelled it, so the cancellation is where its end started.
     if reopens and stopped_at < failed_at:
         return stopped_at, find_blame(stopped_at)
     return failed_at, blame
@@ -255,6 +280,7 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
         for position, each in enumerate(events)
         if isinstance(each, CallbackOpened)
     }
+    # The callbacks that were completed before the step which handed out their token had returned.
     early_results = carriers.early_results(events) if _keeps_outcomes(events[0]) else {}
     repeated: set[str] = set()
     handled: set[str] = set()
@@ -279,6 +305,7 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
                 opened[path] for path, by in early_results.items() if undone_now.issuperset(by)
             ]
             cut_at = min([cut_at, *stale])
+    # Clean-up runs again only if the cut drops it.
     cleanup &= steps.cleanup_steps(events[cut_at:])
     cleanup |= steps.cleanup_after_repeated(events, cut_at, repeated)
     failed = {getattr(events[position], "path", "") for position in blame.causes}
@@ -301,19 +328,21 @@ def cut_at_position(events: Sequence[Event], position: int, repeated: set[str]) 
     end = len(events) - 1
     undone = compensated_steps(events[position:end])
     restarted = repeated | undone
+    # A step that restarts loses its recorded attempts, so that it has all attempts of its policy again.
     kept = [
         at
         for at, event in enumerate(events[:position])
         if not (isinstance(event, AttemptState) and event.path in restarted)
         and not isinstance(event, Remembered)  # `reuse.store_parts` stores those that are needed.
     ]
+    # A child or a callback that stays open would not send its result twice, so a result from after the cut is kept.
     waiting = open_steps(events[at] for at in kept).keys() - repeated
     cancelled: set[str] = set()
     for at, event in enumerate(events[position:end], position):
         if isinstance(event, ChildAbandoned) and event.awaited:
             cancelled.add(event.path)
         elif isinstance(event, ExternalResult) and event.path in waiting:
-            # That is the result of a cancellation which the retry withdraws.
+            # But not if the child ended because the run had cancelled it. The retry withdraws that cancellation.
             is_withdrawn = event.path in cancelled and steps.is_cancellation(event)
             kept += [] if is_withdrawn else [at]
     return Cut(kept, sorted({*range(position, end)} - {*kept}), undone)
@@ -322,6 +351,7 @@ def cut_at_position(events: Sequence[Event], position: int, repeated: set[str]) 
 def has_unknown_outcome(failure: Value) -> bool:
     """Return whether a `CompensationFailed` names a step whose outcome is unknown."""
     match failure:
+        # A failure is `[name, message, details]`. These details have the failure of each step that was not undone.
         case [_, _, {"steps": dict(failures)}, *_]:
             return any(isinstance(why, list) and why[:1] == [UNKNOWN] for why in failures.values())
         case _:
@@ -362,6 +392,7 @@ def start_of_compensations(events: Sequence[Event], *, or_end: bool = False) -> 
     undone = compensation_results(events)
     cleanup = steps.cleanup_steps(events)
     cut_at = end
+    # Go back over the compensations and the clean-up at the end, until the run's last real progress.
     for position in reversed(range(end if undone or cleanup else 0)):
         match events[position]:
             case event if getattr(event, "path", "") in cleanup:

@@ -1,9 +1,15 @@
-"""The verdict *done* on a compensation that has failed: an operator has undone the step in the other system.
+"""Remembers that an operator has undone a step by hand, so that no retry or fork undoes it again or relies on it.
 
-Like the verdict of `raftoral.machines.retry.not_done`, it is stored beside the history.
+An order is terminated while its refund keeps failing. The operator refunds the customer at the provider, and records
+that with `raftoral resolve`: the *verdict* "done" on ``undo/charge``. The history has ended, and still shows a charge
+without a refund. A retry would refund it a second time, and a fork would continue as if the order were paid. So the
+verdict is stored under a key of its own, and both are refused.
 
-The same verdict on any other step of a terminated run means that only if its saga was open, which a replay shows. If no
-node could replay the run then, the verdict is stored as *unchecked*, and the retry or the fork makes that replay.
+The verdict may also name a step itself, which was in doubt when its run was terminated. That counts as undoing it only
+if the step's saga was still open, which only a replay shows. If no node could replay the run at that time, the verdict
+is stored as *unchecked*, and the retry or the fork makes the replay.
+
+`raftoral.machines.runs.verdicts` calls `record`.
 """
 
 from __future__ import annotations
@@ -34,7 +40,9 @@ _UNCHECKED: Final = b"?"
 
 
 def record(context: CommandContext, run: Run, hold: Hold, command: ResolveStep) -> None:
-    """Store the verdict, if it is about a current step that its saga was to undo, or may have been."""
+    """Store the verdict "done" if its step is a compensation, or one that its saga may have had to undo."""
+    # A step with another generation in its key is from before the run continued as new or started again, so no retry
+    # reaches it.
     if hold.keys != run.key_generation or not context.supports("failed_compensations"):
         return
     key = keyspace.undone_by_hand_key(run.id, hold.path.removeprefix(UNDO))
@@ -70,7 +78,9 @@ def _paths(reader: Reader, run_id: RunId, mark: bytes) -> list[str]:
 
 
 def explain_retry(run_id: str, by_hand: Sequence[str], events: Sequence[Event], cut: Cut) -> str:
-    """Explain why a retry could run such a compensation again, or rely on the undone work; "" if it could not."""
+    """Return why a retry with this cut could repeat a compensation that was done ``by_hand``; "" if it could not."""
+    # A step is safe only if the kept events have the end of its compensation, and the retry does not repeat failed
+    # ones.
     kept = () if cut.retries_compensations or not by_hand else map(events.__getitem__, cut.kept)
     staying = compensation_results(kept)
     path = next((each for each in by_hand if each not in staying), "")

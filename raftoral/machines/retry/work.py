@@ -1,4 +1,15 @@
-"""Find a run's *lasting work*: what may have had an effect outside it, was not compensated, and is not clean-up."""
+"""Finds a run's *lasting work*: what may have had an effect outside it, was not compensated, and is not clean-up.
+
+`charge_card` fails, and the code falls back on `send_invoice`. If the run is retried later, `charge_card` must not be
+attempted again, because the invoice is out. `raftoral.machines.retry.causes` has that rule, and this module finds what
+counts as work for it: activities that may have taken effect, children, completed callbacks, received signals and
+handled updates.
+
+If the fallback was a child that failed, the parent's history does not show whether it has sent the invoice.
+`may_have_worked` then reads the histories of the child and its descendants. They may be in other Raft groups, so it is
+a generator: it yields a `Read` for each, and the caller sends the history back. A run has one history for each of its
+*generations*; a retry or a continue-as-new starts the next.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +66,7 @@ def lasting_work(events: Sequence[Event]) -> set[int]:
         if path in withdrawn or path.startswith(UNDO):
             return False
         if path in outcomes:
+            # An activity counts once, at its last event.
             return at == last_of_step[path] and outcomes[path].may_have_effect
         if isinstance(event, CallbackEnded | ChildEnded | UpdateAnswered | UpdateAccepted):
             return event.ok
@@ -84,6 +96,7 @@ def may_have_worked(run_id: str) -> Generator[Read, Generation | None, bool]:
     pending, seen = [Read(run_id)], {run_id}
     while pending:
         request = pending.pop()
+        # The history is gone, so assume the worst.
         if (generation := (yield request)) is None:
             return True
         events = [*map(decode, generation.events)]

@@ -1,6 +1,13 @@
-"""Finds out whether a run failed at a *cut-off*: a sleep that keeps its end, so that a retry would fail at once.
+"""Finds out whether a run failed at a *cut-off*: a fixed time, at which a retry would fail again at once.
 
-A history does not distinguish it from a time limit, which a retry starts again. Only a replay does.
+Two workflows race a signal against a timer, and raise an error if the timer wins:
+
+    Sleep(one hour)         a time limit: a retry starts it again, and the run waits for another hour
+    SleepUntil(May 1st)     a cut-off: that date has still passed, so a retry is futile
+
+Both leave the same kinds of event in the history. Only a replay shows which effect the code has yielded. So
+`may_be_cutoff` first checks the events, and only then does a node with the code replay the run for `is_cutoff`.
+`raftoral.runtime.control.retry.retry_and_fork` refuses the futile retry.
 """
 
 from __future__ import annotations
@@ -33,11 +40,16 @@ def may_be_cutoff(events: Sequence[Event], cut: Cut) -> bool:
 
 
 def is_cutoff(reader: Reader, run_id: RunId, replay: Replay, timers: Sequence[str]) -> bool:
-    """Return whether the ``timers`` would end a retried run's waits at once. ``replay`` ends before the first."""
+    """Return whether the ``timers`` with these paths would fire at once in a retry, and decide the run as before.
+
+    ``replay`` has stopped just before the first of them fired.
+    """
     waits = [replay.waits.get(path) for path in timers]
     sleeps = [each for each in waits if isinstance(each, TimerWait)]
+    # The timeout of a step is no sleep, and starts again. So does a sleep that is a time limit.
     if len(sleeps) < len(waits) or any(replay.time_limits(sleeps)):
         return False
+    # A message that has arrived since may win this time.
     return not any(
         isinstance(wait, SignalWait | UpdateWait)
         and mailboxes.arrival(reader, run_id, wait) is not None

@@ -1,7 +1,14 @@
 """Stops a retry that could do the work of an update whose sender has got a refusal. A pure function of events.
 
-A stored refusal never changes, and the sender may have acted on it. The retried code holds the update again, without
-the failure or the cancellation for which it had refused it.
+A customer sends the update `withdraw`. The workflow accepts it, its step `pay_out` fails, the customer gets a refusal,
+and the run fails. The customer then withdraws the money by another way. A retry attempts `pay_out` again, and this time
+it works. But a stored refusal never changes, so the customer is paid twice and never hears of it.
+
+So such a retry is refused until the operator has checked the senders, and passes ``--new-key``. The `Cut` lists the
+positions of the events that the retry drops (`raftoral.machines.retry.truncation`).
+
+`raftoral.machines.retry.effectless` refuses a cut that drops a response before this check is reached. So this is a
+second guard, for a cut that goes back past work.
 """
 
 from __future__ import annotations
@@ -21,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
-    """Return why a retry with this cut needs the operator's consent; "" if it removes the reason of no refusal."""
+    """Return why a retry with this cut needs the operator's consent; "" if it could overturn no refusal."""
     refusals = {
         at: event
         for at in cut.dropped
@@ -30,6 +37,7 @@ def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
     if not refusals:
         return ""
     accepted = {each.path: at for at, each in enumerate(events) if isinstance(each, UpdateAccepted)}
+    # The failures that the retry attempts again.
     repeated = {
         *cut.causes,
         *(
@@ -42,6 +50,9 @@ def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
     for at in cut.dropped:
         if at in repeated:
             last_repeated = at
+        # The reason for a refusal is gone in two cases. Either clean-up code refused the update because the run was
+        # ending. Or the refusal follows, in its branch, a repeated failure, and a step has failed since the update was
+        # accepted.
         elif (refusal := refusals.get(at)) and (
             (refusal.cleanup and at not in cut.ordinary)
             or (at in after_repeated and accepted[refusal.accepted] < last_repeated)

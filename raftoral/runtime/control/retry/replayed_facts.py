@@ -1,4 +1,11 @@
-"""Replays a stored history on the run's own code, to learn what its events do not show."""
+"""Replays a stored history on the run's own code, to learn what its events do not show.
+
+A run is terminated while it refunds a charge. That attempt has left no event, so the history looks as if no refund had
+started. A replay arrives at the same point, and shows the pending refund. The checks of retries and forks ask such
+questions here.
+
+The replay is a *trial*: it executes no activity, and stores nothing.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +42,7 @@ async def inspect_run(
     code = code or starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
     if code is None or trials.why_missing(code):
         raise UnknownDefinition(f"this node lacks the code of run {run.id}")
+    # A sealer encrypts and decrypts a run's values.
     sealer = starts.routing.encryption.sealer() if run.encrypted else None
     events = await trial_inputs.plain_events(sealer, stored)
     try:

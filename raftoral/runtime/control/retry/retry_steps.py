@@ -1,4 +1,17 @@
-"""Lists the steps that a retry executes again, for `RunView.retry_steps`. A pure function of events."""
+"""Lists the steps that a retry would execute again, for `show` and ``retry --dry-run``. A pure function of events.
+
+Before retrying an order, an operator wants to know whether its card will be charged again. The `Cut` of a retry only
+lists the positions of the events that it keeps and drops (`raftoral.machines.retry.truncation`). This module turns that
+into `RunView.retry_steps`, with a reason for each step:
+
+    failed         its failure is attempted again
+    timeout        its timer ended the run, and starts again
+    interrupted    the run's end stopped it
+    compensated    its work was undone, so it is done again
+    cleanup        it cleans up after one of the others, or ran because the run was ending
+
+A step is also marked as ``unknown`` if its earlier attempt may have taken effect.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +56,7 @@ def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetrySt
             reason := _why_open(events[at])
             or (None if at in kept else _why_repeated(events[at], at, cut))
         )
+        # A dropped compensation is not listed, since the retried run may never need it.
         and (at in kept or not path.startswith(UNDO))
     ]
 
@@ -50,6 +64,7 @@ def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetrySt
 def _why_open(last: Event) -> RetryReason | None:
     """Return a reason if a step's ``last`` event shows that the end of the run has interrupted it."""
     if isinstance(last, ChildRequested):
+        # A detached child is not awaited. The run's end stops it, unless its policy is to abandon it.
         if last.detached and last.cleanup:
             return None
         return None if last.detached and last.close == "abandon" else "interrupted"

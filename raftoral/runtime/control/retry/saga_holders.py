@@ -1,4 +1,15 @@
-"""Passes the steps of open sagas to a fork, or back to a retried run; see `raftoral.machines.starts.saga_holders`."""
+"""Passes the right to compensate a step to a fork, or back to a run that is retried.
+
+An order is terminated after its charge, and forked twice. Both forks would have a copy of the charge, and cancelling
+both would refund it twice. So only one run at a time may compensate a step: its *holder*. Each run records to which
+fork it has passed a step (`raftoral.machines.starts.saga_holders`), and those records form a chain:
+
+    order-7  --charge-->  fork-a (terminated before it undid anything)  --charge-->  fork-b
+
+A further fork of order-7, or its retry, can take the charge only if every later run of the chain was *discarded*:
+terminated before it undid anything. The runs may be in different Raft groups, so this module follows the chain from
+outside, and changes its last record with the command `PassSteps`. `Holder("", 0)` in that command deletes a record.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +76,7 @@ class SagaHolders:
                 passed.append(each)
             yield
         except RaftoralError as error:
-            # After any other error, it is certain that the fork has not started.
+            # After `Unavailable`, the fork may have started, so it keeps the steps. After any other error it has not.
             for each in () if isinstance(error, Unavailable) else passed:
                 with suppress(RaftoralError):
                     await self._pass(each, Holder("", 0), former=fork_id)
@@ -91,6 +102,8 @@ class SagaHolders:
     async def take_back(self, run: RunView) -> None:
         """Make a run that is about to be retried the holder of its steps again."""
         own = await self._read(run.id)
+        # First make the last run of each chain point at this run, so that no fork can take the steps from there. Then
+        # delete this run's own records, which forbid its retry.
         for each in await self._follow(run, [*own], run.id):
             if each.run.id != run.id:
                 await self._pass(each, Holder(run.id, run.generation + 1))
@@ -101,7 +114,10 @@ class SagaHolders:
     async def _follow(
         self, run: RunView, steps: Collection[str], taker: str, seen: Collection[str] = ()
     ) -> list[_Held]:
-        """Return the runs from which ``taker`` can take these steps of ``run``. Raises `UsageError` if it cannot."""
+        """Return the last run of each step's chain, from which the run ``taker`` can take that step.
+
+        Raises `UsageError` if a holder on the way was not discarded. ``seen`` has the runs that the search has passed.
+        """
         holders, by_holder = await self._read(run.id) if steps else {}, defaultdict(list)
         for path in steps:
             holder = holders.get(path)
@@ -150,6 +166,7 @@ class SagaHolders:
         checked_id, routing = runs.check_known_id(run_id), self.routing
         group = await routing.find_group(checked_id)
         routing.check_here([group])
+        # Wait until this replica is up to date. The group may leave this node meanwhile, hence the second check.
         await routing.barrier(group)
         routing.check_here([group])
         holders = saga_holders.of_run(routing.state(group), checked_id)
