@@ -1,10 +1,20 @@
-"""Records of the children that a run started before a retry, and that it may request again.
+"""Remembers the children that a run started before a retry, and that it may request again.
 
-A child expires by its own retention and leaves no tombstone, so only its parent knows that it has existed.
+An order fails because its child `pay` has failed, after charging the card. The order is retried, and calls `pay` again,
+which should continue from its failure. But a child expires by its own retention, and leaves no trace. If that has
+happened, the child's group would take the request for a first start, and the card would be charged twice.
 
-Invariant: a retried parent that makes the same call again never starts that child from the beginning. If the child
-has expired, its start is refused. A child whose end stays (`raftoral.machines.retry.outcomes`) is not requested at all.
-A child that must start from the beginning gets a generation, and so idempotency keys, that no earlier one has had.
+Only the parent can know that the child has existed. So its retry stores an `EarlierChild` for each such step. When the
+parent's group sends the `Begin` that starts a child, it reads the record:
+
+    the record             the start
+    has the same call      `must_exist`: it fails if the child has expired
+    has another call       replaces the child, at a `first_generation` that no earlier child has had
+    is missing             is an ordinary one
+
+A generation is the number of one history of a run. Idempotency keys contain it, which is why a new child must not
+repeat one. A child whose recorded end the retry reuses (`raftoral.machines.retry.outcomes`) is not requested at all.
+`raftoral.runtime.control.retry.expired_children` checks for expired children before the retry is accepted.
 """
 
 from __future__ import annotations
@@ -35,7 +45,7 @@ _NEVER_STARTED: Final = b"never started"
 """Stored in place of a record if the child's start was refused."""
 
 GENERATIONS_PER_RETRY: Final = 1_000_000
-"""The generations that are reserved for a child per retry of its parent, which does not know how many it has used."""
+"""How many generations a child gets per retry of its parent. The parent cannot know how many an expired child used."""
 
 
 class EarlierChild(NamedTuple):
@@ -113,6 +123,7 @@ def store(context: CommandContext, run: Run, events: Sequence[Event], cut: trunc
             record = EarlierChild(request, context.index, has_changed)
         if context.supports("inputs_as_sent"):
             data = encode(event, floats=True)
+            # Only an encrypted request, or one with type tags, can contain a model.
             record = record._replace(event=data if run.encrypted or is_tagged(data) else b"")
         if record != stored:
             context.txn.put(key, pack_record(trim_defaults(record)))
@@ -193,6 +204,7 @@ def must_exist(reader: Reader, begin: Begin) -> bool:
     parent = children.parent_of(begin.parent)
     assert parent is not None, "only a parent resumes a run"
     record = _decode(reader.get(keyspace.earlier_child_key(RunId(parent.id), parent.path)))
+    # A request from before the retry that stored the record may be the child's very first start.
     if record is None or record.since > parent.asked:
         return False
     return record.request == outcomes.request_digest(_as_request(begin, parent.path))

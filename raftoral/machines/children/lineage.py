@@ -1,8 +1,21 @@
-"""The *lineage* of a run: what distinguishes it from other runs that had or will have its id.
+"""Computes the *lineage* of a run: what distinguishes it from other runs that had or will have its id.
 
-The keys of transactional steps contain it, so it must be the same when a restored cluster starts a run again. A run
-that a caller started has its start time as its lineage. A child, a scheduled run and a run from an application's
-outbox are given one (docs/design/transactions.md). It is stored in `Run.request`, so that the record stays short.
+A transactional step writes a row to the application's database, under a key that identifies the step. If the row
+exists, the step is not done again. That key needs more than the run's id, for two opposite reasons:
+
+- order-7 is purged, and months later a new run gets that id. It must not find the old run's rows.
+- The cluster is restored from a backup, and starts a child that the original, *lost* cluster had started too. That
+  child must find its rows, although it starts at another time.
+
+So the key contains a lineage, which comes from whatever causes the start and survives a restore:
+
+    1767225600000                  started by a caller: its start time. Its children have the same lineage.
+    1767225600000+2                a child that such a run has requested after a retry, in its generation 2
+    1767225600000@1767312000000    restarted by a signal after it had completed, at the second time
+    schedule 0                     started by a schedule; see `of_scheduled` for the number
+
+A run from an application's outbox gets the id of its row; docs/design/transactions.md has all cases. A lineage that is
+given to a run is stored in `Run.request`, which such runs do not otherwise use.
 """
 
 from __future__ import annotations
@@ -33,7 +46,7 @@ PERIOD_MAX_MS: Final = 30 * 86_400_000
 
 
 def as_request(lineage: str, *, restored: bool = False) -> str:
-    """Return the request id that gives a new run this lineage. With ``restored``, a lost cluster has started it."""
+    """Return the `Run.request` that gives a new run this lineage. With ``restored``, a lost cluster has started it."""
     return _PREFIX + lineage + _RESTORED * restored
 
 
@@ -57,9 +70,10 @@ def of_run(run: Run) -> str:
 
 
 def of_restart_by_ask(start: StartRun) -> int:
-    """Return what replaces the time in `Run.restarted_at` if another run's step has sent ``start``, else 0.
+    """Return the number for `Run.restarted_at` if a step of another run has sent ``start`` with a message; else 0.
 
-    A restored cluster repeats that step by itself at a later time, and the target must find its rows.
+    A restored cluster repeats that step at a later time, and the restarted run must still find its rows. So the number
+    is a digest of the message's id, and not a time.
     """
     if not start.request.startswith(f"{_PREFIX}ask-"):
         return 0
@@ -101,6 +115,7 @@ def of_start(reader: Reader, start: StartRun) -> str:
     run = runs.find(reader, RunId(parent.id))
     if run is None:
         return ""
+    # The parent has not been retried.
     if start.policy == JOIN:
         return of_run(run)
     # If the first child was purged, the one that a retry starts must not find the rows of compensated steps.
@@ -119,10 +134,12 @@ def _age_of_time(reader: Reader, schedule: str, start: StartRun) -> int:
 
 
 def of_scheduled(txn: Transaction, start: StartRun) -> str:
-    """Return the lineage to store for a new run, in its own group. That of a schedule's run has an age so far.
+    """Return the lineage to store for a new run, in its own group. Only that of a schedule's run changes here.
 
-    The age is counted in periods that are no longer than any earlier run has reserved the id for. So a run that
-    finds the id free gets a higher number than they had, however the retention has changed.
+    The id of a scheduled run contains its time. A backfill can use that id again once it is free, and then needs
+    another lineage. So `of_start` has sent the milliseconds since the scheduled time, and they are counted here in
+    *periods*. A period is no longer than any earlier run has reserved the id for. So a run that finds the id free gets
+    a higher number than they had, however the retention has changed.
     """
     scheduled = _SCHEDULED.fullmatch(start.lineage)
     if scheduled is None or "/" in start.run_id:

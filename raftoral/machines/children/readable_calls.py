@@ -1,10 +1,12 @@
-"""The calls that stay readable when a retry encrypts a run that was not.
+"""Finds the calls that stay readable when a retry encrypts a run that was not encrypted.
 
-A charge timed out before the cluster had keys, and its retry follows afterwards. The retry must send the same
-idempotency key, so the group must see that the call is the same. It has no key, and cannot compare an encrypted call
-with a plain one. So a call that is already stored in plain text is stored so again, which reveals nothing new.
+A charge timed out before the cluster had encryption keys, and its retry follows afterwards. The retry must send the
+same idempotency key, so the run's Raft group must see that the call is the same. But the group's state machine cannot
+decrypt, and so cannot compare an encrypted call with a plain one. So a call that is already stored in plain text is
+stored so again, which reveals nothing new.
 
-That holds for the calls of steps, for their explicit keys, and for the inputs of children.
+That holds for the calls of steps, for the idempotency keys that their code has chosen, and for the inputs of children.
+The node that executes the run asks `ReadableCalls.fields_of` which fields of an event to leave unencrypted.
 """
 
 from __future__ import annotations
@@ -26,9 +28,9 @@ _COMPARED: Final = ("call", "attempted_key")
 
 
 class ReadableCalls(NamedTuple):
-    """The `explicit_keys.identity` of each stored call, and the `outcomes.request_digest` of each child.
+    """Digests of what a run has stored: of its calls and chosen keys, and of its children's names and inputs.
 
-    Those of encrypted ones do no harm, since no plain call has them.
+    The digests of encrypted ones are included. They do no harm, since no plain call has them.
     """
 
     calls: frozenset[str]
@@ -52,6 +54,7 @@ def of_run(reader: Reader, run: Run) -> ReadableCalls | None:
     calls: set[str] = set()
     children = {*earlier_children.requests_of(reader, run), *outcomes.requests_of(reader, run)}
     for path, step in reuse.steps_of(reader, run):
+        # The path of a record may itself be the identity of a chosen key (`explicit_keys.identity`).
         calls |= {path, step.key, explicit_keys.identity(step.call)}
     for event in map(decode_lightly, runs.history(reader, run.id)):
         if isinstance(event, ChildRequested):

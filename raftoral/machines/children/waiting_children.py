@@ -1,6 +1,14 @@
-"""Which children of a run need an operator. That suspends a time limit; see `raftoral.machines.runs.alarms`.
+"""Records which children of a run need an operator, so that the run's time limit can be suspended meanwhile.
 
-Each child's last report is one key with the report's number, in one of two sections, so that `has_any` reads one key.
+An order has a time limit of an hour. A step of its child `pay` fails on Friday evening, and waits for an operator.
+Cancelling the order an hour later would take that decision away from them. So the child reports that it waits, and
+later that it continues. `raftoral.machines.runs.alarms` sends these reports, and suspends the parent's limit.
+
+The last report of each child is one key below the parent's prefix. Its value is the report's number, so that a late
+report cannot replace a newer one. There are two sections, so that `has_any` reads only one key:
+
+    W/1pay     the child of the step `pay` needs an operator
+    W/0ship    the child of `ship` does not
 """
 
 from __future__ import annotations
@@ -48,7 +56,7 @@ def forget(context: CommandContext, run_id: RunId, path: str) -> None:
 
 
 def check_again(context: CommandContext, run_id: RunId) -> None:
-    """Add an alarm that is due at once, for a change that the run's record does not show."""
+    """Make the group look at a run's time limit at once, by an alarm that is due at time 0."""
     context.txn.put(keyspace.alarm_key(0, run_id), b"")
     context.events.append(AlarmSet())
 

@@ -1,7 +1,15 @@
-"""Apply a log entry of release 0.1.0 to a converted state, with the effect that it had in that release.
+"""Applies a log entry of release 0.1.0 to a converted state, with the effect that it had in that release.
 
-Most commands go to the current handlers; the functions here cover the cases whose behaviour has changed. Each run
-that a command touched is then stored as `state.convert_execution` would store it.
+A cluster of 0.1.0 is stopped for its upgrade. Member A has applied its log up to entry 100, and member B up to 90. Each
+converts the state that it has (`raftoral.machines.legacy.state`), so B must still apply ten old entries. If it gave
+them today's meaning, its state would differ from A's for good. So this module must produce exactly the bytes that A got
+by applying them in 0.1.0 and converting afterwards.
+
+Most commands go to the current handlers; the functions here cover the cases whose behaviour has changed. Each run that
+a command touched is then stored as `state.convert_execution` would store it.
+
+A *settlement* (`Settle`) is a batch of events from the node that executes a run. An *arrival* is an event that any
+other command appends, such as a cancellation.
 """
 
 from __future__ import annotations
@@ -55,6 +63,7 @@ def apply(context: CommandContext, data: bytes, handlers: Handlers) -> None:
 def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
     """Apply a command, or nothing if it is refused. ``depth`` is 1 inside `Many` and 2 inside `Delivered`."""
     with suppress(Refused, UsageError, CorruptionError, ReleaseTooOld):
+        # The overlay collects the command's writes. They are dropped if it is refused, and otherwise corrected first.
         overlay = Overlay(context.txn)
         nested = replace(context, txn=overlay)
         command = None
@@ -105,6 +114,7 @@ def _settle(context: CommandContext, command: commands.Settle, handlers: Handler
     run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or not run.owner or not command.events:
         return
+    # The events come from a former owner, or were made for a shorter history.
     if (command.epoch, command.base) != (run.epoch, run.length):
         return
     old = [*map(legacy.downgrade_event, runs.history(context.txn, run.id))]
@@ -176,6 +186,7 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
     surplus = (
         sum(keyspace.number_of(txn.get(keyspace.count_key(each))) for each in runs.ENDED) - keep
     )
+    # Each item is the time at which a run ended, and its id.
     oldest: list[tuple[int, RunId]] = []
     for due, _, run_id in runs.expiring_histories(txn):
         ended_at = due - commands.RETENTION_MS
@@ -202,6 +213,7 @@ def _normalize(
     event on behalf of someone other than the run's owner.
     """
     for key, value in [*overlay.writes.items()]:
+        # The key of a run's record is `r/ID/s`, with the byte 1 in place of each slash in the id.
         if value is not None and key.startswith(b"r/") and key[2:].partition(b"/")[2] == b"s":
             run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
             _rewrite_run(context, run_id, runs.find(before, run_id), is_arrival=is_arrival)
@@ -215,7 +227,7 @@ def _rewrite_run(
 ) -> None:
     """Store a changed run as 0.1.0 would have left it; ``old`` is its record before the command.
 
-    That commit kept no earlier generations, and terminated a run if an arrival made its history too long.
+    That release kept no earlier generations, and terminated a run if an arrival made its history too long.
     """
     txn = context.txn
     run = runs.find(txn, run_id)

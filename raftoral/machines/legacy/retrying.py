@@ -1,4 +1,13 @@
-"""Retry a run as release 0.1.0 did: it cut the history at another position, and gave children new ids."""
+"""Retries a run exactly as release 0.1.0 did, for a command that is still in the log when a node is upgraded.
+
+One member has applied the retry of order-7 before the upgrade, and another applies it afterwards. Both must end up with
+the same bytes (`raftoral.machines.legacy.entries`), so this code must never change. It differs from today's retry
+(`raftoral.machines.starts.retries`) in these ways:
+
+- It goes back only to the last failure that equals the run's error, or else to the cancellation or the end.
+- The children that the run still awaits get new ids, and so start from the beginning.
+- The new history has its own `Run.key_generation`, so repeated steps get new idempotency keys.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +37,12 @@ if TYPE_CHECKING:
 def retry(context: CommandContext, command: RetryRun) -> None:
     """Start the next generation of a run that failed, was cancelled or was terminated."""
     run = get_run(context, command.run_id)
+    # The command is a duplicate, or the run cannot be retried.
     if run.generation != command.generation or run.live or run.status == runs.COMPLETED:
         return
     check_capacity(context.txn)
     events, dropped = _split_at_failure([*map(history.decode, runs.history(context.txn, run.id))])
+    # The messages that the dropped events had received go back into their mailboxes.
     for event in dropped:
         if isinstance(event, history.SignalReceived | history.UpdateAnswered):
             mail.restore(context.txn, run.id, event)
@@ -60,11 +71,13 @@ def retry(context: CommandContext, command: RetryRun) -> None:
 def _split_at_failure(events: list[Event]) -> tuple[list[Event], list[Event]]:
     """Return the events that a retry keeps, and the events from the failure on."""
     failed_path, position = _failed_step(events)
+    # The failed step loses its recorded attempts, so that it starts again from the first.
     attempts = history.AttemptFailed | history.AttemptClaimed | history.TimerStarted
     kept = [e for e in events[:position] if not (isinstance(e, attempts) and e.path == failed_path)]
     dropped = events[position:-1]
     if any(isinstance(e, ActivityEnded) and e.ok and e.path.startswith("undo/") for e in dropped):
         raise UsageError("a run that has compensated a step cannot be retried")
+    # A child or a callback that stays open would not send its result twice, so that result is kept.
     waiting = open_steps(kept).keys() - {failed_path}
     kept += [e for e in dropped if isinstance(e, ChildEnded | CallbackEnded) and e.path in waiting]
     return kept, dropped
@@ -82,6 +95,7 @@ def _failed_step(events: list[Event]) -> tuple[str, int]:
             continue
         if _pack_failure(event.value) != _pack_failure(last.value):
             continue
+        # Its token has been used, so the callback must be opened again.
         if isinstance(event, CallbackEnded):
             for at, other in enumerate(events):
                 if isinstance(other, history.CallbackOpened) and other.path == event.path:

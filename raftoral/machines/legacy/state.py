@@ -1,6 +1,17 @@
-"""Convert a group's state from the format of release 0.1.0.
+"""Converts a Raft group's state from the format of release 0.1.0, when a node first starts on such data.
 
-The output may depend only on the old state and must never change, so that all members compute identical bytes.
+Each member converts its own copy, possibly with another release than its peers. So the output may depend only on the
+old state, and must never change. `raftoral.machines.legacy.entries` applies the old log entries that remain.
+
+Most keys are copied. Those of a run change:
+
+    0.1.0                       converted
+    r/ID/h/...   its events     stored under the run's generation, each with an estimated timestamp
+    r/ID/s       its record     with the newer fields, and the hash of the converted history
+                                a mark that the run has yet to get its retention, which was a setting of the nodes
+                                an entry in the expiry index, if the run has ended and no other group needs it
+
+In a key, the byte 1 stands for each slash of a run's id.
 """
 
 from __future__ import annotations
@@ -62,6 +73,7 @@ def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
         elif key == group_time.CLOCK:
             yield key, value
             yield keyspace.AGE, age_at(keyspace.number_of(value))
+        # The old expiry index is left out, since `encode_run` writes the new one.
         elif section != keyspace.REMOVABLE and not is_zero_count(key, value):
             yield key, value
 

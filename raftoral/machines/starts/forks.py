@@ -1,4 +1,14 @@
-"""Fork: start a run from the first events of another, which its commands carry."""
+"""Starts a *fork*: a new run whose history starts with a copy of the first events of another run, its *source*.
+
+``raftoral fork order-7 --at 12`` reruns an order from its twelfth event on, under a new id, and keeps the results of
+the earlier steps. The new id may belong to another Raft group, which cannot read the source. So the command, `Adopt`,
+carries the events themselves. `raftoral.runtime.control.retry.retry_and_fork` has checked that the fork is safe.
+
+A history can be larger than a log entry. `split` then sends its start ahead in `StageFork` commands, which the group
+stores under a digest. The final `Adopt` names that digest, and takes the staged events.
+
+A fork has no parent. Its generation, the number in its idempotency keys, is one above its source's.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +68,7 @@ def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
             starts.append(position)
             size = 0
         size += len(data) + EVENT_OVERHEAD_BYTES
+    # The usual case: the events fit into one entry.
     if len(starts) == 1 and size <= FORK_BYTES_MAX + EVENT_OVERHEAD_BYTES:
         return [command]
     digest = sha256(pack_record([command.run_id, events, times])).digest()
@@ -124,10 +135,12 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
     input_hash = sha256(normalize_packed(pack(started.input, floats=True))).digest()
+    # A purged run still reserves its id for a while, by its tombstone.
     tombstone = purged_runs.find(context.txn, command.run_id)
     if tombstone is not None:
         work = purged_runs.work_digest(command.name, input_hash)
         raise id_reserved_error(command.run_id, tombstone, same=tombstone.work == work)
+    # The ids of children contain their parent's id and generation, so the fork's children could collide with them.
     if generation_counters.is_kept(context.txn, command.run_id):
         raise Refused(
             "run_conflict",
@@ -166,11 +179,14 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     )
     now = context.time_of(run)
     times = [Millis(min(at, now)) for at in command.times] or [now] * len(events)
+    # The time limits of the steps that are open in the copy start again.
     if command.renews:
         generations.renew_limits(now, events, times)
+    # The fork itself is not paused. Without `Resumed`, its owner would assume that no attempt can have started.
     if rules_of(started.rules).forks_lift_pauses and generations.ends_paused(events):
         events.append(history.Resumed())
         times.append(now)
+    # A fork that copies a cancellation only cleans up, so it needs no permit from the queue.
     if command.queue and not run.cancel_asked:
         run = enqueue(context, run, command.queue, command.key, command.priority)
         events.append(history.Paused(queued_runs.reason_of(run)))

@@ -1,11 +1,17 @@
-"""A *parked start*: a child that no deployed version accepts yet, because its workflow is missing or refuses its input.
+"""Handles a *parked start*: a child that no deployed version accepts yet.
 
-That is a mismatch between deployed code, so the parent must not take it for a failure. The child exists as a parked
-run with version 0, and has no code, owner or permit. It collects messages like any other run. The group's leader gives
-it a version once one accepts it (`raftoral.runtime.control.sweeps.parked_starts`).
+A new release of `order` calls the child `invoice`, whose code is deployed ten minutes later. If that call failed, the
+order would compensate its steps because of a mere mismatch between deploys. If the start waited in the parent's queue
+of outgoing messages, it would be invisible, and would block the purge of runs. So the child is created all the same, as
+a *parked* (blocked) run without code, owner or queue permit. It can be shown and cancelled, and collects messages like
+any run. The same happens if the child's workflow exists, but refuses the input.
 
-A release may also correct its parent's call; see `raftoral.machines.runs.refused_calls`.
-If it is cancelled or terminated before that, it ends at once, and a parent that awaits it gets the refusal.
+The wait ends in one of three ways:
+
+- A version that accepts it is deployed. The group's leader notices that
+  (`raftoral.runtime.control.sweeps.parked_starts`), and `start` gives the child that version.
+- A release corrects the parent's call (`raftoral.machines.runs.refused_calls`), and `correct` passes that on.
+- It is cancelled or terminated. It then ends at once, and a parent that awaits it gets the refusal.
 
 A scheduled run whose input is refused waits in the same way. Its schedule treats it like any parked run.
 """
@@ -55,9 +61,11 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
     """
     if not isinstance(error, InvalidInput | UnknownDefinition):
         return None
+    # An id without a slash is that of a scheduled run.
     if "/" not in begin.run_id and isinstance(error, UnknownDefinition):
         return None
     refusal = refusal_of(error)
+    # `refusal[0]` is the error's name. `REVIVE` only retries an existing child, and never starts one.
     if refusal[0] in begin.raises.split() or begin.policy == commands.REVIVE:
         return None
     return commands.StartRun(
@@ -82,6 +90,7 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
     former = None if old is None else children.parent_of(old.parent)
     if old is None or not old.unstarted or parent is None or former is None:
         return ok_result("dropped")
+    # `asked` is the log index of a request. Accept only a newer request from the same step of the same parent.
     if former.asked >= parent.asked or replace(former, asked=parent.asked) != parent:
         return ok_result("dropped")
     run = old._replace(parent=command.parent)
@@ -129,6 +138,7 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
     if accepted.parent != old.parent and context.supports("corrected_calls"):
         return ok_result("dropped")  # Its call has been corrected since.
     request = start_requests.get(context.txn, old.id)
+    # The deployed code still refuses it, perhaps for another reason.
     if accepted.refusal:
         parked = start_requests.park(context.txn, old, replace(request, refusal=accepted.refusal))
         runs.put(context.txn, parked, old)

@@ -1,10 +1,14 @@
-"""Record a start that was refused with no caller waiting: that of a detached child, or of a schedule.
+"""Records a start that was refused while no caller was waiting: that of a detached child, or of a schedule.
 
-The record is a run that has failed with `START_REFUSED`, so it is shown, listed, counted and purged like any other.
-It has no code and no owner, and it does not reserve its id: the next start with that id replaces it. If a child was
-refused because its id names another run, the record has that id with a suffix.
+An order starts a detached child `send_receipt`, and completes. The child's start is then refused for good. No code is
+left to get the error, so the receipt would be lost without a trace. Instead the refusal is stored as a run that has
+failed with `START_REFUSED`, and is shown, listed, counted and purged like any other.
 
-Any other message between groups that is refused gets such a record too, with `MESSAGE_REFUSED` and an id of its own.
+That record has no code and no owner, and it does not reserve its id: the next start with that id replaces it. If a
+child was refused because its id names another run, the record has that id with a suffix.
+
+Any other message between Raft groups that is refused gets such a record too, with `MESSAGE_REFUSED` and an id of its
+own. A `Begin` is the message that starts a run, and a `Say` carries any other command.
 """
 
 from __future__ import annotations
@@ -53,9 +57,11 @@ def command_for(
     """
     parent = children.parent_of(begin.parent)
     assert parent is not None, "only a run or a schedule posts a start"
+    # A parent without a `path` is a schedule.
     is_awaited = parent.path and parent.awaited and _is_open(reader, parent)
     if is_awaited or begin.policy == commands.REVIVE:
         return None
+    # The child's id is taken, so make another from the log index of the request.
     if parent.path and isinstance(error, RunConflict):
         parent = replace(parent, path=f"{parent.path}~refused-{parent.asked}", awaited=False)
         begin = replace(begin, run_id=parent.child(shortens=False), parent=parent.encode())
@@ -82,7 +88,7 @@ def command_for(
 def command_for_message(
     name: str, message: send_queue.Message, error: RaftoralError, keep: Millis
 ) -> commands.RefuseStart:
-    """Return the record of any refused message. ``name`` tells it from other messages."""
+    """Return the record of any refused message. ``name`` makes the record's id unique."""
     what = "start"
     if isinstance(message, send_queue.Say):
         command = commands.decode(message.command)

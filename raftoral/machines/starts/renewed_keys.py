@@ -1,11 +1,15 @@
-"""Renews the explicit idempotency keys of compensated steps for a run that does their work again.
+"""Renews the idempotency keys that the code has chosen, for a run that does compensated work again.
 
-A service that has seen a key ignores it, even if that work was undone since. A run that replaces or forks another
-therefore stores how often each such key was *spent*, and sends it with that number. Its children inherit the numbers.
-Keys of work that stands are sent unchanged, so that the service still deduplicates it. A run records its forks, since
-they may spend the same keys again.
+An order charges a card under the key ``order-7``, fails, and refunds the charge. It is then started again, or forked,
+and sends ``order-7`` once more. The provider recognizes the key, and returns the old charge without taking any money.
 
-A command carries the numbers as entries of the form ``NUMBER DIGEST``.
+So a key is *spent* when its work is compensated. A run that replaces or forks another stores how often each key was
+spent, and sends ``order-7/redo-1``. Its children inherit the numbers. Keys of work that stands are sent unchanged, so
+that the service still deduplicates it. A run records its forks, since they may spend the same keys again.
+
+A command carries the numbers as *entries* of the form ``NUMBER DIGEST``, with the digest of a key and its activity.
+`raftoral.runtime.control.spent_keys` collects them from related runs. Within one run,
+`raftoral.machines.retry.explicit_keys` renews keys for a retry.
 """
 
 from __future__ import annotations
@@ -74,6 +78,7 @@ def relatives(reader: Reader, run_id: RunId) -> list[str]:
     children.sort(key=lambda each: each.path in completed)
     prefix = keyspace.fork_key(run_id, "")
     forks = [key[len(prefix) :].decode() for key, _ in reader.scan(prefix)]
+    # `forked_from` is like "order-7@12": the source's id and the position.
     source = [run.forked_from.rpartition("@")[0]] if run.forked_from else []
     return [*source, *forks, *(each.id for each in children)]
 

@@ -1,17 +1,25 @@
-"""Signal with start: deliver a signal to a run, and start the run first if it is absent or has completed.
+"""Signal with start: delivers a signal to a run, and starts the run first if it is absent or has completed.
 
-A completed run is *restarted*: it gets its next generation, and keeps its mailboxes and the message ids that it has
-seen. A run that completes while such a signal is unread is restarted by the same log entry, with the start that the
-latest of these signals carried. So no state is ever visible in which the run has ended and the signal is lost.
+A shop has one run for each customer's cart, which reads `add_item` signals and completes when it is idle. A sender
+cannot know whether the cart is live, so each signal carries a start. The hard case is a signal that arrives at the last
+moment:
 
-The exception is a run that has made no *progress* since it was last started: it has not received any message, and
-none with start has arrived. It would only complete again, forever. Each restart thus uses up a receipt or an arrival.
+    entry 41    the signal enters the mailbox, and its sender gets an acknowledgement
+    entry 42    the run's owner, which had not seen it, records that the run has completed
 
-An update with start follows the same rules. Before format 5, only signals are progress.
+The item would be lost. So entry 42 also *restarts* the run, with the start that the latest signal carried. The run gets
+a new history (its next *generation*), and keeps its mailboxes and the message ids that it has seen. No state is ever
+visible in which the run has completed and that signal is lost.
 
-A topic's hub gets its events and subscribers in the same way. It is restarted however it has ended, and whenever it
-completes while it has either. The run of an alert is also restarted however it has ended, since its id stands for its
-cause, which would never be paged again.
+Code that completes without reading its mailbox would then restart forever. So a run is restarted only if it has made
+*progress* since it last started: it has received a message, or one with start has arrived. Before cluster format 5,
+only signals are progress.
+
+An update with start follows the same rules. Two built-in kinds of run are restarted however they have ended:
+
+- A *hub*, the run for one key of a topic, gets its events and subscribers in this way. It is also restarted whenever it
+  completes while it has either.
+- The id of an alert's run stands for the alert's cause, which would otherwise never be paged again.
 """
 
 from __future__ import annotations
@@ -55,9 +63,10 @@ _Message: TypeAlias = commands.SignalWithStart | commands.UpdateWithStart | comm
 
 
 class _NextStart(NamedTuple):
-    """How to restart a run: ``start`` and ``pinned`` of its latest message with start.
+    """How to restart a run, from its latest message with start.
 
-    ``marked_at`` is the log index at which an existing run became `Run.restartable`, or 0 if it always was.
+    ``start`` is the encoded `StartRun`, and ``pinned`` says whether a restart keeps that start's version. ``marked_at``
+    is the log index at which an existing run became `Run.restartable`, or 0 if it always was.
     """
 
     start: bytes
@@ -121,7 +130,10 @@ def send(context: CommandContext, command: _Message) -> Result:
 
 
 def _meet_earlier(context: CommandContext, command: _Message, *, is_hub: bool) -> _Message:
-    """Give a signal the id under which its run has had it, and an event's first time to its earlier copy."""
+    """Return the command, adjusted for a copy of the same message that has arrived by another way.
+
+    A signal gets the id under which its run already knows it. At a hub, an undated copy of an event gets its date.
+    """
     if not isinstance(command, commands.SignalWithStart):
         return command
     if is_hub:
@@ -131,7 +143,7 @@ def _meet_earlier(context: CommandContext, command: _Message, *, is_hub: bool) -
 
 
 def _mark_restored(context: CommandContext, run: Run) -> Run:
-    """Give a run the mark of a message's sender, since a lost cluster may have handled that message."""
+    """Mark a run like the message's sender: before a restore from a backup, it may have handled this message."""
     marked = run._replace(restored=True)
     runs.put(context.txn, marked, run)
     if run.live:
@@ -245,6 +257,7 @@ def provisional_defaults(reader: Reader, run: Run) -> list[str]:
     data = reader.get(keyspace.restart_defaults_key(run.id)) if run.wants_newest else None
     if data is None:
         return []
+    # The `Run.key_generation` of the restart, and the names of the parameters that its sender did not pass.
     keys, names = unpack_record(data)
     return (
         [*names] if keys == run.key_generation else []

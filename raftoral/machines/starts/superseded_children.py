@@ -1,7 +1,16 @@
-"""A live child that its retried parent requests with another input.
+"""Cancels a live child that its retried parent calls again with another input.
 
-The new child has the same id, and the earlier one works with results that the retry has replaced. So the earlier child
-is cancelled, whatever its close policy, and the request is resent until that child has ended and can be replaced.
+An order has started the child ``ship(warehouse="north")``, and fails while that child is still live. After a retry, its
+code arrives at ``ship(warehouse="south")``. The new child has the same id as the old one, which is working with results
+that the retry has replaced.
+
+So the old child is cancelled, even if its parent had chosen to leave it running. The new start is refused for now, and
+the parent's group resends it until the old child has ended and can be replaced (`raftoral.machines.starts.retries`).
+The child's own group does the cancelling. A cancellation from the parent's group could be delivered twice, and hit the
+new child.
+
+The input can change if a retry of an earlier release has dropped the old request, or if another version of the child
+has other defaults.
 """
 
 from __future__ import annotations
@@ -22,11 +31,13 @@ if TYPE_CHECKING:
 
 def is_superseded(context: CommandContext, child: Run, start: commands.StartRun) -> bool:
     """Return whether ``start`` must wait to replace a live child."""
+    # Only a retried parent sends these policies.
     if start.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.RESTART):
         return False
     if not child.live or starting.has_same_input(context, child, start):
         return False
     old, new = children.parent_of(child.parent), children.parent_of(start.parent)
+    # `asked` is the log index of a request. A late copy of an older request must not cancel the newer child.
     is_later = old is not None and new is not None and old.asked < new.asked
     # With `must_exist` the parent's call is the same, and only the defaults of another version can differ.
     is_unwanted = child.cancel_asked or not start.must_exist
