@@ -5,6 +5,8 @@ If that result entered the history at once, it would pass the signal in the mail
 here, as the only message of a mailbox of its own, until a branch awaits it and `raftoral.owner.barrier` lets it pass.
 
 A result that loses stays here, where `show` finds it, and so does a retry.
+
+`raftoral.machines.runs.callbacks` accepts a result, and removes it from here when it enters the history.
 """
 
 from __future__ import annotations
@@ -27,7 +29,11 @@ ASIDE: Final = "~callback:"
 
 
 class Accepted(NamedTuple):
-    """An unread result. ``token`` and ``outcome`` are as in `callbacks.Open`, and ``at`` is a log time."""
+    """An unread result.
+
+    ``at`` and ``log_index`` are the timestamp and the index of the log entry that brought it, and order it among the
+    run's messages. ``token`` is the SHA-256 of the callback's token, and ``outcome`` a digest of the result.
+    """
 
     at: int
     log_index: int

@@ -1,10 +1,27 @@
 """Callbacks: steps that an external system completes by presenting a token.
 
-A token identifies its run and step and contains a secret, so its holder can complete that step and no other. A
-callback is completed only once: repeating the same completion succeeds, and a different one is rejected.
+An order opens a callback, and sends its token to a courier, who is then the token's *holder*. The run's *owner* is the
+node that executes it. The functions here apply the commands of both to the Raft group's state:
 
-The run's *owner*, the node that executes it, opens callbacks and proposes their timeouts. The token's *holder* sends
-heartbeats and the result. The functions here apply both kinds of command to the Raft group's state.
+    owner     CallbackOpened      `open_callback` stores an `Open` record
+    holder    BeatCallback        `heartbeat`, if the callback has a heartbeat timeout
+    holder    CompleteCallback    `complete` accepts the result, or else
+    owner     CallbackEnded       `time_out` fails the step, once the group's clock agrees
+
+A token identifies its run and step and contains a secret, so its holder can complete that step and no other. A callback
+is completed only once: repeating the same completion succeeds, and a different one is rejected.
+
+Three things complicate that:
+
+- If the callback's branch has lost a race, the code can no longer read a result. The owner marks the callback as
+  *abandoned*, so that the courier gets a refusal, and not a false success.
+- A result must not overtake a signal that was acknowledged earlier. So it may wait outside the history until the owner
+  reads it (`raftoral.machines.runs.callback_results`).
+- A retry may drop a callback's events while the courier still has the token. `raftoral.machines.retry.outcomes` then
+  remembers the token and any result, and may *withhold* the callback: refuse a result until its turn has come.
+
+An approval is a callback whose path ends with `DECISION`. It is also listed in an inbox
+(`raftoral.machines.records.approvals`).
 """
 
 from __future__ import annotations
@@ -341,6 +358,7 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
         and outcomes.release_callback(context.txn, run, command.path)
     ):
         context.events.append(CallbackMarked(run.id, command.path))
+    # The same command abandons a step on another run, such as an update that was sent to it.
     if command.abandoned:
         asks.withdraw(context, run, command.path)
     record = find(context.txn, run.id, command.path)
@@ -362,6 +380,8 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _find_by_token(context, command.token)
+    # The result waits outside the history if it could overtake another message. With an outbox, an earlier signal may
+    # still be on its way.
     is_mail = context.supports("ordered_inlets") and not path.endswith(DECISION)
     if is_mail and not command.has_outbox:
         is_mail = _has_other_inlets(context.txn, run)
@@ -369,15 +389,16 @@ def complete(context: CommandContext, command: commands.CompleteCallback) -> Res
 
 
 def _has_other_inlets(reader: Reader, run: Run) -> bool:
-    """Return whether any other message may have been acknowledged for a run. If not, a result can pass none."""
+    """Return whether a run can have had any message but this callback's result. If not, that can overtake none."""
     callbacks = [*islice(reader.scan(keyspace.callback_key(run.id, "")), 2)]
     return run.subscribes or len(callbacks) > 1 or mail.has_had_any(reader, run.id)
 
 
 def append_unread_results(context: CommandContext, run: Run) -> Run:
-    """Append the results that no rival can precede, so that a cancellation does not pass them.
+    """Append the unread results that no competing message precedes, so that a cancellation does not overtake them.
 
-    Only the owner knows which unread messages are rivals, and it reads each result that none of those precedes.
+    Only the owner knows which unread messages compete with a result in a race. So while the run has concurrent
+    branches, every older unread message counts as competing.
     """
     results = callback_results.of_run(context.txn, run.id)
     oldest = mail.oldest_unread(context.txn, run) if results else None
@@ -460,7 +481,8 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
             f"run {token.run_id} not found; finished runs are deleted after their retention time",
         )
     if outcome := _before_retry(context.txn, run, token.path, digest):
-        # While a carrier may be executed again, the holder may be responding to that new request.
+        # The callback had ended before a retry, so respond as if it still had that result. But while a step that hands
+        # out the token (a *carrier*) may be executed again, the holder may be responding to that new request.
         is_pending = record is not None and not record.outcome and not outcome.carriers
         if outcome.event and (record is None or is_pending):
             return run, token.path, Open(digest, Millis(0), 0, Millis(0), _digest_of(outcome))

@@ -1,4 +1,13 @@
-"""Applies a person's decision on an approval."""
+"""Applies a person's decision on an approval.
+
+A workflow waits for a manager to approve a refund. That wait is a callback (`raftoral.machines.runs.callbacks`) with a
+record in the inbox of approvals. The manager's decision first goes to the node that executes the run, which checks it
+against the code (`raftoral.runtime.control.approvals`), and then arrives here as `Decide`.
+
+The run may have changed in between: it was cancelled, or the approval has lost a race. The manager must not then see a
+success for a decision that no code will read. So the command says what that node saw, and is refused for now if the run
+has changed since. Of two managers, the first one wins, and the second learns who that was.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +30,8 @@ def decide(context: CommandContext, command: Decide) -> Result:
     """End an approval with its decision. A duplicate changes nothing."""
     run = get_run(context, command.run_id)
     known = approvals.find(context.txn, run.id, command.approval)
-    # The last digest lacks the classes, which may be all that tells an acceptance from a rejection.
+    # The command has digests of the decision in several forms. The last is of a form without classes, which may be all
+    # that distinguishes an acceptance from a rejection. So only the first two identify a duplicate.
     if known is not None and not {*known.digests}.isdisjoint(command.digests[:2]):
         return ok_result("seen")
     record = find_open(context.txn, run.id, command.approval)

@@ -1,15 +1,23 @@
-"""Delete a *family* on request: a top-level run with all its generations and descendants.
+"""Deletes a *family* on request: a top-level run with all its histories and descendants.
 
-The members of a family are in many groups. The proposer surveys all groups until the family has ended and is
-*quiescent*: no message about it is in flight. It locks the descendants against retries, and proposes `Delete` to the
-group of the top-level run. That entry decides. It removes the run, and posts `DeleteDescendants` to the other groups,
-so a crash cannot leave half a family. docs/design/retention.md has the reasons.
+A customer asks for their data to be erased. order-7 is in Raft group 1, and its child ``order-7/0/pay`` in group 2, so
+no single log entry can delete both. If the child went first, the order could still be retried, and would pay again. If
+the order went first and the deleting node crashed, the child would be left. So that node
+(`raftoral.runtime.control.deletion`) takes these steps:
+
+1. It *surveys* every group for ids with the family's prefix, which also finds the children of an expired parent. The
+   family must have ended, and be *quiescent*: no message about it is in flight.
+2. It locks the descendants against retries, and surveys again. Two equal surveys prove that no child was missed.
+3. It proposes `Delete` to the group of the top-level run. That entry decides. It removes the run, and puts a
+   `DeleteDescendants` for each other group into the *send queue*, whose messages are resent until they are handled. So
+   a crash cannot leave half a family.
 
 Invariants:
 
 - A run that is live, or that was started or retried after the survey, is never deleted. Both give it a new *epoch*,
-  which is a log index, and each command names the index that was surveyed.
-- A run is not deleted while the message that started it may arrive again.
+  which is a log index, and each command names the index that was surveyed. That holds even if a lock has expired.
+- A run is not deleted while the message that started it may arrive again, since its record is what makes that duplicate
+  harmless.
 """
 
 from __future__ import annotations
@@ -55,6 +63,8 @@ def top_level_id(run_id: str) -> RunId:
 
 def _descendants(reader: Reader, run_id: str, after: str = "") -> Iterator[Run]:
     """Yield a run's descendants in this group, in the order of their keys. The caller may write between items."""
+    # A run's keys start with `r/ID/`, with the byte 1 for each slash of the id. Without its final "/", the prefix for
+    # "order-7/" is that of all descendants.
     prefix = keyspace.run_prefix(f"{run_id}/")[:-1]
     last = after
     while True:
@@ -120,6 +130,7 @@ def survey(
         else:
             found = found._replace(has_tombstone=purged_runs.find(reader, run_id) is not None)
         for descendant in _descendants(reader, run_id):
+            # One live member is enough to refuse the deletion.
             if found.live:
                 break
             yield (found := found.with_member(descendant))
@@ -169,6 +180,7 @@ def check_deletable(run_id: RunId, surveys: Sequence[Survey], generation: int | 
     """Raise `UnknownRun` or `RunConflict` unless a family can be deleted. ``generation`` is the expected one."""
     if not any(each.runs or each.has_tombstone or not each.is_quiescent for each in surveys):
         raise UnknownRun(f"run {run_id!r} not found, so there is nothing to delete").quoting("")
+    # Look at the top-level run's group first, so that the error names that run if it can.
     for each in sorted(surveys, key=lambda each: each.generation is None):
         if each.live:
             who = f"run {run_id}" if each.live == run_id else f"its descendant {each.live}"
@@ -220,7 +232,9 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         runs.check_child_id(each).startswith(f"{run_id}/") for each in command.descendants
     ):
         raise UsageError(f"expected descendants of run {run_id}, each with an index")
+    # The receipt lets a duplicate of the request get the same response, although the run is gone.
     receipt = notes.receipt(run_id, deduplication.check_request(command.request))
+    # A group has at most one unfinished removal of keys, so that is continued first.
     budget = KEYS_MAX - retention.continue_deletion(txn, KEYS_MAX)
     if (earlier := notes.find(txn, receipt)) is None:
         run = runs.find(txn, run_id)
@@ -266,4 +280,5 @@ def delete_descendants(context: CommandContext, command: commands.DeleteDescenda
 
 
 def _is_as_surveyed(run: Run, index: Index) -> bool:
+    """Return whether a run has ended, no other group needs it, and it was not started or retried after ``index``."""
     return not run.live and not run.is_referenced and run.epoch <= index

@@ -1,10 +1,15 @@
-"""State that a group derives from single events: timers, searchable checkpoints and attempts in flight.
+"""Keeps the state that a Raft group derives from single events: timers, searchable checkpoints and attempts in flight.
 
-These functions run when a run's owner appends events, and when the state is rebuilt from a whole history. Only
-`check_timer_due` can refuse an event.
+When a run's owner appends `TimerStarted`, the group also stores the due time under a key. So it can refuse a
+`TimerFired` from a node whose clock is ahead, without reading the history. These functions run when events are
+appended, and when a retry or a fork rebuilds that state from a whole history. Only `check_timer_due` can refuse an
+event.
 
-To keep histories short, heartbeats and some failed attempts are stored outside ("beside") the history, under the
-step's path, until the step ends. `Run.events_beside` counts them, and the refused updates that the history omits.
+A step that is attempted ten thousand times, with a heartbeat every few seconds, would fill its history. So heartbeats
+and most later failures are stored outside ("beside") the history, under the step's path. Only the latest of each is
+kept, and only until the step ends. `Run.events_beside` counts them, and the refused updates that the history omits.
+
+A *checkpoint* is a variable that a workflow publishes; its event is `CellSet`.
 """
 
 from __future__ import annotations
@@ -87,6 +92,7 @@ def _store_outside_history(txn: Transaction, run: Run, path: str, events: list[b
 
 def clear_attempts(context: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
     """Delete the events of a step that are stored outside the history."""
+    # Fast path: the run has never stored such an event.
     if run.events_beside:
         context.txn.delete(keyspace.attempts_key(run.id, event.path))
     return run

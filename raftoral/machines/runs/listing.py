@@ -1,8 +1,13 @@
-"""List a group's runs by filter, newest first, and count them.
+"""Lists a Raft group's runs by filter, newest first, and counts them.
 
-A list is read from the narrowest applicable index. An index can contain runs that do not match, so the caller
-must check each run with `Filter.matches`. There is one index per *facet*: the hash of a property, such as a
-status, a workflow name or the value of a checkpoint (a replicated variable of a workflow).
+Listing the failed runs of a workflow must not read a million completed ones. So a run is entered in one index for each
+of its *facets*: the hash of a property, such as its status, its workflow's name, or the value of a searchable
+checkpoint (a variable that a workflow publishes; a *cell* in the code). A key of an index is:
+
+    keyspace.LISTS + facet + start time (8 bytes) + run id
+
+A list scans one facet backwards, and chooses the narrowest that the filter allows. For "failed runs of `order`", that
+is the status. So an index can contain runs that do not match, and the caller must check each with `Filter.matches`.
 """
 
 from __future__ import annotations
@@ -76,6 +81,7 @@ class Filter:
         """Return the narrowest facet that all matching runs have."""
         for path, data in sorted(self.cells.items()):
             return search.facet(path, data)
+        # Most runs complete, so a name is narrower than that status, but not than the others.
         if self.status is not None and self.status != runs.COMPLETED:
             return keyspace.facet("status", self.status)
         if self.name is not None:
@@ -106,7 +112,7 @@ def newest_first(
 def runs_in(
     reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None, hidden: Collection[str] = ()
 ) -> Iterator[Run]:
-    """Yield the runs of a range, as `newest_first` does. The hubs of the ``hidden`` workflows are not even read."""
+    """Yield the runs of a range, as `newest_first` does. Topics' runs of the ``hidden`` workflows are not read."""
     prefix = keyspace.LISTS + wanted.facet
     start = b""
     if before is not None:
@@ -116,6 +122,7 @@ def runs_in(
         last = prefix + keyspace.u64(wanted.started_before)
         start = min(start or last, last)
     for key, _ in reader.scan(prefix, start, reverse=True):
+        # The cursor's own run was on the previous page.
         if before is not None and key == prefix + keyspace.u64(before[0]) + before[1].encode():
             continue
         started = keyspace.number_of(key[len(prefix) : len(prefix) + 8])
@@ -153,7 +160,10 @@ def counts(reader: Reader) -> Counts:
 
 
 def count_runs(context: CommandContext, command: CountRuns) -> Result:
-    """Backfill the next batch of runs; see `counters` and `parent_index` in `raftoral.machines.records`."""
+    """Add the next batch of older runs to the counters and to the index by parent, which earlier releases lacked.
+
+    See `counters` and `parent_index` in `raftoral.machines.records`.
+    """
     txn, limit = context.txn, max(1, min(command.limit, 10_000))
     for run in _next_batch(txn, counters.CURSOR, limit):
         counters.add(txn, run, 1)

@@ -1,16 +1,32 @@
-"""A run's mailboxes, which hold its pending signals and updates. An update also gets a response.
+"""Keeps a run's mailboxes, which hold its pending signals and updates. An update also gets a response.
 
-There is one mailbox per name, in arrival order. Invariants:
+A customer sends the signal `add_item` while the run is busy with a step. The signal cannot enter the history yet, since
+only the code decides when it is read. So it waits in the mailbox of its name, and its sender gets an acknowledgement.
+When the code waits for that name, the run's *owner*, the node that executes it, proposes `SignalReceived`, which
+removes the signal. The sender may also time out and send it again, even after that.
 
-- Messages are deduplicated by id until the run is purged. An id is refused for another name, and an update's id
-  also for another payload.
+So a signal has three keys below its run's prefix. Those of an update start with ``u/``, ``j/`` and ``f/u/``.
+
+    m/    by name and number    the id and the payload, until the run receives the signal
+    i/    by id                 a `_MessageRecord`, which stays, and so identifies a duplicate
+    f/m/  by name               how many signals that mailbox has had, which numbers the next
+
+Invariants:
+
+- Messages are deduplicated by id until the run is purged. An id is refused for another name, and an update's id also
+  for another payload.
 - Only the oldest message of a mailbox can be received, and only once.
-- An update's response is kept, and a refused update stays refused after a retry.
-  `raftoral.machines.runs.open_updates` has the rules for one that the code responds to later.
-- An acknowledged message that the run never received stays in its mailbox, where `describe_unread` finds it.
+- An update's response is kept, and a refused update stays refused after a retry. `raftoral.machines.runs.open_updates`
+  has the rules for one that the code responds to later.
+- An acknowledged message that the run never received stays in its mailbox, where `describe_unread` finds it. A signal
+  that the code cannot accept is *set aside*, under ``x/``.
 
-The cluster's *format* is the version of what its nodes may write. Before format 4, commands do not set the
-fields of `_MessageRecord` after ``response``.
+A message *with start* also starts its run if necessary (`raftoral.machines.starts.signal_starts`). An *event* is a
+signal from a topic, which comes from the *hub*, the built-in run for one key of that topic. An *outbox* is a table in
+the application's database from which signals are relayed.
+
+The cluster's *format* is the version of what its nodes may write. Before format 4, commands do not set the fields of
+`_MessageRecord` after ``response``.
 """
 
 from __future__ import annotations
@@ -74,7 +90,7 @@ REASON_LENGTH_MAX: Final = 500
 ID_LENGTH_MAX: Final = 200
 
 MAILBOX_FULL: Final = "which is the limit; try again when the run has received some"
-"""The end of the refusal by a full mailbox. In every release, only this tells it from a permanent limit."""
+"""The end of the refusal by a full mailbox. In every release, only this distinguishes it from a permanent limit."""
 
 ALIASES: Final = b"ia/"
 """The section of a run's keys for `known_id`."""
@@ -106,7 +122,7 @@ class _MessageRecord(NamedTuple):
     unanswered: str = ""
     """Why an accepted update gets no response."""
     sent_at: int = 0
-    """See `commands.Signal`."""
+    """When it was first sent, if an outbox delivers it again after a restore."""
     at: int = 0
     """The log time at which it was acknowledged; 0 before format 10."""
     receipt_to: str = ""
@@ -187,9 +203,12 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
         seen = seen._replace(at=_time_of_row(context, run, command.written_at))
     if command.ordered:
         seen = seen._replace(log_index=context.index)
+        # The code may have returned because of that timer, with its end not yet committed. Note the position for
+        # `is_late`.
         if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
             seen = seen._replace(after_timer=(run.generation, run.length))
     _deliver(context, run, SIGNAL, seen, command.signal_id, command.payload)
+    # Only an outbox sets these, so the signal was sent directly.
     if not (command.written_at or command.sent_at):
         _add_alias(context, run.id, command.signal_id)
     return (
@@ -209,9 +228,11 @@ def _add_alias(context: CommandContext, run_id: RunId, signal_id: str) -> None:
 
 
 def known_id(context: CommandContext, run_id: RunId, signal_id: str) -> str:
-    """Return the id under which a run has had a signal by the other way, or else ``signal_id``.
+    """Return the id under which a run already knows a signal, or else ``signal_id``.
 
-    The row of an outbox has only the digest of its signal's id. So a direct signal leaves that digest as an *alias*.
+    An application may send one signal both directly and through its outbox, and the run must get it once. But the row
+    of an outbox has only the digest of the signal's id. So a direct signal leaves that digest as an *alias*, and each
+    way looks for the other's id.
     """
     if not context.supports("shared_signal_ids"):
         return signal_id
@@ -326,9 +347,10 @@ def deliver_event(context: CommandContext, run: Run, command: commands.DeliverEv
 
 
 def set_aside_events(context: CommandContext, run: Run, *, forgets_read: bool) -> None:
-    """Set aside the unread events of a run that starts anew. It gets a kept one again if it subscribes to its key.
+    """Set aside the unread events of a run that starts from the beginning, and so has lost its subscriptions.
 
-    If it ``forgets_read`` events, it gets those again too.
+    Their ids are freed, so the run gets an event again if it subscribes to its key and the topic has kept it. With
+    ``forgets_read``, that also holds for the events that the run has read.
     """
     txn = context.txn
     for key, data in [*txn.scan(SIGNAL.seen_key(run.id, topic_ids.DELIVERED))]:
@@ -494,6 +516,7 @@ def _deliver(
 def _count_large(txn: Transaction, run: Run, message: list[Any], bounded: bool) -> None:
     """Record the mailbox, number and size of a large message. If ``bounded``, refuse it beyond their limit."""
     key = SIGNAL.count_key(run.id, "")
+    # Each item is `[mailbox, number, size]`. Those that the run has received since are dropped here.
     earlier = unpack_record(txn.get(key) or pack_record([]))
     numbers = {name: unread_numbers(txn, run.id, name) for name in {each[0] for each in earlier}}
     unread = [each for each in earlier if each[1] in numbers[each[0]]]
@@ -547,6 +570,7 @@ def store_response(
     )
     if not seen.accepted or seen.response is None:
         conclude_update(context, run, update_id, seen._replace(ok=ok, response=data, unanswered=""))
+    # A stored response never changes, since its sender may have acted on it. Only warn if the new one differs.
     elif ok != seen.ok or (ok and payload_digest(data) != payload_digest(seen.response)):
         text = (
             f"update {seen.name} ({update_id}) has another outcome after the retry, but its sender "
@@ -590,7 +614,7 @@ def withdraw_update(context: CommandContext, run_id: RunId, update_id: str) -> b
 
 
 def acknowledge_signal(txn: Transaction, run_id: RunId, signal_id: str) -> None:
-    """Record that a signal's sender was told of its delivery, so that it never counts as late (`is_late`)."""
+    """Record that a signal's sender has got an acknowledgement, so that it never counts as late (`is_late`)."""
     if (seen := SIGNAL.find(txn, run_id, signal_id)) is not None:
         SIGNAL.put(txn, run_id, signal_id, seen._replace(after_timer=()))
 
@@ -755,6 +779,7 @@ def restore(
     From format 4 on, an update keeps its response, and one that its handler rejected is not returned.
     ``of_any_format`` applies this to updates stored earlier too.
     """
+    # `event[1]` is the message's id, in each kind of `MailReceived`.
     kind, mail_id = UPDATE, event[1]
     if isinstance(event, SignalReceived):
         kind = SIGNAL
@@ -765,7 +790,8 @@ def restore(
             "be taken again; fork anew, before it was taken"
         )
     if seen.accepted:
-        # Even if the code refused it later: otherwise newer updates would reach other waits, and repeat their steps.
+        # An accepted update returns even if the code refused it later. Otherwise newer updates would reach other waits,
+        # and repeat their steps. Only a rejection by its handler keeps it out.
         if isinstance(event, history.UpdateAnswered) and not event.ok:
             return
     elif not (seen.log_index or of_any_format):
@@ -849,10 +875,12 @@ def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
     seen = SIGNAL.find(reader, run.id, signal_id) if is_completed or run.restartable else None
     if seen is None or not seen.after_timer:
         return False
+    # `after_timer` is the run's generation and the length of its history when the signal arrived.
     if not is_completed or seen.after_timer[0] != run.generation:
         return seen.outlived
     later = range(seen.after_timer[1], run.length)
     events = (history.decode(runs.event(reader, run, position)) for position in later)
+    # Since then the code has only run to its end, without a wait in which it could have read the signal.
     return all(
         isinstance(event, history.Yielded | history.Paused | history.Resumed) for event in events
     )

@@ -1,9 +1,17 @@
-"""Updates that a run accepts first and responds to later. In between, an update is *open*.
+"""Tracks the updates that a run accepts first and responds to later. In between, an update is *open*.
 
-- An update that was ever accepted is open, has a response, or is *unanswered*. It is never "not received".
-- A stored response never changes. An unanswered update may still get one, and a retry opens it again.
-- An event concerns an update only if both its id and the path of its acceptance match. So a fork's response to a
-  copied update goes nowhere, even if the fork was sent another update with that id.
+A customer sends the update `change_address`. The workflow accepts it, calls the carrier in a step, and only then
+responds. If the run fails in between, the sender must not hear "not received", since the carrier may have the new
+address. So an accepted update is always in one of three states:
+
+    open          `accept`: the code is working on it
+    responded     `respond`: it has a response or a refusal, which never changes
+    unanswered    `abandon`, `close_all`: its branch or its run has ended. It may still get a response, since a
+                  retry of the run opens it again (`reopen`).
+
+The state is in the record of the update's id (`raftoral.machines.runs.mail`), whose field ``accepted`` holds the path
+of the accepting step. An event concerns an update only if both its id and that path match. So a fork's response to a
+copied update goes nowhere, even if the fork was sent another update with that id.
 """
 
 from __future__ import annotations

@@ -1,7 +1,13 @@
-"""Records the bars that transactional steps still lack, because their database did not respond.
+"""Records the transactional steps whose failure has yet to be written to the application's database.
 
-Any member can then write such a bar, also after a restart (`raftoral.runtime.execution.driver.pending_bars`). The
-record has no values: a replay of the run's history yields the call and its failure.
+A transactional step commits its work together with one row that identifies the step. Suppose that an attempt hangs, and
+its run is terminated. The attempt could still commit an hour later. To prevent that, a node writes the step's row
+itself, with the failure in it, so that the late commit conflicts. Such a row is a *bar*.
+
+If the database does not respond, the bar is *pending*, and the node may be gone before the database is back. So the
+Raft group records it, and any member can write it later, also after a restart
+(`raftoral.runtime.execution.driver.pending_bars`). The record has no values: a replay of the run's history yields the
+call and its failure.
 """
 
 from __future__ import annotations
@@ -26,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class PendingBar(NamedTuple):
-    """The step at ``path`` of ``run``, which is the run's record at that time. ``keys`` is its key's generation."""
+    """The step at ``path``. ``run`` is its run's record at that time, and ``keys`` the generation in its row's key."""
 
     run: Run
     path: str

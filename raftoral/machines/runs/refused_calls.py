@@ -1,11 +1,19 @@
 """Lets a release correct a call that nothing has executed: a child that cannot start, or a message that was refused.
 
-A run calls a child by a misspelt name, so the child is a parked start. The corrected code does not replay the recorded
-request. `correct` then replaces that event, and gives the parked start the new call.
+A run calls the child `invoce`, a misspelt name. No workflow accepts that, so the child waits as a *parked start*
+(`raftoral.machines.starts.parked_starts`). The next release calls `invoice`. That code does not replay the recorded
+request, so the parent would be stuck too. As the old call has had no effect, `correct` replaces its event in the
+parent's history, and gives the parked start the new call.
 
 Meanwhile a deploy may make the old call acceptable. The child must not start with it while its parent records the new
-one, and they may be in different groups. So the parent's group decides: it has a *note* for each such child, and the
-child starts only after `note_start` has closed that. A refused message needs none, since its sender has the reply.
+one, and the two may be in different Raft groups. So the parent's group decides, by a *note* for each such child:
+
+    refused      the child is parked, so its call may be corrected
+    corrected    the parent has sent a new call, and a report about the old one gets `SUPERSEDED`
+    starts       the child is about to start with its call, which is then final
+
+The child starts only after `note_start` has stored the last state. A refused message to another run (`RunAsked`) needs
+no note, since its sender has the reply.
 """
 
 from __future__ import annotations
@@ -34,7 +42,7 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
 
 _REFUSED, _CORRECTED, _STARTS = "refused", "corrected", "starts"
-"""The states of a note. It also has the `Parent.asked` of the newest request, and whether the parent awaits it."""
+"""The states of a note, which is ``[state, log index of the newest request, whether the parent awaits the child]``."""
 
 SUPERSEDED: Final = "superseded"
 """The response to a note about a request that its parent has corrected since."""
@@ -69,6 +77,7 @@ def note_start(context: CommandContext, command: commands.NoteChildStart) -> Res
     state, asked, _ = ("", 0, False) if data is None else unpack_record(data)
     if asked > parent.asked:
         return ok_result(SUPERSEDED)
+    # A late report that the child is parked must not reopen a call that is final.
     if (state, asked) != (_STARTS, parent.asked):
         state = _REFUSED if command.is_refused else _STARTS
         context.txn.put(key, pack_record([state, parent.asked, parent.awaited]))
@@ -78,6 +87,7 @@ def note_start(context: CommandContext, command: commands.NoteChildStart) -> Res
 def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
     """Replace refused calls in the history of a run without an owner, and make them again."""
     run = runs.find(context.txn, command.run_id)
+    # `chain` is the hash of the history for which the corrections were made.
     if run is None or not run.live or run.owner or run.chain != command.chain:
         return refused_result("stale", "the run has gone on, or has an owner")
     events, refused = runs.history(context.txn, run.id), paths(context.txn, run)
@@ -89,6 +99,7 @@ def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
     for call in map(_decoded_call, command.events):
         if isinstance(call, ChildRequested):
             _request_again(context, run, call)
+    # The new epoch is a fencing token for the changed history. Members that lacked matching code may try again.
     new = without_fault(context, run)._replace(
         epoch=Epoch(context.index),
         refused_by=(),

@@ -1,7 +1,20 @@
-"""Purge finished runs in batches, once their retention has expired.
+"""Purges finished runs in batches, once their retention has expired.
 
-Retention is measured by the group's *age*, which is how long the group has been up. A jump of the clock therefore
-purges nothing early. No entry deletes more keys than its limit.
+An order ends, and is to be kept for seven days. If the clock decided that, a node whose clock jumps a year ahead would
+purge every finished run. So retention is measured by the Raft group's *age*, which is how long the group has been up.
+Its leader proposes `Forget` every ten seconds, and each adds the elapsed time, but at most a minute. Downtime hardly
+counts either.
+
+Each ended history of a run, or *generation*, has an entry in the *expiry index*, which is sorted by the age at which it
+is due. The last generation expires last, and takes the run with it. A small *tombstone* then keeps the id reserved
+(`raftoral.machines.records.purged_runs`).
+
+A history can have tens of thousands of keys, and deleting them at once would stall the group. So no log entry deletes
+more keys than its limit. The next one continues, and meanwhile the run's id cannot be used.
+
+A run that is due is kept for longer if an operator has yet to decide about one of its steps, if it is the *hub* of a
+topic's key that is in use, or if it is a child whose parent is live. The parent may be in another group, so the leader
+asks for it beforehand (`raftoral.runtime.control.sweeps.kept_children`), and the command carries the result.
 """
 
 from __future__ import annotations
@@ -59,6 +72,7 @@ def expiry_date(reader: Reader, run: Run) -> int:
 
 
 def _age_at(reader: Reader, log_time: Millis) -> Millis:
+    # The age at the last `Forget`, and that entry's timestamp, in eight bytes each.
     stored = reader.get(keyspace.AGE) or bytes(16)
     last_age, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
     return Millis(last_age + min(log_time - at, AGEING_MAX))
@@ -129,6 +143,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     now = age(context)
     context.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(context.log_time))
     budget = command.limit - continue_deletion(context.txn, command.limit)
+    # An entry of the index is the age at which it is due, the generation, and the run's id.
     due = takewhile(
         lambda each: each[0] <= now, islice(runs.expiring_histories(context.txn), max(budget, 0))
     )
@@ -145,6 +160,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
             _postpone(context.txn, hub, now)
             budget -= 1
             continue
+        # A child is purged only once the leader has `released` it. One that it has not asked about stays due.
         may_be_spared = is_valid and command.spares_children and run_id not in released
         if may_be_spared and (child := _ended_child(context.txn, run_id, generation)):
             if run_id in kept:
@@ -165,13 +181,13 @@ def _postpone(txn: Transaction, run: Run, now: Millis) -> None:
 
 
 def _with_open_entry(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
-    """Return the run that an expired history ends, if `attention` still asks for a verdict on one of its steps."""
+    """Return the run whose last history has expired, if one of its steps still needs an operator's verdict."""
     run = runs.find(context.txn, run_id) if context.supports("kept_entries") else None
     return run if run is not None and run.generation == generation and run.first_hold else None
 
 
 def _needed_hub(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
-    """Return the run that an expired history ends, if it is a hub that is in use, or that `attention` lists."""
+    """Return the run whose last history has expired, if it is a hub that is in use, or has lost an unread event."""
     run = runs.find(context.txn, run_id) if topic_ids.is_hub_id(run_id) else None
     is_last = run is not None and run.generation == generation
     is_kept = is_last and (
@@ -181,7 +197,7 @@ def _needed_hub(context: CommandContext, run_id: RunId, generation: int) -> Run 
 
 
 def _ended_child(reader: Reader, run_id: RunId, generation: int) -> Run | None:
-    """Return the run that an expired history ends, if it is a child."""
+    """Return the run whose last history has expired, if it is a child."""
     run = runs.find(reader, run_id) if "/" in run_id else None
     return run if run is not None and run.generation == generation else None
 
@@ -200,6 +216,7 @@ def due_children(
             break
         child = _ended_child(reader, run_id, generation)
         if child is not None and (parent := parent_of(child.parent)) is not None:
+            # A child's id is like "order-7/0/pay": the top-level run, its key generation, and the steps.
             top_level, keys, *_ = run_id.split("/")
             due[run_id] = [(RunId(parent.id), parent.generation), (RunId(top_level), int(keys))]
     return due
@@ -212,7 +229,12 @@ def record_survey(context: CommandContext, command: commands.SurveyedCounters) -
 
 
 def is_valid_expiry(reader: Reader, due: Millis, generation: int, run_id: RunId) -> bool:
-    """Return False for an entry of the expiry index that a deleted run has left. Its id may name another run now."""
+    """Return False for an entry of the expiry index that a deleted run has left.
+
+    The index cannot be searched by id, so a deletion leaves the entries of a run's earlier generations in it. They must
+    not purge a later run with the same id. So the deletion stores a new mark for the id, and valid entries carry that
+    mark. The entry of the present run's own end is valid too.
+    """
     mark = runs.expiry_mark(reader, run_id)
     if not mark or reader.get(keyspace.removable_key(due, generation, run_id)) == mark:
         return True
@@ -252,6 +274,8 @@ def delete_now(context: CommandContext, run: Run, limit: int) -> int:
 def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool = False) -> int:
     if run.subscribes:
         subscriptions.end_all(context, run)
+    # A late attempt of a terminated run could still commit its transaction. The node needs the history to prevent that
+    # (`raftoral.machines.runs.pending_bars`).
     may_need_bars = deleted and run.status == runs.TERMINATED
     history = (*runs.history(context.txn, run.id),) if may_need_bars else ()
     _remove_record(context.txn, run, deleted=deleted, keeps_sent=context.supports("inputs_as_sent"))

@@ -1,8 +1,16 @@
-"""Store the streams of runs: append batches, trim the oldest, and read pages.
+"""Stores the streams of runs: appends batches, trims the oldest, and reads pages.
 
-An item's *offset* is the number of items that were emitted before it, including dropped ones. A batch is stored under
-the offset at which it ends, and is opaque here, since it may be encrypted. The keys are below the run's prefix, so a
-stream is deleted with its run, and a run that never emits has none.
+An activity emits the tokens of a model's response, and a browser follows them. They are not events, since no replay
+needs them. The node that executes the run proposes them in batches, and a reader continues from an *offset*: the number
+of items that were emitted before, including dropped ones. A batch is stored under the offset at which it ends, so one
+scan from a reader's offset finds the batch with its next item:
+
+    key 3     items 0 to 2       A reader at offset 4 starts with the second batch.
+    key 8     items 3 to 7
+    `Head`    end=8, batches=2
+
+A batch is opaque here, since it may be encrypted. The keys are below the run's prefix, so a stream is deleted with its
+run, and a run that never emits has none.
 """
 
 from __future__ import annotations
@@ -62,9 +70,11 @@ def append(context: CommandContext, command: commands.Emit) -> Result:
     if run is None or not run.live or not run.owner or run.epoch != command.epoch:
         return refused_result("stale", "the run has ended, or has another owner")
     head = head_of(txn, run.id)
+    # The command is a duplicate, or was made for another state of the stream.
     if head.end != command.base:
         return refused_result("stale", "the stream has another length")
     head = head._replace(created=head.created or context.index, end=end)
+    # A command without a batch only counts items that were dropped.
     if command.batch:
         if run.encrypted:
             check_sealed(run, unpack_value(command.batch))

@@ -1,11 +1,16 @@
 """Lists the steps in doubt that only a replay shows, and carries a termination over to the run's retry.
 
-`terminate` ends a run while it charges a card. That attempt has left no event, so the group does not know of it, and
-a retry would charge again. So each member that can replay the run reports such steps (`note`), and the group lists
-them once. The retry does not depend on that report, which may be late or lost: its owner finds the same steps from
-the stored `Termination`, and holds them. The rule is in `raftoral.replay.doubt`.
+`terminate` ends a run while it charges a card. The charge is *in doubt*: it may have gone through. But an attempt
+leaves no event when it starts, so the Raft group does not know of it, and a retry would charge again. Two things
+prevent that:
 
-An owner reports in the same way a doubt that a branch waits for, if it is not listed yet, as that of a child.
+- Each member that can replay the run reports such steps (`note`), and the group lists them for an operator, once.
+- The retry does not depend on that report, which may be late or lost. It stores a `Termination` (`for_retry`). From
+  that, the node that executes the retried run finds the same steps, and *holds* them: they wait for an operator's
+  decision, or *verdict*. The rule is in `raftoral.replay.doubt`.
+
+A live run's node uses `note` too, if a branch waits for the verdict on a step in doubt that is not listed yet, such as
+a child.
 """
 
 from __future__ import annotations
@@ -31,13 +36,15 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
     from raftoral.machines.retry.truncation import Cut
 
+# Keys below a run's prefix: the `Termination` that its retry has stored, whether `note` has listed the steps of its own
+# termination, and whether that termination interrupted no step.
 _TERMINATION: Final = b"I"
 _IS_NOTED: Final = b"J"
 _WAS_AT_REST: Final = b"M"
 
 
 def note(context: CommandContext, command: NoteDoubts) -> Result:
-    """List steps as ended in doubt, unless an operator may have closed their entries since the report was made."""
+    """List steps as ended in doubt, except those on which an operator may have decided since the report was made."""
     txn = context.txn
     before = runs.find(txn, command.run_id)
     if before is None or before.generation != command.generation:
@@ -45,6 +52,7 @@ def note(context: CommandContext, command: NoteDoubts) -> Result:
     if before.live:
         later = map(history.decode, runs.history(txn, before.id, command.length))
         resolved = {each.path for each in later if isinstance(each, history.StepResolved)}
+    # Only the first report on an ended run counts. A second could list a step again that an operator has resolved.
     elif before.length == command.length and txn.get(_key(before, _IS_NOTED)) is None:
         txn.put(_key(before, _IS_NOTED), b"")
         resolved = set()
@@ -67,11 +75,17 @@ def for_retry(
     cut: Cut,
     not_done: Collection[str],
 ) -> Termination | None:
-    """Return what the retry of an ended run must know about its termination; None if that has cut nothing off."""
+    """Return the termination that the retry of an ended run must allow for, or None if no step was interrupted.
+
+    ``cut`` has the events that the retry keeps and drops, and ``not_done`` the steps that an operator has declared so.
+    """
     if not could_attempt(run) or reader.get(_key(run, _WAS_AT_REST)) is not None:
-        return termination(reader, run)  # It may not have reached those steps since its last retry.
+        return termination(
+            reader, run
+        )  # That of an earlier retry, whose steps it may not have reached.
     dropped = map(events.__getitem__, cut.dropped)
     ended = {each.path for each in dropped if isinstance(each, history.ActivityEnded)}
+    # The time, the number of kept events, and the steps whose fate is known.
     return Termination(ended_at, len(cut.kept), sorted({*ended, *not_done}))
 
 

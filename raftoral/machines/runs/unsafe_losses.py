@@ -1,12 +1,17 @@
-"""Records the lost owners after which a step is held, where a crash would have it repeated.
+"""Records the losses of an owner after which a step must wait for an operator, and not simply be repeated.
 
-A node crashes during a charge, and is restarted on a release that has renamed that step. The attempt has left no event,
-so the new code would charge again under another idempotency key. Likewise, a node that has vanished while its peers
-were stopped may have been stopped too, with a result in its folder.
+A *loss* is the crash or takeover of the node that executes a run. An attempt in flight has left no event, and is
+normally repeated under the same idempotency key. That is unsafe in two cases:
 
-So each member publishes a digest of the code of each workflow, and the group keeps the times of such losses.
-`raftoral.owner.losses` looks a step's losses up there. A member that was stopped knows which runs had attempts, so
-its record is awaited for a while, and frees all others.
+- An *edit*. A node crashes during a charge, and is restarted on a release that has renamed that step. The new code
+  would charge again under another key. So each member publishes a digest of the code of each workflow, and a loss is
+  recorded if the successor's digest differs.
+- An *unwitnessed* loss. A node has vanished while its peers were stopped. It may have been stopped in order too, with
+  the charge's result in its data folder. Such a node knows which runs had attempts. So its return is *awaited* for five
+  minutes, and its record then frees all other runs.
+
+`raftoral.machines.runs.owners` calls the functions that write. `raftoral.owner.losses` looks a step's losses up with
+`of_run`, and *holds* the step: makes it wait for an operator.
 """
 
 from __future__ import annotations
@@ -34,6 +39,8 @@ AWAITED_MS: Final = 300_000
 
 
 class _Loss(NamedTuple):
+    """The stored record of one loss of the member ``node``, at the log time ``at``."""
+
     at: int
     node: int
     is_unwitnessed: bool
@@ -44,7 +51,7 @@ class _Loss(NamedTuple):
     interrupted: list[str] | None = None
     """The only runs that had attempts, if the member has recorded that."""
     last_stamp: int = 0
-    """As in `Publish`."""
+    """Unless it is 0, the lost process has applied no entry with a later timestamp."""
 
 
 class UnsafeLoss(NamedTuple):
@@ -119,6 +126,7 @@ def _edits(reader: Reader, lost: NodeId, codes: dict[NodeId, list[str]]) -> list
 
 def _edited(old: list[str], new: list[str]) -> list[str]:
     """Return the versions that both have, with different digests."""
+    # An entry is "NAME/VERSION DIGEST".
     names = {entry.rpartition(" ")[0] for entry in old}
     return sorted(names.intersection(entry.rpartition(" ")[0] for entry in {*new} - {*old}))
 

@@ -1,4 +1,16 @@
-"""Applies an operator's verdict on a step. It only appends `StepResolved`; the run's owner carries that out."""
+"""Applies an operator's *verdict* on a step: attempt it again, count it as done, or fail it.
+
+A charge times out, and may have gone through. The step is *held*: it waits for an operator, and the Raft group lists it
+as a `Hold`. The operator finds the payment at the provider, and runs `raftoral resolve` with its result. The group runs
+no workflow code, so it only appends `StepResolved`. The run's *owner*, the node that executes it, carries that out.
+
+A verdict must take effect once, and only on the state that the operator saw. So the command has a request id, and may
+name the time since which the step is held. A result, or a verdict on a step that is not held, must first be checked by
+the owner, and the command says in which state that was.
+
+A step can also have *ended* in doubt, as when its run was cancelled during the attempt. It is listed too, but cannot be
+attempted again. A verdict then closes the entry (`_close`), and is remembered for a retry of the run.
+"""
 
 from __future__ import annotations
 
@@ -67,8 +79,11 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
         resolved = held_steps.remove(context.txn, run, hold)
         if command.verdict == "again" and context.supports("rechecked_steps"):
             resolved = held_steps.on_checked_again(context.txn, resolved, hold)
+    # The step is not held: the run has stopped before it after a restore from a backup. The verdict ends that stop.
     elif restored_runs.is_parked(run):
         resolved = lifecycle.without_fault(context, run)
+    # The step may be held because its results of `remember` have filled the history. Another attempt then needs a
+    # higher limit.
     may_raise = command.verdict == "again" and context.supports("event:resolve.capacity")
     if may_raise and (capacity := capacity_for_parts(context.txn, run)) > run.capacity:
         event, resolved = event._replace(capacity=capacity), resolved._replace(capacity=capacity)
@@ -89,6 +104,7 @@ def _close(
         undone_by_hand.record(context, run, hold, command)
     elif hold.in_doubt or hold.path.startswith(UNDO):  # Any other step has its result.
         not_done.record(context, run, hold)
+    # `hold.keys` differs if the step is from before the run continued as new or started again.
     is_current = run.live and hold.in_doubt and hold.keys == run.key_generation
     if is_current and runs.rules_of(context.txn, run).keeps_doubt:
         # A fallback or a compensation may wait for this verdict.
@@ -105,7 +121,8 @@ def _close(
 
 
 def _is_as_checked(context: CommandContext, run: Run, command: ResolveStep) -> bool:
-    """Return whether a step is still open, without a claim or a verdict since its owner checked the command."""
+    """Return whether a step has had no event but failed attempts since the run's owner checked the command."""
+    # `checked` is the run's epoch, its generation, and the length of its history at that check.
     if len(command.checked) != 3 or command.checked[:2] != [run.epoch, run.generation]:
         return False
     paths = command.step, command.step.removesuffix(OUTCOME)
