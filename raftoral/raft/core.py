@@ -7,7 +7,7 @@ most, and a member has one of four roles::
 
 A member that learns of a newer term, or of its term's leader, becomes a follower. The first round changes no term, so a
 member that was cut off cannot depose a working leader. An entry of the leader's term is *committed* once a majority has
-stored it, and with it all earlier ones. Nobody votes for a candidate with an older log, so later leaders have them too.
+stored it, and with it all earlier ones. No member votes for a candidate with an older log, so later leaders have them.
 
 `Core` holds the term, vote, role, log and membership, and the messages queued for the next `Ready`. It does no
 I/O and uses no clock or random source of its own: ticks, random numbers and messages are passed in. The handlers
@@ -16,7 +16,8 @@ for each message type are in `elections`, `replication` and `following`.
 The *host* is the code that drives the member and does its I/O; a `Ready` is one batch of work for it. In *batch
 mode* (``Config.batch``), appends are sent once per `Ready` instead of with each proposal.
 
-Invariant: a message that promises durable state (a vote, an acknowledgement) goes to `messages_after_sync`.
+Invariant: a message that promises durable state (a vote, an acknowledgement) goes to `messages_after_sync`. A member
+that sent its vote first and then lost power could vote again in the same term, and so elect a second leader.
 
 Source: Raft paper, figure 2; thesis sections 4.2.3 (leader stickiness), 9.6 (pre-vote).
 """
@@ -153,6 +154,7 @@ class Core:
     ) -> None:
         """Queue a message. ``term`` defaults to the current term."""
         head = type_, to, self.id, self.term if term is None else term, log_term, index, commit
+        # `tuple.__new__` skips the slower constructor of the named tuple.
         message = tuple.__new__(Message, (*head, entries, reject, reject_hint, context, snapshot))
         if self.trace is not None:
             self.trace.sent(self, message)
@@ -409,7 +411,7 @@ class Core:
         if self.role is not Role.LEADER:
             return
         own = self.progress.get(self.id)
-        if own is None or own.is_learner:
+        if own is None or own.is_learner:  # This leader has been removed or demoted.
             if self.config.on_removal is OnRemoval.STEP_DOWN:
                 self.become_follower(self.term, NO_NODE)
             elif self.config.on_removal is OnRemoval.HAND_OVER:
