@@ -1,14 +1,20 @@
 """The system clock, each group's clock, and the tracking of peers' wall clocks.
 
-A leader timestamps its entries with the group's clock, which has these properties:
+A Raft group's leader timestamps each entry, and the timers of workflows fire by those timestamps. Suppose that one
+node's clock is a day ahead, and that node becomes the leader. If it used its own clock, every timer of the next day
+would fire at once, and that cannot be undone.
+
+So nodes send each other their wall clocks (`PeerClocks`), and a leader uses the group's clock (`GroupClock`), which has
+these properties:
 
 - It never goes backwards and never stops.
 - It follows the median of the nodes' wall clocks, and runs at half speed while it is ahead of that median.
 - If the median jumps forward by more than a minute, it follows only after the jump has lasted for a minute.
 - A suspend of the machine is no jump, because wall clocks are compared with the *boot time*, which includes it.
 
-An operator corrects a clock that is far ahead by giving it an *offset*: it then follows the median plus that offset.
-The state machine subtracts the offset from the timestamps.
+If a group's clock has got far ahead all the same, an operator gives it an *offset*: it then follows the median plus
+that offset. The state machine subtracts the offset from the timestamps, so dates are right again, and no timestamp
+decreases.
 """
 
 from __future__ import annotations
@@ -171,6 +177,7 @@ class PeerClocks:
         since, lower_bound = self._jump or (now, median)
         self._jump = since, min(lower_bound, median)
         if now - since >= JUMP_HOLD_S:
+            # The jump has lasted. Follow it only as far as the lowest median that it has had.
             self._steady, self._jump = self._jump[1], None
 
     def median(self, now: float, lower_bound: float) -> float:

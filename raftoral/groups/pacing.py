@@ -1,7 +1,11 @@
-"""Paces the large entries that a node proposes, so that they slow their own writers and nothing else.
+"""Paces the large log entries that a node proposes, so that they slow their own writers and nothing else.
 
-Small entries and heartbeats share the loop, the sync and the connections with them. So a node has few large entries in
-flight, and proposes none while its disk is behind. All members store the same bytes, so its disk stands for theirs.
+Suppose that a hundred activities each return 400 KB at once. Small entries and heartbeats share the event loop, the
+disk's sync and the connections with those entries. If all were proposed together, every other step would wait behind 40
+MB, and late heartbeats could cause an election.
+
+So a node has at most 512 KiB of large entries in flight, and waits with the next while its disk is behind. All members
+store the same bytes, so its own disk stands for theirs.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ class Pacer:
     async def turn(self, size: int) -> AsyncIterator[None]:
         """Wait until an entry of ``size`` bytes may be proposed. It is in flight until the block ends."""
         async with self._line:
+            # With nothing in flight, any size is admitted, or an entry above the window would wait forever.
             while self._in_flight and self._in_flight + size > WINDOW_BYTES:
                 self._has_shrunk.clear()
                 await self._has_shrunk.wait()

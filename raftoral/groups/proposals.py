@@ -1,15 +1,20 @@
 """Track proposals from submission to outcome, both locally and when forwarded to a leader.
 
-A node forwards proposals in a PROPOSE frame. The leader responds with PROPOSED, which says where it appended them.
-If the sender is not a member of the group, the leader later sends the results in an APPLIED frame.
+Any node may propose a command, but only a group's leader can append it. A node that has forwarded one must learn what
+became of it, even if that leader is deposed a moment later::
+
+    node 2 -> leader   PROPOSE    proposal 7
+    leader -> node 2   PROPOSED   appended at index 50, in term 3
+    leader -> node 2   APPLIED    the result of proposal 7; only if node 2 is no member of the group
+
+A member needs no APPLIED, since it applies index 50 itself. An entry is identified by (index, term): if index 50
+commits in term 3, its result is the proposal's. If another term commits there, the proposal never will.
 
 Invariants:
 
-- Every proposal has exactly one outcome: the state machine's result, an error that guarantees that it is in no
-  log (`NotLeader`, `ProposalDropped`), or `ProposalUnknown`.
+- Every proposal has exactly one outcome: the state machine's result, an error that guarantees that it is in no log
+  (`NotLeader`, `ProposalDropped`), or `ProposalUnknown`.
 - A proposal that may still commit is never reported as safe to retry.
-
-An entry is identified by (index, term). If another term commits at that index, the entry never will.
 """
 
 from __future__ import annotations
@@ -64,7 +69,7 @@ class Waiter(Protocol):
 class Proposal:
     """A command proposed by this process. ``on_result`` is called exactly once, with its outcome.
 
-    For ``quiet``, see `raftoral.raft.node.RawNode.propose`.
+    It is ``quiet`` if no other node waits for its commit, so that the leader need not announce that at once.
     """
 
     __slots__ = ("_on_result", "deadline", "kind", "payload", "quiet")
@@ -173,7 +178,7 @@ class _Wants(IntEnum):
     RESULTS = 1
     """The sender is no member, so it is also sent the results."""
     OWN_COMMIT = 2
-    """The entries are quiet."""
+    """The entries are quiet: only the sender is sent the commit index at once."""
 
 
 class _Sent(NamedTuple):
@@ -256,6 +261,7 @@ class Forwarded:
 
     def on_applied(self, sender: NodeId, frame: Frame) -> None:
         """Process an APPLIED frame, which carries results from a leader to a non-member."""
+        # The body alternates the ids of proposals and their results.
         numbers, results = frame.body[::2], frame.body[1::2]
         if len(numbers) != len(results):
             raise PeerError("the peer sent a truncated APPLIED frame")

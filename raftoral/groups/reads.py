@@ -1,7 +1,12 @@
 """Read barriers: wait until this member has applied everything committed before the read.
 
-All reads of a group that arrive between two calls of `Reads.send` share one ReadIndex request. A leader change
-can lose it, so it is repeated under the same context. The first response counts, however late it is.
+A client starts a run through node 1, and then asks node 2 for it. Node 2 may not have applied that entry yet, and would
+respond that there is no such run. So it first sends a *ReadIndex* request. The leader confirms with a majority that it
+still leads, and responds with its commit index. Once node 2 has applied that index, it may read its own state.
+
+All reads of a group that arrive between two calls of `Reads.send` share one request, which is identified by its
+*context*. A leader change can lose it, so it is repeated under the same context. The first response counts, however
+late it is, since each of those requests was sent after the reads had started.
 
 Source: Raft thesis, section 6.4.
 """

@@ -1,10 +1,14 @@
 """Measure the round trip to each connected peer, so that timeouts and leadership can allow for distance.
 
+Timeouts that suit one data centre may always expire for a peer that is a second away, and that peer could not take
+over a group's leadership within an election timeout. So callers lengthen short timeouts (`RoundTrips.extend`), and
+prefer near peers as leaders (`RoundTrips.to`).
+
 A *probe* is a call that the peer responds to immediately. It shares the connection with all other frames, so it also
 measures the queue of a congested link, and its response proves that all earlier frames have been delivered.
 
-A node probes each new connection, and then regularly the partners in its groups. All other peers share one probe in
-each period, so the number of probes does not grow with the cluster.
+A node probes each new connection, and then regularly its *partners*, the peers on which its Raft groups depend. All
+other peers share one probe in each period, so the number of probes does not grow with the cluster.
 """
 
 from __future__ import annotations
@@ -72,6 +76,7 @@ class RoundTrips:
                 others.append((link.probed_at, node))
         if others and now - self._shared_probe_at >= PROBE_EVERY_S:
             self._shared_probe_at = now
+            # The shared probe goes to the peer that has gone longest without one.
             self._start_probe(min(others)[1], now)
 
     def _start_probe(self, node: NodeId, now: float) -> None:

@@ -1,8 +1,11 @@
 """Pack outgoing Raft messages into frames, and deliver incoming ones to their groups.
 
-The messages of all groups to one peer share as few frames as possible. A message whose sender does not match its
-connection never reaches a group. A message for a group that is not on this node is counted and dropped, since Raft
-retransmits whatever matters.
+Two nodes may share a dozen Raft groups, and a frame for each message would cost a dozen times the overhead. So the
+messages of all groups to one peer share as few frames as possible. A frame's body is a list such as ``[(3, append), (7,
+heartbeat)]``, where each number is a group.
+
+A message whose sender does not match its connection never reaches a group. A message for a group that is not on this
+node is counted and dropped, since Raft retransmits whatever matters.
 """
 
 from __future__ import annotations
@@ -56,6 +59,8 @@ class Router:
             if message.type is _SNAPSHOT:
                 snapshots.append(message)
                 continue
+            # A plain response to a heartbeat is not urgent. One with a context confirms a read, which a caller waits
+            # for.
             is_deferred = message.type is _HEARTBEAT_RESPONSE and not message.context
             out = self._deferred if is_deferred else self._out
             body = out.get(message.to)
@@ -85,9 +90,10 @@ class Router:
         return lost
 
     def send_heartbeats(self, led: Iterable[Group], followed: Iterable[Group]) -> None:
-        """Send only heartbeats without a commit index for the groups in ``led``, and responses.
+        """Keep leaders in office while this node's loop is too busy for its regular heartbeats.
 
-        The leaders of ``followed`` get a response to heartbeats that may still be unread, or they would step down.
+        The followers of the groups in ``led`` get a heartbeat without a commit index. The leaders of ``followed`` get a
+        response to heartbeats that may still be unread, or they would step down.
         """
         out, self._deferred = self._deferred, {}
         for group in led:
@@ -128,7 +134,8 @@ class Router:
                 is_idle = message.type is _HEARTBEAT and _is_redundant(raw, message)
                 raw.step(message)
                 if message.reject_hint and message.type is _HEARTBEAT:
-                    group.shared_index = message.reject_hint  # See `Group.shared_notices`.
+                    # In a heartbeat, this field says how far every member has the log; see `Group.shared_notices`.
+                    group.shared_index = message.reject_hint
                     is_idle = False
                 if not is_idle and (message.type is not _HEARTBEAT_RESPONSE or raw.has_ready()):
                     stepped[gid] = group

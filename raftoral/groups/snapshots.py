@@ -1,5 +1,14 @@
 """Stream snapshots between nodes in chunks, separately from Raft messages.
 
+A node that joins a group, or has been down for long, needs entries that the leader has compacted away. It gets a
+snapshot of the group's whole state instead. That may have gigabytes, so as one Raft message it would fill the memory
+and hold up every heartbeat behind it. A transfer is therefore a sequence of numbered *parts*::
+
+    leader                            receiver
+    0  BEGIN: term and metadata  -->  CONTINUE, or DONE if it needs no snapshot
+    1  CHUNK, 2  CHUNK, ...      -->  CONTINUE for each, or GAP if one is missing
+    n  END: the digest           -->  DONE, once it has replaced its state
+
 This module tracks transfers in both directions, and which log entries their receivers will need.
 
 - Chunks use a separate connection and a small window, so they delay nothing else and use little memory.
@@ -9,8 +18,7 @@ This module tracks transfers in both directions, and which log entries their rec
 - A stalled transfer is aborted and its resources are released. The core is notified and starts a new one.
 - The receiver replaces its state only after verifying the digest, and notifies its core in the same call.
 
-A transfer is a sequence of numbered *parts*: a header, the chunks, and a digest. The *core* is the group's Raft
-protocol state, ``Group.raw``.
+The *core* is the group's Raft protocol state, ``Group.raw``.
 """
 
 from __future__ import annotations
@@ -221,6 +229,7 @@ class Snapshots:
             self._complete(transfer)
         elif status == _AckStatus.FAILED:
             self._abort(transfer)
+        # `number` is how many parts the receiver has. Ignore one that is outdated, or beyond what was sent.
         elif 0 <= number - outgoing.acknowledged <= len(outgoing.unacknowledged):
             if number > outgoing.acknowledged:
                 self._record_progress(sender)

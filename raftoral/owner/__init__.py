@@ -1,13 +1,15 @@
-"""The logic of a run's owner as a pure state machine, shared by nodes, tests and the simulator.
+"""The logic of a run's *owner*, the node that executes it, as a pure state machine.
 
-Start with `core`, which defines the terms, and `decisions`. The other modules, by what they are about:
+Nodes, the test world and the simulator share it. Start with `core`, and then `decisions`. The other modules, by what
+they are about:
 
 - The layers of `RunOwner`: `state`, `settlements`, `attempts`, `handovers` and `advancing`. `protocol` has its inputs
   and actions, and `in_flight` the events that it has proposed.
 - Failed steps: `failure_table`, `holds`, `hold_causes`, `held_runs`, `endings`, `inconclusive` and `fences`.
-- Attempts without an outcome: `losses` and `interruptions`.
-- Messages: `mailboxes`, `overdue_dates`, `updates`, `snapshot`, `layouts` and `asks`.
-- Retried and restored runs: `retracing`, `repeated_calls`, `restored_timers` and `resent_signals`.
+- Attempts without an outcome: `losses`, `interruptions`, `stops` and `terminations`.
+- Races between messages and timers: `mailboxes`, `barrier`, `outbox_timers` and `overdue_dates`.
+- Updates, and steps on other runs: `updates`, `snapshot`, `layouts` and `asks`.
+- Retried and restored runs: `retracing`, `repeated_calls`, `restored_timers`, `resent_signals` and `tokens`.
 - Runs that cannot continue, or need no memory: `obstacles`, `stalls`, `capacity` and `idleness`.
-- Edited code: `call_records`.
+- Edited code: `call_records`. Workflows of one step: `task_ends`.
 """

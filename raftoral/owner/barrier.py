@@ -1,18 +1,24 @@
-"""Keeps whatever would win a race behind all that was acknowledged for its run before.
+"""Keeps whatever would win a race from overtaking a message that was acknowledged earlier.
 
-At 9:00 a customer withdraws a claim, in a transaction whose row the outbox has yet to deliver. At 9:01 a manager
-approves the claim. The decision reaches the run first, but it must not win.
+A run races the signal ``withdrawn`` against a manager's approval. At 9:00 the customer withdraws the claim. The
+application writes that signal to its *outbox*, a table whose rows are delivered a little later. At 9:01 the manager
+approves. The decision reaches the run first, but it must not win.
 
-A *contender* is what would end a wait: a timer, a signal, an update, an event, a callback's result or a decision. Its
-time is when it was due, or was acknowledged. An earlier message for a rival branch can be in three places:
+A *contender* is what would end a pending step: a timer, a signal, an update, a topic's event, a callback's result or a
+decision. Its time is when it was due, or was acknowledged. An earlier message for a *rival*, another branch of the
+race, can be in three places:
 
 - In an outbox, or on its way from a topic. These *sources* are asked, in that order since an outbox feeds topics, until
   they have delivered all that they had at the contender's time.
-- In the mailbox of an open wait. The owner takes the oldest message first (`raftoral.owner.mailboxes`).
-- In the mailbox of a wait that a busy branch has yet to reach (`raftoral.replay.rivalry`). The contender waits for that
+- In the mailbox of a step that is waiting for it. The run takes the oldest message first (`raftoral.owner.mailboxes`).
+- In the mailbox of a step that a busy branch has yet to reach (`raftoral.replay.rivalry`). The contender waits for that
   branch's steps, unless it is a timer, whose purpose is to limit them.
 
 A run without such a rival asks nothing, and neither does a message for a branch that never ends, such as a listener.
+`raftoral.owner.advancing` delays the contenders.
+
+An `Inlet` is a way by which a message reaches a branch, such as "the signal ``withdrawn``". An `Arrival` is a message's
+place in the order of all messages of its run.
 """
 
 from __future__ import annotations
@@ -51,10 +57,11 @@ class Behind(Enum):
 
 
 class Barrier(NamedTuple):
-    """How a node asks the sources. Two functions return until which of a run's times it has all their messages.
+    """How a node asks the sources what they have delivered to a run.
 
-    If that is before the given time, the run is processed again once this has changed, or once the outbox
-    ``is_overdue``; see `raftoral.owner.outbox_timers`.
+    ``clear_until`` asks the outbox, and ``delivered_until`` the topics. Each gets a time, and returns until when the
+    run has all messages of that source. If that is earlier than the given time, the node processes the run again once
+    it has changed, or once the outbox ``is_overdue``; see `raftoral.owner.outbox_timers`.
     """
 
     has_outbox: Callable[[], bool] = lambda: False
@@ -76,7 +83,7 @@ class Barrier(NamedTuple):
         return found
 
     def passed(self, run: Run, sources: Sources, times: Collection[int]) -> list[int]:
-        """Return those of a run's ``times`` by which the ``sources`` have nothing more for it."""
+        """Return those ``times`` up to which the ``sources`` have delivered everything to the run."""
         passed = [*times]
         if passed and Sources.OUTBOX in sources:
             until = self.clear_until(run, max(passed))
@@ -89,7 +96,10 @@ class Barrier(NamedTuple):
     def holds(
         self, reader: Reader, run: Run, replay: Replay, rivals: Rivals, arrival: Arrival
     ) -> Behind | None:
-        """Return what a message with this ``arrival`` must wait for, other than the older ones of open waits."""
+        """Return what a message with this ``arrival`` must wait for, or None.
+
+        The caller deals with older messages that rivals are already waiting for.
+        """
         if earlier_at(reader, run, replay, rivals.ahead, arrival):
             return Behind.STEP
         if rivals.is_subscribing:
@@ -102,18 +112,23 @@ class Barrier(NamedTuple):
 
 
 def time_before(run: Run, arrival: Arrival) -> int:
-    """Return the last of a run's times before a message. An outbox may still list that message itself."""
+    """Return the run's time just before a message. Its own time would not do, since an outbox may still list it."""
     return arrival.at - run.clock_offset - 1
 
 
 def earlier_at(
     reader: Reader, run: Run, replay: Replay, inlets: Iterable[Inlet], arrival: Arrival
 ) -> Inlet | None:
-    """Return one of the ``inlets`` that has a message from before ``arrival``, as all those beside it have."""
+    """Return one of the ``inlets`` that has a message from before ``arrival``, or None.
+
+    A branch that waits for several messages in parallel cannot end by one of them. So an inlet counts only if those
+    ``beside`` it have an earlier message too.
+    """
 
     def is_earlier(inlet: Inlet) -> bool:
         end = replay.callbacks.ended.get(inlet.name) if inlet.kind == CALLBACK else None
         if end is not None:
+            # The callback's result is in the history already, and counts until the code has read it.
             return end.ok and inlet.name not in replay.callbacks.read
         oldest = mailboxes.arrival_at(reader, run.id, inlet)
         return oldest is not None and oldest < arrival

@@ -1,7 +1,15 @@
-"""Decides the outcome of a step that ends with a failure. Every such end is built by `failed_event`.
+"""Decides the *outcome* of a step that ends with a failure: whether it may have done its work all the same.
+
+A charge that the bank declines has had no effect. One that times out may have gone through. If both counted as plain
+failures, a saga would not refund the second. So `failed_event`, which builds the failed end of every attempted step,
+records an `AttemptOutcome` with the failure.
 
 An interrupted attempt has an unknown outcome unless its node proves that it never started. An exception of the
 activity's own means what `raftoral.replay.errors.outcomes` says. `raftoral.replay.attempt_outcomes` reads the result.
+
+A stored failure is ``[name, message, details, ...]``. Raftoral keeps notes of its own, called *marks*, among the
+details, and the helpers at the end add and remove them. A *part* is an intermediate result that an activity has
+recorded with `remember`. `Rules.records_outcomes` is false only for the runs of early releases.
 """
 
 from __future__ import annotations
@@ -27,13 +35,14 @@ def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> A
 
     ``last`` is the outcome of its last attempt, unless the failure itself says that this may have taken effect.
     """
+    # An attempt that never started says nothing, so the outcome of the earlier ones counts.
     outcome = wait.outcome if last is AttemptOutcome.NOT_STARTED else last
     if (implied := outcome_of_failure(failure)).may_have_effect:
         outcome = implied
     elif outcome is AttemptOutcome.UNKNOWN:
         failure = keep_outcome_unknown(failure, always=True)  # Workflow code can read that mark.
     elif wait.parts or wait.reached or wait.outcome is AttemptOutcome.PARTIAL:
-        outcome = AttemptOutcome.PARTIAL
+        outcome = AttemptOutcome.PARTIAL  # Some attempt has done part of the work.
     recorded = outcome.value if wait.rules.records_outcomes else ""
     return ActivityEnded(
         wait.path, wait.call, False, failure, wait.attempt, wait.cleanup, outcome=recorded
@@ -46,8 +55,10 @@ def outcome_of_raising(wait: ComputeWait, name: str, classes: Sequence[str]) -> 
         if wait.outcome is AttemptOutcome.UNKNOWN:
             return AttemptOutcome.UNKNOWN  # A cancellation says nothing about earlier attempts.
         if wait.effect.options.undo is not None or wait.in_saga:
-            return AttemptOutcome.PARTIAL  # It is never interrupted, so it has stopped by itself.
+            # A cancellation does not interrupt such a step of a saga, so the activity has stopped by itself.
+            return AttemptOutcome.PARTIAL
         return outcome_of_interruption(wait)
+    # asyncio has cancelled the activity's task, which can happen in the middle of its work.
     is_task_cancelled = name == "CancelledError" and all(
         each.startswith("asyncio.") for each in classes
     )
@@ -57,7 +68,10 @@ def outcome_of_raising(wait: ComputeWait, name: str, classes: Sequence[str]) -> 
 
 
 def outcome_of_interruption(wait: ComputeWait) -> AttemptOutcome:
-    """Return the outcome of a cancelled step's interrupted attempt. Earlier rules count it only for a saga."""
+    """Return the outcome of a cancelled step's interrupted attempt.
+
+    It is unknown. In the runs of early releases, it counts only if the step has a compensation.
+    """
     is_counted = wait.rules.records_outcomes or wait.effect.options.undo is not None
     return AttemptOutcome.UNKNOWN if is_counted else AttemptOutcome.NOT_STARTED
 
@@ -72,7 +86,11 @@ def has_unrecorded_doubt(wait: Wait) -> bool:
 
 
 def without_marks(failure: Failure) -> tuple[Failure, int, bool, int]:
-    """Return a failure without its temporary details, then those: parts used, a part refused, the delay requested."""
+    """Split the marks that an attempt has passed to its owner off its failure.
+
+    Returns the failure, the number of parts that the attempt got through, whether a part was refused, and the delay in
+    milliseconds that it requests before the next attempt.
+    """
     name, message, details, *rest = failure
     assert isinstance(details, dict)
     own = dict(details)
@@ -101,7 +119,7 @@ def with_detail(failure: Failure, key: str, value: Value) -> Failure:
 
 
 def mark_outcome(failure: Failure, *, done: bool) -> Failure:
-    """Record in a ``BadResult`` failure whether its activity did its work."""
+    """Record in a ``BadResult`` failure, that of a result which cannot be stored, whether the work was done."""
     name, message, details, *rest = failure
     assert isinstance(details, dict)
     if done:

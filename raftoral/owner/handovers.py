@@ -1,8 +1,18 @@
 """Passes a run to another node if this process cannot run one of its steps.
 
-This is a layer of `raftoral.owner.core.RunOwner`. A *handover* is the move of a run to another owner. A step is
-*unrunnable* if this process has refused it; the run is then handed over once it is idle. `raftoral.owner.obstacles` has
-the other reasons for a handover.
+This is a layer of `raftoral.owner.core.RunOwner`, the state machine of the node that executes, or *owns*, a run. A
+*handover* moves the run to another member of its Raft group.
+
+Node 1 owns a run with two branches. One polls a service in a loop, and the other reaches ``render``, an activity that
+only node 2 has. That step is *unrunnable* here. A handover at once would cut off a running poll, so the run moves once
+it is idle. But the loop would never let it become idle. So after an attempt has ended here, the owner leaves the loop's
+next step unstarted (``_left_waiting``), and hands the run over.
+
+A handover that names no next owner counts as this node's *refusal*, and once all members have refused a run, it
+is *parked*: stopped until code is deployed. If this node has left a step waiting, it names a member instead, since the
+run may have to come back for that step.
+
+`raftoral.owner.obstacles` has the other reasons for a handover, for which `_hand_over` and `_hand_over_settled` act.
 """
 
 from __future__ import annotations
@@ -38,17 +48,24 @@ class Handovers(Attempts):
         if not self.obstacles.refuses_run:
             self.obstacles[Handling.HAND_OVER] = why
         if self._in_flight.is_paced:
-            return NOTHING
+            return (
+                NOTHING  # A large event waits to be proposed, and the handover would overtake it.
+            )
         self.leaving = True
         return Ready(hand_over=why.text, kind=why.kind)
 
     def _hand_over_settled(self, replay: Replay, why: Obstacle) -> Ready:
-        """Settle the attempts in flight, start nothing, and then hand the run over."""
-        # What the code has yielded since may lack the field.
+        """Commit the results of the attempts in flight, start nothing, and then hand the run over.
+
+        This is for code that lacks a field which the run's stored values have, as after a rollback.
+        """
+        # Events that the code has yielded since then may lack that field, and a settlement would include them.
         if replay.yielded == self._in_flight.yielded:
             if self._unsent and (settle := self._build_settlement(replay)):
                 return Ready(settle, self._in_flight.round)
             is_stopping = any(wait.cancelling or wait.due for wait in self._attempts.values())
+            # Wait for the attempts, unless they need this owner to act: to continue after a part, to be cancelled, or
+            # to meet a deadline.
             if self._answers or (self._attempts and not (self._parts or is_stopping)):
                 return NOTHING
         if self._in_flight.is_paced:
@@ -67,11 +84,12 @@ class Handovers(Attempts):
 
     def _hand_over_unrunnable(self, ready: Ready) -> Ready:
         """Hand the run over, once it is idle, because it has a step that this process cannot run."""
-        if self.held or not self.idle():
+        if self.held or not self.idle():  # With `held`, this node is giving up all its runs anyway.
             return ready
         for path, is_held in self._permits.items():
             wait = self.replay.waits.get(path) if self.replay else None
-            # A step that waits for a slot may have no taker for long, and can wait at the next owner too.
+            # A step that has or awaits a queue's permit goes first. But one that only awaits a slot may find no worker
+            # for long, and can wait at the next owner too.
             if is_held or not (isinstance(wait, ComputeWait) and self._needs_slot_permit(wait)):
                 return ready
         self.leaving = True
@@ -82,7 +100,7 @@ class Handovers(Attempts):
     def _is_left_to_next_owner(self, wait: Wait) -> bool:
         """Return whether this process cannot run a step, or must first let another node run one that it cannot.
 
-        Checked before the step is claimed or queued. A step that can run here is left only if the handover can follow
+        Checked before the step is started or queued. A step that can run here is left only if the handover can follow
         at once, and never if it has a deadline, which might pass meanwhile.
         """
         assert isinstance(wait, ComputeWait)

@@ -1,4 +1,12 @@
-"""Finds where an object keeps its state, so that a `raftoral.owner.snapshot.Snapshot` knows what it cannot read."""
+"""Finds where an object keeps its state, so that a `raftoral.owner.snapshot.Snapshot` knows what it cannot read.
+
+A snapshot must notice any change to an object. For a plain class, reading ``__dict__`` and the slots is enough. But
+``class Cart(list)`` also has items, and a class that is written in C may have any fields, which no attribute shows.
+
+Python has no API for that question, so this module compares sizes. If the instances of a class are larger than those of
+its base by more than their slots explain, the class adds *native* state. So `native_base` is `list` for ``Cart``, and
+`object` for a dataclass.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,18 @@
-"""Orders the messages that a run waits for, among themselves and against its timers, once they have arrived.
+"""Orders the messages that have arrived for a run, among themselves and against its timers.
 
-A run has a *mailbox* for each name of a signal or an update, and for each callback. The *rivals* of a timer are the
-waits for a message in the other branches of a race around it. A message that reaches the log first wins against the
-timer, so a due timer waits for its *backlog*: the messages that were in the log when it became due. The time limit of a
-callback counts as a timer. `raftoral.owner.barrier` waits for the messages that have not arrived.
+A run races the signal ``paid`` against a timer for 12:00. The signal reaches the log at 11:59, but the run's node is
+down until 12:05. Both could end the race now. The customer has paid in time, so the timer must not win.
+
+A run has a *mailbox* for each name of a signal or an update, and for each callback. A *wait* is a step that its code is
+blocked on. The *rivals* of a timer are the waits for a message in the other branches of a race around it. The rules:
+
+- Of several messages, the one that arrived first is taken first (`by_arrival`).
+- A due timer yields to its *backlog*: its rivals' messages that were in the log when it became due (`Backlogs`).
+- A message may still reach the log just before the timer's event. So that proposal names the mailboxes that must be
+  empty, and is refused otherwise (`Backlogs.must_be_empty`).
+
+The time limit of a callback counts as a timer. An `Inlet` describes how a message reaches a branch, even one that is
+not waiting yet. `raftoral.owner.barrier` waits for the messages that have not arrived.
 """
 
 from __future__ import annotations
@@ -29,8 +38,11 @@ if TYPE_CHECKING:
     from raftoral.replay.rivalry import MessageWait
 
 OPEN_TAKES: Final = 2
-"""A backlog includes new messages until this many were taken from it. The first may have been in flight before the
-timer was due. Once the second is committed, the owner has applied every entry from before that time."""
+"""A backlog includes new messages until this many were taken from it.
+
+When a timer becomes due, this node may not have applied all earlier messages yet. The first one that it takes may have
+been proposed before that time. Once the second is committed, it has applied every entry from before that time.
+"""
 
 
 def mailbox_of(wait: MessageWait) -> str:
@@ -52,7 +64,7 @@ def arrival(reader: Reader, run_id: RunId, wait: MessageWait) -> mail.Arrival | 
 
 
 def arrival_at(reader: Reader, run_id: RunId, inlet: Inlet) -> mail.Arrival | None:
-    """Like `arrival`, for a wait that need not be open."""
+    """Like `arrival`, for a wait that the code has yet to reach. Only the start of its name may be known."""
     if inlet.is_prefix:
         kind = mail.SIGNAL if inlet.kind == SIGNAL else mail.UPDATE
         return mail.oldest_with_prefix(reader, run_id, kind, inlet.name, inlet.others)
@@ -77,6 +89,7 @@ def rivals(replay: Replay, fired: Sequence[str]) -> Iterator[tuple[str, MessageW
 
 def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[MessageWait]:
     """Yield the waits for a message that are siblings or rivals of a ``fired`` timer."""
+    # A timer's path is `group/branch/step`. Its siblings are the waits anywhere in that group.
     groups = {path.rpartition("/")[0].rpartition("/")[0] for path in fired}
     prefixes = tuple(f"{group}/" for group in groups if group)
     for wait in replay.waits.values() if prefixes else ():

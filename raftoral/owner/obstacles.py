@@ -1,7 +1,13 @@
-"""What keeps a run from continuing on this node, and the table that says what its owner does about each kind.
+"""What keeps a run from continuing on this node, and the table that says what the node does about each kind.
 
-An owner either *hands the run over*, since another node may be able to continue it, or *parks* it, since none could.
-A run can have several obstacles at once, at most one for each `Handling`. The first in that order decides.
+During a deploy, node 1 may lack a workflow that node 2 has. It should *hand the run over*, since another node can
+continue it. If the workflow's code has a bug, every node would fail alike, so the run is *parked*: it stops, and shows
+the reason, until the code is fixed or an operator acts. Between those lie cases in which work in flight must first be
+*settled*, that is committed to the history.
+
+Many modules find such *obstacles*. They only report a `Kind` and a text. `TABLE` gives each kind its `Handling`, and
+`raftoral.owner.core` carries that out. A run can have several obstacles at once, at most one for each handling, and the
+first in the order of `Handling` decides.
 """
 
 from __future__ import annotations
@@ -24,15 +30,15 @@ class Handling(IntEnum):
     """What the owner does about an obstacle, in order of precedence."""
 
     RELOAD = auto()
-    """Once the refusal of the update is settled, the driver loads the run again. Otherwise it is handed over."""
+    """An update's handler has corrupted the replay. Load the run again once that update is refused, or hand it over."""
     HAND_OVER = auto()
     """Hand the run over at once."""
     HAND_OVER_VERSION = auto()
-    """The same, and take no new run of its version."""
+    """Hand the run over at once, and take no new run of its version."""
     HAND_OVER_SETTLED = auto()
     """Start nothing, and hand the run over once its attempts are settled."""
     WITHHOLD = auto()
-    """Start nothing, and settle none of the code's events. The run parks if the obstacle has a text."""
+    """Start nothing, and settle none of the code's events. Without a text, a check is running. With one, park."""
     PARK_UNREPLAYED = auto()
     """Park the run without a replay. The driver loads it again for the next try."""
     PARK_CODE = auto()
@@ -46,7 +52,11 @@ class Handling(IntEnum):
 
 
 class Rule(NamedTuple):
-    """A row of `TABLE`. A secret text may quote values."""
+    """A row of `TABLE`.
+
+    With ``is_secret``, the obstacle's text may quote values, so an encrypted run must not store it. With
+    ``ends_with_epoch``, the obstacle is dropped when the run gets a new *epoch*, as at each change of its owner.
+    """
 
     handlings: tuple[Handling, ...]
     is_secret: bool = False

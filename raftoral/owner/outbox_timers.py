@@ -1,8 +1,12 @@
 """Parks a run before a timer or a message that has waited too long for an outbox.
 
-A signal that was committed in time must beat its timeout, however long the database is away. But that timer may be the
-escalation about this very outage. So the run parks where an operator sees it. It continues by itself once the outbox
-is read, and a resume lets the timers and messages pass that have waited until then.
+An *outbox* is a table in the application's database, whose rows are delivered to runs as signals. A run waits until
+12:00 for ``paid``. That signal is committed to the outbox at 11:59, and then the database goes down. A signal that was
+committed in time must beat its timeout, so the timer waits until the outbox has been read (`raftoral.owner.barrier`).
+
+But that timer may be the escalation about this very outage, and must not be late without a trace. So once the outbox is
+overdue, the run is *parked*: it stops where an operator sees it, with an `Obstacle` as the reason. It continues by
+itself once the outbox is read. A resume lets the timers and messages pass that have waited until then.
 """
 
 from __future__ import annotations
@@ -45,14 +49,15 @@ NOT_REDELIVERED: Final = Obstacle(
 
 
 def due_timers(core: OwnerState, replay: Replay, paths: Iterable[str]) -> dict[str, int]:
-    """Return when those of the waits were due that are sleeps, or receives or callbacks with a timeout."""
+    """Return the due times of the overdue timers among ``paths``: sleeps, and timeouts of signals and callbacks."""
     waits = filter(None, map(replay.waits.get, paths))
     return {wait.path: due_time(wait, core) for wait in waits if is_overdue(wait, core)}
 
 
 def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | None:
-    """Return why a run must park, if all that it can do is what a signal in an outbox may beat."""
+    """Return why a run must park, or None. It parks only if it has nothing to do but to wait for an outbox."""
     timers = due_timers(core, replay, replay.waits)
+    # The timers that a signal from an outbox could beat.
     racing = [
         due
         for path, due in timers.items()
@@ -65,6 +70,7 @@ def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | 
 
 
 def _is_clear(core: OwnerState, at: int) -> bool:
+    """Return whether the outbox has delivered all that it had for the run at that time."""
     return bool(core.barrier.passed(core.run, Sources.OUTBOX, [at]))
 
 
@@ -86,4 +92,5 @@ def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
     arrival, oldest = min(arrivals, key=lambda each: each[0])
     rivals = rivals_of(replay, oldest)
     has_outbox = rivals is not None and any(inlet.outbox for inlet in rivals.open)
+    # A message that an earlier release has stored has no time.
     return has_outbox and arrival.at > 0 and not _is_clear(core, time_before(run, arrival))

@@ -1,17 +1,25 @@
-"""Ends the waits of a retried run as they ended before the retry, and in the same order.
+"""Ends the pending steps of a retried run as they ended before the retry, and in the same order.
 
-`raftoral.machines.retry.outcomes` has recorded a *rank* for each wait that had ended. Of the open waits, the one with
-the lowest rank goes first, and the others are *deferred*. A wait without a rank had lost, was still open, or is new; it
-is deferred until no open wait has a rank. So the same branches win, and each message reaches the same wait.
+A retry cuts a failed run's history back, and the code runs again from there. Suppose that the part which is cut off had
+a race, in which a timer won against the signal ``approved``, and that the signal has arrived since. Left alone, the
+signal would win this time. The code would take another path, although the steps after the timeout are done.
 
-Only open waits are compared. If a repeated step leads the code elsewhere, the ranks of waits that it never reaches
-defer nothing. A step that is executed again is deferred only by lower ranks in other branches of a race or of
-``enough``, so that parallel steps stay parallel.
+So `raftoral.machines.retry.outcomes` has recorded a *rank* for each *wait* (a step that the code is blocked on) that
+had ended: its place in the order of those ends. Of the open waits, the one with the lowest rank goes first, and the
+others are *deferred*. A wait without a rank had lost, was still open, or is new; it is deferred until no open wait has
+a rank. So the same branches win, and each message reaches the same wait.
 
-An update that is sent to another run again may wait for ever, or for a parallel branch to release something. So it
-defers only the other branches of its races, and not their time limits.
+Three refinements keep this from blocking a run:
 
-The ends of children and callbacks do not pass through the owner, so the group *withholds* them until it releases them.
+- Only open waits are compared. If a repeated step leads the code elsewhere, the ranks of waits that it never reaches
+  defer nothing.
+- A step that is executed again is deferred only by lower ranks in other branches of a *contest*: a race, or a group
+  that ends once ``enough`` branches have succeeded. So parallel steps stay parallel.
+- An *ask* (an update to another run, or a wait for its result) that is sent again may wait forever, or for a parallel
+  branch to release something. So it defers only the other branches of its contests, and not their time limits.
+
+The ends of children and callbacks are normally appended by the run's group, and would come out of order. So after a
+retry the group *withholds* them, until this module appends them or releases them with `MarkCallback`.
 """
 
 from __future__ import annotations
@@ -55,7 +63,12 @@ SPAN_TOLERANCE_MS: Final = 10_000
 
 
 class _Rank(NamedTuple):
-    """The rank of an open wait. ``contests`` is as in `Replay.contests`, and ``carries`` as in `Outcome`."""
+    """The rank of an open wait, which is ``order``.
+
+    ``is_attempted`` means that the step is executed again, and does not reuse its earlier result. ``contests`` has the
+    path of each contest around it, with the index of its branch. ``carries`` has the callbacks whose tokens the step
+    hands out.
+    """
 
     order: tuple[int, ...]
     is_attempted: bool
@@ -68,18 +81,20 @@ class Retracing:
 
     def __init__(self) -> None:
         self.deferred: dict[str, None] = {}
+        """The paths of the waits that must let another go first."""
         self.unstarted: dict[str, None] = {}
         """The paths of the children and asks that wait for a commit, such as that of a child's request."""
         self._ranks: dict[str, _Rank] = {}
         self._first = ""
+        """The path of the wait with the lowest rank."""
         self._asks: dict[str, _Rank] = {}
         """The ranks of the asks that wait for another run again. They are not in ``_ranks``."""
         self._asking: dict[str, dict[int, tuple[int, ...]]] = {}
-        """The same as ``_leaders``, for those."""
+        """Like ``_leaders``, for the ranks in ``_asks``."""
         self._leaders: dict[str, dict[int, tuple[int, ...]]] = {}
-        """The lowest ranks of the two leading branches of each contest, by their indexes."""
+        """For each contest, the lowest rank in each of its two leading branches, by the index of the branch."""
         self._requested: set[str] = set()
-        """The callbacks whose holders are getting a new request."""
+        """The callbacks whose tokens a repeated step is handing out again."""
 
     def update(
         self, core: OwnerState, reader: Reader, replay: Replay, changed: Iterable[str]
@@ -125,11 +140,14 @@ class Retracing:
         return True
 
     def _must_wait(self, core: OwnerState, wait: Wait) -> bool:
+        """Return whether a wait must be deferred."""
         if not (self._ranks or self._asks):
             return False
         rank = self._ranks.get(wait.path) or self._asks.get(wait.path)
         if isinstance(wait, WorkWait):
             is_ending = wait.cancelling or wait.cleanup or wait.path.startswith(UNDO)
+            # A step that has started cannot be deferred any more. Nor is a cancelled step or clean-up, unless it has a
+            # rank and the run is not cancelled.
             if core.has_started(wait) or (is_ending and (rank is None or core.run.cancel_asked)):
                 return False
         if rank is None and isinstance(wait, CallbackWait) and wait.abandoned:
@@ -160,7 +178,8 @@ class Retracing:
         if self._must_wait(core, wait):
             self.deferred[path] = None
             if path in self._requested and _is_withheld(wait, _outcome_of(core, reader, wait)):
-                return decisions.MarkCallback(abandoned=False)  # The request may await the holder.
+                # Release the callback early: the step that hands out its token may wait for the token's holder.
+                return decisions.MarkCallback(abandoned=False)
             return decisions.Later()
         self.deferred.pop(path, None)
         if isinstance(wait, AskWait) and core.replay is not None and core.replay.yielded:
@@ -174,11 +193,14 @@ class Retracing:
                 assert core.replay is not None
                 if wait.due is not None:
                     return decisions.Settle(TimerFired(path)) if outcome.rank else None
+                # A time limit that had not fired starts again, and a `SleepUntil` has its date from the code. Any other
+                # timer keeps its due time.
                 is_limit = not outcome.rank and any(core.replay.time_limits([wait]))
                 if is_limit or isinstance(wait.effect, SleepUntil):
                     return None
                 return decisions.Settle(TimerStarted(path, Millis(outcome.due)))
             case TokenWait():
+                # The callback gets its earlier token, which its holder may still have.
                 fresh = decisions.decide(wait, core)
                 assert isinstance(fresh, decisions.Settle)
                 assert isinstance(fresh.event, CallbackOpened)
@@ -204,6 +226,7 @@ class Retracing:
 
 
 def _leaders_of(ranks: dict[str, _Rank]) -> dict[str, dict[int, tuple[int, ...]]]:
+    """Return `Retracing._leaders`. Two branches are enough, since one of them is a rival of any given branch."""
     found: dict[str, dict[int, tuple[int, ...]]] = {}
     for order, _, contests, _ in sorted(ranks.values()):
         for group, index in contests:
@@ -259,7 +282,11 @@ def _outcome_of(core: OwnerState, reader: Reader, wait: Wait) -> Outcome | None:
 def _is_same_timer(
     core: OwnerState, reader: Reader, wait: TimerWait | SignalWait, timer: Outcome
 ) -> bool:
-    """Return whether a wait has the recorded timer. Other code keeps it whatever its length, as in a migration."""
+    """Return whether a wait has the recorded timer.
+
+    Under the same code, it must have about the same length. Other code keeps the timer whatever its length, as in a
+    migration.
+    """
     now = core.now()
     due = timer_due(wait.effect, now, runs.clock_ahead(reader, core.run))
     if due is None:

@@ -1,11 +1,17 @@
 """Detects and reverts the changes that an update handler makes to the variables of its workflow.
 
-The run's owner (the node that executes it) takes a `Snapshot` of everything that the handler can reach through its
-closure, its defaults and the object that it is bound to. If nothing has changed, no replay needs to call the handler.
-State that cannot be shown to be unchanged counts as changed, so a type that this module does not know loses nothing.
+A cart's workflow waits at ``Update("add", Item, add)``, and its handler ``add`` does ``items.append(item)``. After a
+crash, the variables are rebuilt by replaying the history, so that replay must call the handler too. A handler that only
+reads need not be called again. And if the update's event is not committed after all, the item must leave the list.
+Python says neither whether a function has changed something, nor how to undo it.
 
-Objects that existed before the run (globals, and the closure of the workflow's function) are not the run's state.
-Other threads may be using them, so they are neither compared nor reverted.
+So the node that executes the run takes a `Snapshot` of everything that the handler can reach through its closure, its
+defaults and the object that it is bound to (`raftoral.owner.updates`). It copies no objects. For each mutable one it
+keeps a `_Watch`: a shallow list of its content, and a function that writes that list back. State that cannot be shown
+to be unchanged counts as changed, so a type that this module does not know loses nothing.
+
+Objects that existed before the run (globals, and the closure of the workflow's function) are not the run's state. Other
+threads may be using them, so they are neither compared nor reverted.
 """
 
 from __future__ import annotations
@@ -55,7 +61,7 @@ _CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
 _CONSTANT_BASES: Final = _IMMUTABLE_TYPES | {
     object, Decimal, date, datetime, time, timedelta, timezone, Pattern, MethodDescriptorType,
 }  # fmt: skip
-"""Native bases whose instances can change only in their attributes."""
+"""Native bases (`layouts.native_base`) whose instances can change only in their attributes."""
 
 _READABLE_BASES: Final = frozenset(
     {
@@ -72,10 +78,10 @@ _OPAQUE_PACKAGES: Final = frozenset(
 
 _EFFECTS_PACKAGE: Final = "raftoral.replay.effects"
 _VALUES_MODULE: Final = "raftoral.values"
-"""The two exceptions: what they define belongs to one run."""
+"""This module and `_EFFECTS_PACKAGE` are not opaque: the objects that they define belong to one run."""
 
 _WATCHES_PER_PASS: Final = 5_000
-"""After so many, the node may send its heartbeats."""
+"""After so many, `after_conversion` lets the node send its heartbeats, so that a large state causes no election."""
 
 _UNSET: Final = object()
 """The content of an empty closure cell or slot."""
@@ -181,6 +187,7 @@ class Snapshot:
     def _replace_counter(self, counter: object, text: str) -> bool:
         """Replace an `itertools.count`, which cannot be rewound, by the one that ``text`` describes."""
         try:
+            # `text` is the counter's earlier `repr`, such as `count(5, 2)`.
             fresh = count(*literal_eval(f"[{text.partition('(')[2][:-1]}]"))
         except ValueError, SyntaxError:
             return False
@@ -228,6 +235,7 @@ class Snapshot:
         elif isinstance(item, type):
             self._visit_class(variable, item)
         elif isinstance(item, ModuleType):
+            # An imported module is global state. Any other may belong to the run, and is not read.
             self.is_complete &= sys.modules.get(item.__name__) is item
         elif isinstance(item, Enum):
             self._follow(variable, (type(item),))

@@ -1,10 +1,15 @@
 """Recognizes runs that make no progress although they wait for nothing external.
 
-Such a run is *stalled*. The cause is a bug in Raftoral, not in the workflow, so the run is *parked* (stopped with a
-visible reason) instead of appearing to be running.
+Suppose that a bug in Raftoral makes a run's node propose an event that the run's Raft group always refuses. The node
+would build the same proposal again every 50 ms, and the run would look as if it were running, forever. Such a run is
+*stalled*. It is *parked*, that is stopped with a visible reason, and not repaired, since a silent repair would hide the
+bug. There are two checks:
 
-The *owner* is the node that executes the run, and a *settlement* is its proposal to append events. A *wait* is a
-step that the workflow is blocked on.
+- `Refusals` counts identical refusals while the history does not grow.
+- `is_due` finds a *wait*, a step that the workflow is blocked on, for which the node should have acted. It repeats the
+  conditions of `raftoral.owner.decisions` on purpose, so that it is independent of the code that it watches.
+
+The *owner* is the node that executes the run, and a *settlement* is its proposal to append events.
 """
 
 from __future__ import annotations
@@ -37,6 +42,7 @@ REASON: Final = "it has stalled: "
 
 
 SLOW_REASON: Final = "a step computes for "
+"""The prefix of the reason of a run whose workflow code computes for too long."""
 
 CRASH_REASON: Final = "its workflow code may be what ends the nodes' processes: "
 """The prefix of the reason of a run that no node replays; see `raftoral.runtime.execution.replays.replay_crashes`."""

@@ -1,11 +1,15 @@
-"""Holds a step whose attempt a graceful stop has cut off.
+"""Holds a step whose attempt a graceful stop has cut off, so that an operator decides whether to repeat it.
 
-A node gets ``SIGTERM`` while it charges a card, and its grace period or its supervisor ends the attempt. The next owner
-would see only a lost owner, as after a crash, and charge again. But a crash repeats a step only because failover needs
-that, and a stop can say what it leaves behind.
+A node gets ``SIGTERM`` while it charges a card, and its grace period or its supervisor ends the attempt. The node that
+takes the run over would see only that its *owner* was lost, as after a crash, and would charge again. But a crash
+repeats a step only because each failover would otherwise need an operator. A node that stops has the time to say what
+it leaves behind.
 
-So a stopping owner *claims* each running attempt that is not safe to repeat. If that gets no outcome, the step fails
-with ``Interrupted``, and `raftoral.owner.failure_table` holds it. The same follows if the attempt's worker stops.
+So a stopping owner *claims* each running attempt that is not safe to repeat: it records an `AttemptClaimed` with
+``by_stop``. If no result follows that event, the step fails with ``Interrupted``, and `raftoral.owner.failure_table`
+*holds* it: the step stays open until an operator has looked at it. The same follows if the attempt's worker stops.
+
+`raftoral.owner.attempts` proposes the claim, and `raftoral.owner.decisions` acts on it at the next owner.
 """
 
 from __future__ import annotations
@@ -27,11 +31,15 @@ if TYPE_CHECKING:
 NODE_STOPPED: Final = "its node was stopped"
 
 RETURN_POLL_MS: Final = 2_000
-"""How often a step that awaits its former owner looks whether that is back. No event of its run says so."""
+"""How often a step checks whether its former owner is back, to say if it had an attempt. No event announces that."""
 
 
 def announces_call(part: str) -> bool:
-    """Return whether a part is the mark that `raftoral.agents.keyed.mcp_calls` stores just before a request."""
+    """Return whether a part (a result stored with `remember`) only says that a request is about to be sent.
+
+    `raftoral.agents.keyed.mcp_calls` stores such parts. A stop must not end the attempt right after one, since the next
+    attempt would assume that the request was made.
+    """
     return part.rpartition("/")[2].startswith("~sent-")
 
 
@@ -45,6 +53,7 @@ def is_held_if_cut_off(wait: ComputeWait, state: RunState) -> bool:
 def claim(wait: ComputeWait, *, is_editable: bool) -> bytes:
     """Return the event by which a stopping owner claims the running attempt of a step."""
     event = AttemptClaimed(wait.path, wait.claimed_attempt, by_stop=True)
+    # The next owner may have edited Python code, so record the call for its replay to compare.
     if is_editable:
         is_marked = wait.effect.options.any_arguments
         event = event._replace(

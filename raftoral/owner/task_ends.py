@@ -1,8 +1,18 @@
-"""Derives the end of a task from the result of its step, so that one settlement commits both.
+"""Derives the end of a task from the result of its step, so that one commit stores both.
 
-A task's workflow is Raftoral's own, and only returns that result (`raftoral.replay.effects.tasks`). So no code runs
-ahead of the history. The owner does not count the end as in flight: if the settlement is refused, it builds the next
-from the result alone.
+An activity with ``task=True`` can be started as a run of its own. Raftoral supplies its workflow, which has one step
+and returns that step's result (`raftoral.replay.effects.tasks`). Workflow code continues only from committed events, so
+the run would take two commits after the activity has returned::
+
+    usual       [ActivityEnded]   the code returns   [RunEnded]
+    shortcut    [ActivityEnded, RunEnded]
+
+Since that workflow is our own, its end is known without running it. This module adds the end to the *settlement*, the
+command that appends the result. A replay then compares the end as it does any other, so the shortcut is taken only
+where the replay is certain to yield the same value.
+
+The run's `RunOwner` does not count the end as in flight: if the settlement is refused, it builds the next from the
+result alone.
 """
 
 from __future__ import annotations
@@ -43,6 +53,7 @@ def with_end(core: RunOwner, settle: Settle, code: object) -> Settle:
     event = history.decode(settle.events[-1])
     if type(event) is not history.ActivityEnded or not event.ok:
         return settle
+    # A replay converts the result to the activity's declared type. Only a primitive of that very type stays as it is.
     own, declared = type(event.value), replay.rules.hints.result_type(code.activity.function)
     if own not in PRIMITIVE_TYPES or (NoneType if declared is None else declared) not in (own, Any):
         return settle

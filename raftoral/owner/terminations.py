@@ -1,4 +1,12 @@
-"""Reports the steps that a termination may have cut off; see `raftoral.machines.runs.unrecorded_doubts`."""
+"""Reports the steps that may have been running when an operator terminated their run.
+
+``terminate`` ends a run at once, while it charges a card. That attempt has left no event, so the run's Raft group does
+not know of it, and would show no sign that the card may have been charged. Only a replay shows which steps were pending
+(its *waits*).
+
+So each member that can replay the run reports the steps that are *in doubt*, which may have done their work, and the
+group lists them for operators (`raftoral.machines.runs.unrecorded_doubts`).
+"""
 
 from __future__ import annotations
 
@@ -30,11 +38,14 @@ def report(
     end = doubt.Termination(run.ended_at, run.length, [])
 
     def is_in_doubt(wait: ComputeWait) -> bool:
-        # A held step has its entry, and so has one whose outcome a saga is finding out. A transaction has its table.
+        # A step that is held for an operator is listed already, and so is one whose outcome a saga is finding out.
+        # The outcome of a transactional step is in its database.
         if wait.is_held or wait.path.endswith(OUTCOME) or is_transactional(wait):
             return False
+        # The work of the first may be lost. The second is clean-up after a bug, which is never started.
         if wait.effect.options.best_effort or replay.is_withheld(wait):
             return False
+        # An earlier attempt is in doubt, or one may have been running at the end.
         return wait.outcome is AttemptOutcome.UNKNOWN or (
             unrecorded_doubts.could_attempt(run)
             and doubt.is_cut_off(wait, end, replay.pauses, is_queued=is_queued(wait))

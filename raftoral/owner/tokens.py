@@ -1,13 +1,17 @@
-"""Derives the token of a callback, and so the id of an approval, from what it answers.
+"""Derives the token of a callback, and so the id of an approval, from the request that it answers.
 
-On Tuesday a run mails an approver a link. On Wednesday the cluster is restored from Monday's backup, and the run asks
-again. With a random token, that link would be dead. With a token from the step's position alone, it could approve
-another payment that now has this position. So a token is a keyed digest of its run's lineage, its step and its request.
+A *callback* is a step that is completed by the holder of its secret token. On Tuesday a run mails an approver a link
+with such a token. On Wednesday the cluster is restored from Monday's backup, and the run asks again. With a random
+token, that link would be dead. With a token from the step's position alone, it could approve another payment that now
+has this position. So a token is a keyed digest of its run, its step and its request. The run's *lineage* is part of it,
+which tells the run from others that have had its id.
 
 An approval states its request. A plain callback gets its token before the code builds a request, so there the digest
 covers all the *inputs* that the code has had: its own, and each message and result. Times and random values are left
-out, since a restored run draws them again. Where it cannot know that its inputs are those of the lost cluster, it asks
-a person (`is_tied`).
+out, since a restored run draws them again.
+
+A restored run cannot always know that its inputs are those that it had in the original, *lost* cluster. Its token is
+then not *tied* to the earlier one (`is_tied`), and the run stops until an operator resumes it.
 """
 
 from __future__ import annotations
@@ -82,17 +86,22 @@ class Inputs:
             self._sum = int.from_bytes(input_of(reader, run))
         for _, event in _inputs(reader, run, self._position, run.length):
             if event.value is not None:
+                # XOR makes the result independent of the order.
                 self._sum ^= int.from_bytes(digest_of(event.path, event.value))
         self._position = run.length
         return self._sum.to_bytes(32)
 
 
 def is_tied(reader: Reader, run: Run, replay: Replay, path: str, secret: TokenSecret) -> bool:
-    """Return whether a restored run gives a callback the lost cluster's token, if its messages were sent again."""
+    """Return whether a restored run is certain to give a callback the token that it had in the lost cluster.
+
+    This assumes that the messages which the restore has lost were sent again.
+    """
     restored_at = restored_runs.lost_until(reader)
     if not secret.data or secret.since >= restored_at:
-        return False
-    # Only an outbox, a schedule or a parent gives a repeated start its lineage, and a parent may pass another input.
+        return False  # The lost cluster did not have this key.
+    # A run that was started again after the restore has its earlier lineage only if an outbox, a schedule or a parent
+    # has started it. A child (its id has a slash) does not count, since its parent may pass another input.
     has_same_start = lineage.is_inherited(run) and "/" not in run.id and not run.generation
     if _is_repeated(reader, run, 0) and not has_same_start:
         return False
@@ -123,5 +132,6 @@ def _repeated(reader: Reader, run: Run, start: int) -> list[Any]:
 
 
 def _is_repeated(reader: Reader, run: Run, position: int) -> bool:
+    """Return whether the event at a position was appended after the restore."""
     at = runs.settled_at(reader, run, Position(position)) + run.clock_offset
     return at >= restored_runs.lost_until(reader)
