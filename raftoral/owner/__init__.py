@@ -9,7 +9,7 @@ they are about:
 - Attempts without an outcome: `losses`, `interruptions`, `stops` and `terminations`.
 - Races between messages and timers: `mailboxes`, `barrier`, `outbox_timers` and `overdue_dates`.
 - Updates, and steps on other runs: `updates`, `snapshot`, `layouts` and `asks`.
-- Retried and restored runs: `retracing`, `repeated_calls`, `restored_timers`, `resent_signals` and `tokens`.
+- Retried and restored runs: `retracing`, `repeated_calls`, `restored_timers` and `tokens`.
 - Runs that cannot continue, or need no memory: `obstacles`, `stalls`, `capacity` and `idleness`.
 - Edited code: `call_records`. Workflows of one step: `task_ends`.
 """

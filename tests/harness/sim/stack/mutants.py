@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 def _take_at_once(right: Callable[[RunOwner, Replay, Any], None]) -> object:
     def take(self: RunOwner, replay: Replay, todo: Any) -> None:  # passed on
-        while self._takers:
+        while self._with_mail:
             right(self, replay, todo)
 
     return take
