@@ -28,7 +28,11 @@ def one(kind: str):
 @pytest.mark.parametrize(
     ("kind", "mock", "cause"),
     [
-        ("plain", KeyError(), "KeyError is not temporary, and `raises` does not list it"),
+        (
+            "plain",
+            KeyError(),
+            r"`retry=True` covers only temporary errors.* KeyError.*\.retry\(3\)",
+        ),
         (
             "plain",
             ExceptionGroup("", [Declined()]),
