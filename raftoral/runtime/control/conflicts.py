@@ -1,8 +1,18 @@
 """Compares a refused start or update with the earlier one that has its id.
 
-A request *repeats* the earlier one if it lacks only fields that its classes have lost, as after a rollback.
-The classes must show that: a field that may be `msgspec.UNSET` is also absent from a request that omits it.
-The trailing zeros of decimals do not count.
+A caller starts order-7 with ``Order(total=5, coupon="MAY")``. The release that added `coupon` is rolled back, and the
+caller repeats the start, which then has ``Order(total=5)``. The run's Raft group compares digests of the inputs, and
+raises `RunConflict`. But the caller has only repeated itself, and should join the run.
+
+So after such a refusal, `raftoral.runtime.handlers` has this module read the first value from the history. A request
+*repeats* the earlier one if the two differ only in these ways:
+
+- It lacks fields that its classes have lost. The classes must show that, since a field that may be `msgspec.UNSET` is
+  also absent from a request that merely omits it.
+- Its decimals have other trailing zeros, such as 5.0 and 5.00.
+- For a start: the current classes would store the first input as they store this one.
+
+If a start really differs, its error gets the names of the fields that do.
 """
 
 from __future__ import annotations
@@ -34,26 +44,29 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 FIELDS_MAX: Final = 5
+"""How many of the differing fields an error names."""
 _UNROUNDED: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 
 
 async def is_repeated_start(
     error: RunConflict, starts: Starts, histories: Histories, op: Start, given: object
 ) -> bool:
-    """Return whether a refused start repeats the run's first input, if that can be read.
+    """Return whether a refused start repeats the run's first input. False if that input cannot be read.
 
-    Adds the fields that differ to the error's message. They count as the run's data.
+    Also adds the fields that differ to ``error``, as quoted data of the run, which callers may not be allowed to see.
     """
     run_id, name = op.id or "", op.workflow
     with suppress(RaftoralError):
         group = await starts.routing.find_group(RunId(run_id))
         page = await histories.public_page(group, RunId(run_id), 0, 0)
+        # Only generation 0, the run's first history, has the input that it was started with.
         started = decode(page.events[0]) if page.events and not page.generation else None
         if isinstance(started, RunStarted) and started.name == name:
             command = await starts.command(
                 RunId(run_id), name, started.version, given, parameters=op.parameters
             )
             now = unpack_trusted(command.input)
+            # If the inputs are the same, the conflict has another cause, and the last comparison must not hide that.
             is_other = any(_differences("input", normalize(started.input), normalize(now)))
             now, stored = _trim_zeros(now), _trim_zeros(started.input)
             fields = _differences("input", normalize(stored), normalize(now))
@@ -99,6 +112,7 @@ def _lacks_only_lost_fields(value: Value, stored: Value, kinds: list[Any]) -> bo
     if not (lacked := lacked_fields(value, stored)):
         return False
     parts = (part for kind in kinds for part in parts_of(kind, declared_types))
+    # A stored object has a tag that names its class. ``lacked`` and ``optional`` hold pairs of a tag and a field.
     layouts = [*filter(None, (layout_of(part) for part in parts if isinstance(part, type)))]
     optional = {(each.tag, name) for each in layouts for name in each.optional_keys()}
     known = {each.tag for each in layouts}
@@ -119,6 +133,7 @@ def _trim_zeros(value: Any) -> Any:
 
 
 def _differences(path: str, old: Any, new: Any) -> Iterator[str]:
+    """Yield the paths at which two plain values differ, such as ``input.items[2].price``."""
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:
             yield from _differences(f"{path}.{key}", old.get(key, ...), new.get(key, ...))

@@ -55,6 +55,7 @@ class EarlierRuns:
         state = self._routing.state(group)
         for run_id in [*islice(runs.live_ids(state), self._room)]:
             self._room -= 1
+            # No caller has started a child or a scheduled run, and a cancelled run is not meant to finish.
             if (run := runs.find(state, run_id)) is None or run.parent or run.cancel_asked:
                 continue
             by_input = self._ids.setdefault(run.name, {})
@@ -88,6 +89,7 @@ class EarlierRuns:
         if not op.awaits_new_id:
             op.screening.warn([f"{problem} this start without an id repeats its work. {result}"])
             return
+        # Only the first equal call is refused.
         ids.clear()
         raise RunConflict(
             f"{problem} another would repeat its work. {result}. To start another all the same, pass a new `id`"

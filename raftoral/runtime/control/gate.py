@@ -1,4 +1,18 @@
-"""Keeps callers' changes out of a closed cluster, and reopens it; see `raftoral.machines.cluster.reopening`."""
+"""Keeps callers' changes out of a cluster that is *closed* after a restore, and reopens it.
+
+A backup is taken at 09:00. A customer cancels an order at 09:30, and the cluster is lost at 10:00. The restored cluster
+lacks the cancellation. If it took requests at once, the application's next signal could ship that order. So it starts
+closed: an operator first sends the lost requests again, and then runs `raftoral reopen`.
+
+`raftoral.runtime.handlers` passes each operation through `Gate.check` until then. What passes includes:
+
+- reads, and the declarations that services make when they start;
+- the operator's `raftoral` commands;
+- rows from before the restore that the application's *outbox*, a table of starts and signals, delivers again;
+- a start that only joins an existing run.
+
+Group 0, which is on every node, stores whether the cluster is closed (`raftoral.machines.cluster.reopening`).
+"""
 
 from __future__ import annotations
 
@@ -57,6 +71,7 @@ class Gate:
             return False
         state = reopening.read(self._routing.topology)
         self.is_open = not state.is_closed
+        # The time of the reopening is 0 while the cluster is closed, and also if it never was.
         return bool(state.at)
 
     async def check(self, op: Operation[Any]) -> None:
@@ -73,10 +88,14 @@ class Gate:
         """Return whether ``op`` is the start of an existing run, which a service may send at each of its own starts."""
         if not isinstance(op, runs.Start) or not op.id or op.policy != JOIN:
             return False
+        # The lineage is empty if there is no such run.
         return bool((await self._receipts.receipt(op.id)).lineage)
 
     async def reopen(self) -> bool:
-        """Open the cluster and its held outboxes, and return whether anything was closed."""
+        """Open the cluster, and return whether anything was closed.
+
+        This also releases each *held* outbox: one that is not delivered because another cluster has received its rows.
+        """
         await self._routing.barrier(MANAGEMENT)
         if not closed_warnings(self._routing.topology):
             return False
@@ -106,5 +125,6 @@ def closed_warnings(topology: Reader) -> list[WarningView]:
 def _is_redelivery(op: Operation[Any]) -> bool:
     """Return whether an outbox sends ``op`` for a row from before the restore."""
     if isinstance(op, runs.Start):
+        # An outbox marks such a row in the id of its request or signal. The second item is that mark.
         return lineage.split_request(op.request or "")[1]
     return isinstance(op, runs.Signal) and bool(split_resent(op.id or "")[1])

@@ -1,6 +1,12 @@
-"""Collects the explicit keys that a run and its relatives have compensated, for a run that repeats their work.
+"""Collects the idempotency keys whose work a run and its relatives have compensated.
 
-See `raftoral.machines.starts.renewed_keys`. Those runs are in any group, so `apply` cannot read them.
+An order charges a card under the key ``order-7``, fails, and refunds the charge. It is then started again, or forked.
+If the new run sent ``order-7`` once more, the provider would return the old charge without taking any money. The key is
+*spent*, and the new run must send ``order-7/redo-1`` (`raftoral.machines.starts.renewed_keys`).
+
+The refund may have been made by a child or by an earlier fork. Those *relatives* can be in any Raft group, and a group
+cannot read another while it applies its log. So the node that gets the request walks the family, and the start carries
+the result. Each *entry* of that has a key's digest, and how often the key was spent.
 """
 
 from __future__ import annotations
@@ -21,6 +27,7 @@ RUNS_MAX: Final = 500
 """How many runs of a family are read, so that a start ends within its timeout."""
 
 BATCH: Final = 16
+"""How many runs are read concurrently."""
 
 
 class SpentKeys:
@@ -32,6 +39,7 @@ class SpentKeys:
 
     async def of_family(self, run_id: str) -> list[str]:
         """Return the entries for a run that replaces or forks ``run_id``. Expired runs add none."""
+        # A breadth-first search. The first ``done`` runs of ``family`` have been read.
         entries, family, done = set[str](), [run_id], 0
         while batch := family[done : min(done + BATCH, RUNS_MAX)]:
             done += len(batch)

@@ -1,4 +1,13 @@
-"""Waits until a subscriber's mailbox has the events that its hubs have committed, so that those beat its timers."""
+"""Waits until a subscriber's mailbox has the events that were published for it, so that those beat its timers.
+
+An order waits until 12:00 for the event ``paid``. That is published at 11:59:59 to a *hub*, the built-in run of the
+topic's key. The hub is in another Raft group, whose message needs a moment to reach the order's mailbox. Without this
+code the timer would win, although the payment was acknowledged in time.
+
+So before such a timer fires, the order's owner (`raftoral.owner.barrier`) asks each hub's group for its last
+undelivered event for that run. It then waits until the mailbox has that event. A hub's events arrive in order, so the
+earlier ones are there too. Later events do not extend the wait.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +30,7 @@ PAUSE_MAX_S: Final = 1.0
 
 
 class UndeliveredEvents:
-    """One node's service for such questions. Call all methods on the node's loop."""
+    """Asks hubs for their undelivered events, and responds for local ones. Call all methods on the node's loop."""
 
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
@@ -48,7 +57,10 @@ class UndeliveredEvents:
         await routing.barrier(group)
 
     async def _wait_for_request(self, group: GroupId, number: int) -> None:
-        """Wait until a hub has the request for a subscription. After a recovery, no step waits for that."""
+        """Wait until a hub has got the request for a subscription, which is the outgoing message ``number``.
+
+        A recovery renews each subscription, and no step waits for that.
+        """
         pause_s = PAUSE_FIRST_S
         self._routing.check_here([group])
         while send_queue.is_pending(self._routing.state(group), number):
@@ -69,6 +81,7 @@ class UndeliveredEvents:
     def _without_arrived(
         self, group: GroupId, run_id: RunId, events: dict[str, str]
     ) -> dict[str, str]:
+        """Return those of ``events``, an event id for each hub, that the run's mailbox has not got yet."""
         self._routing.check_here([group])
         state = self._routing.state(group)
         return {

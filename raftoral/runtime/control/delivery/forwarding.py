@@ -1,8 +1,19 @@
-"""Decides when a message between groups follows its run's id to an added group (`raftoral.runtime.base.locating`).
+"""Decides when a message between Raft groups follows its run's id to a group that was added later.
 
-A message waits in the lane of the first group that it is not known to have left. If that is wrong, the group refuses it
-with ``moved``, so "stays" needs no read barrier here. A message leaves a group with its id, unless the group has its
-receipt: a later group would handle it a second time.
+A cluster grows, and group 3 passes some of its ids on to group 15. No run moves: group 3 keeps the ids that it has, and
+every other id of that range has *left* it for good. So a message for order-7 belongs to group 3 if that has the run,
+and otherwise to group 15. The groups that may have an id, oldest first, are its *chain*
+(`raftoral.runtime.base.locating`).
+
+The sender has one *lane* of waiting messages for each receiving group
+(`raftoral.runtime.control.delivery.send_queues`). A message waits in the lane of the first group that its id is not
+known to have left. If that guess is wrong, the group refuses the message with ``moved``, and it passes on to the next
+lane. So a stale replica is good enough for the guess.
+
+There is one exception. An *ask* is a step by which one run signals, updates, cancels or awaits another. Suppose that
+group 3 has handled an ask, which failed because order-7 did not exist, and that the message is then sent again. Group
+15 would handle it a second time, and it might take effect although its step has failed. So an ask stays with a group
+that has its *receipt*, the record that it was handled. So does the message that withdraws it.
 """
 
 from __future__ import annotations
@@ -33,8 +44,10 @@ def route_of(routing: Routing, number: int, message: send_queue.Message) -> Rout
     """Return the route of a message. One for a group, a schedule or a queue follows no id."""
     to = send_queue.receiver_of(message)
     match commands.decode(message.command) if isinstance(message, send_queue.Say) else None:
+        # This command has a log index, which means something only in the group that it names.
         case commands.DeleteDescendants(group=group):
             return Route(to, [GroupId(group) or routing.founding_group(to)])
+        # Schedules and queues stay in their founding group, the first of their chain.
         case (
             commands.ScheduledEnded()
             | commands.ScheduledLive()
@@ -50,6 +63,7 @@ def route_of(routing: Routing, number: int, message: send_queue.Message) -> Rout
 
 def is_known_to_leave(routing: Routing, group: GroupId, sender: GroupId, route: Route) -> bool:
     """Return whether this node can tell without a peer that a message has left ``group``."""
+    # This node may have cached that the id has left. That is not enough for an ask, whose receipt may be there.
     if not route.receipt and group not in routing.locator.remaining(route.run_id):
         return True
     return (

@@ -1,8 +1,16 @@
 """Prepares the messages of a send queue for delivery, so that one that fails or is slow does not delay the others.
 
-Preparing a start may need an encryption key, a node with the workflow's code, or a read in a third group, and recording
-a refusal may need a write in one. A message for which that fails or takes long is *delayed*: it is left out of its
-batch, and prepared in the background.
+A Raft group's leader sends the group's messages to other groups in batches
+(`raftoral.runtime.control.delivery.send_queues`). Each message must first be turned into a command. For the start of a
+child, that may need an encryption key, a node with the workflow's code, or a read in a third group. Suppose that one
+key is unavailable:
+
+    message 11   start A    cannot be prepared   It is *delayed*: left out, and prepared in the background.
+    message 12   start B    is prepared          It is delivered with this batch.
+    message 13   cancel A   is prepared          It is delayed too, since it must not overtake the start.
+
+If the batch waited for message 11, one run would stop all traffic between the two groups. A message is also delayed if
+its preparation takes longer than `BATCH_WAIT_S`.
 
 Invariant: a message is not delivered while an earlier message to the same run is delayed.
 """
@@ -27,13 +35,13 @@ Attempt: TypeAlias = "asyncio.Task[T | None]"
 """A task that prepares one message. Its result is None if that failed."""
 
 SEQUENTIAL_S: Final = 0.005
-"""After this time, the remaining messages of a batch are prepared concurrently. A task costs more than most starts."""
+"""Messages are prepared one by one for this long, since most cost less than a task. The rest then get tasks."""
 
 BATCH_WAIT_S: Final = 0.5
 """How long a batch waits for its messages to be prepared."""
 
 RETRY_MIN_S: Final = 0.5
-"""The minimum time between attempts in the background. A busy lane would otherwise start one for each batch."""
+"""The minimum time between attempts in the background. Otherwise each batch would start one."""
 
 
 class Preparation(Generic[T]):
@@ -45,7 +53,7 @@ class Preparation(Generic[T]):
         self._postponed: set[int] = set()
         """The delayed messages that have only waited for earlier ones, and need no background task."""
         self._has_reported = False
-        """Whether a failure was logged since no message was delayed. Thousands may fail for one cause."""
+        """Whether a failure was logged since `_delayed` was last empty. Thousands may fail for one cause."""
 
     async def prepare(
         self,
@@ -79,6 +87,8 @@ class Preparation(Generic[T]):
 
         ready: dict[int, T] = {}
         fresh: list[int] = []
+        # A message is behind a delayed one, or needs its first attempt, or has been prepared in the background, or
+        # needs another attempt there. Otherwise its attempt is still running.
         for number, run_id in targets.items():
             if self._hold(run_id, number):
                 continue
@@ -96,10 +106,11 @@ class Preparation(Generic[T]):
                 ready[number] = prepared
             else:
                 delay(number, unfinished.get(number))
+        # Check the order again: an earlier message to the same run may just have been delayed.
         return [ready[each] for each in sorted(ready) if not self._hold(targets[each], each)]
 
     def _hold(self, run_id: str, number: int) -> bool:
-        """Delay a message if an earlier one to its run is delayed. Return whether it is."""
+        """Delay a message if an earlier one to its run is delayed, and return whether that is the case."""
         delayed = self._delayed.get(run_id)
         if not delayed or min(delayed) >= number:
             return False

@@ -1,25 +1,36 @@
-"""Delivers messages between groups, for each sending group that this node leads.
+"""Delivers messages between Raft groups, for each sending group that this node leads.
 
-Messages stay in the sender's state until `MessagesDone`, so a new leader continues where the old one stopped.
-Delivering a message twice is harmless, because `raftoral.machines.send_queue` deduplicates. Messages from a group to
-itself take the same route. A message either starts a run (`Begin`) or carries a command for one (`Say`).
+An order in group 1 starts a child whose id belongs to group 2. No log entry can change both groups. So the entry in
+group 1 only adds a numbered message to that group's *send queue*, and its leader does the rest:
 
-Each message has a sequence number. The *low-water mark* is the number below which all of a sender's messages are
-done; receivers need not remember those for deduplication. A *lane* delivers the messages for one receiving group.
+    group 1   stores message 41, "start order-7/0/pay"
+    leader    prepares the start command, and proposes `Delivered` to group 2
+    group 2   starts the child
+    leader    proposes `MessagesDone` to group 1, which removes message 41
 
-The start and the end of a child are marked as done *lazily*, many at a time, because nothing waits for that. The start
-of a short child is removed by its end, and needs no entry at all.
+If the leader dies on the way, the next one finds message 41 and delivers it again. That is harmless, because the
+receiver deduplicates (`raftoral.machines.send_queue`). Each delivery carries the *low-water mark*, the number below
+which all of the sender's messages are done, so the receiver need not remember those.
+
+A message starts a run (`Begin`), carries a command for one (`Say`), is a step of one run on another (`Ask`), or has an
+event of a topic (`Forward`). A *lane* delivers the messages for one receiving group, in batches. Messages from a group
+to itself take the same route.
+
+Marking a message as done costs a log entry. Nothing waits for that after the start or the end of a child, or after an
+event. So those are marked *lazily*, many at a time. The start of a short child is removed by its end, and needs no
+entry at all.
 
 Invariants:
 
-- A message is marked as done only after a final response from its receiver. A refusal that loses something is
-  recorded first (`raftoral.runtime.control.delivery.refused_messages`).
+- A message is marked as done only after a final response from its receiver. A refusal that loses something is recorded
+  first (`raftoral.runtime.control.delivery.refused_messages`).
 - A message that is marked as done at once takes the earlier lazy ones with it, so none is repeated after a later one.
-- Messages to one group are batched, and an unavailable group does not delay messages to other groups.
-- A message that is refused for now, such as the retry of a child that is still being cancelled, delays no other.
-  Nor does one that cannot be prepared, except later ones to its run (`raftoral.runtime.control.delivery.preparation`).
-- An `Ask` is prepared only when all earlier starts of its target are delivered.
-- Messages to one run stay in order when they follow its id to another lane (`runtime.control.delivery.forwarding`).
+- An unavailable group does not delay messages to other groups.
+- A message that is refused for now, such as the retry of a child that is still being cancelled, delays no other. Nor
+  does one that cannot be prepared, except later ones to its run (`raftoral.runtime.control.delivery.preparation`).
+- An `Ask` is prepared only when all earlier starts of its target are delivered, since its validation reads that run.
+- After groups were added, a message may have to follow its run's id to a later group's lane. Messages to one run stay
+  in order when they do (`raftoral.runtime.control.delivery.forwarding`).
 """
 
 from __future__ import annotations
@@ -153,6 +164,8 @@ class SendQueues:
         if (led := self._led.get(group)) is not None:
             led.poll()
             for event in events:
+                # The child's cancellation or termination has been attached to its start, and is sent only when that
+                # start is done. So the start must not wait for `LAZY_DELAY_S`.
                 if type(event) is SendQueueGrew and event.number in led.lazy:
                     led.is_lazy_due.set()
 
@@ -221,7 +234,11 @@ class _SendQueue:
         left: int = 0,
         to: GroupId | None = None,
     ) -> None:
-        """Assign a message to the lane of ``to``, or else of its target's group, which is after ``left``."""
+        """Assign a message to the lane of the group ``to``, or else to that of its target's group.
+
+        ``left`` is the last group that the target's id is known to have left. A message that ``is_new`` is sent without
+        delay.
+        """
         run_id = send_queue.receiver_of(message)
         if self.routing.locator.has_grown:
             route = forwarding.route_of(self.routing, number, message)
@@ -275,7 +292,7 @@ class _SendQueue:
             self._marker = asyncio.get_running_loop().create_task(self._mark_lazily())
 
     async def _mark_lazily(self) -> None:
-        """Mark the lazy messages as done after each delay, or as soon as one of them holds a close back."""
+        """Mark the lazy messages as done after each `LAZY_DELAY_S`, or as soon as `is_lazy_due` is set."""
         while self.lazy:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAZY_DELAY_S):
@@ -417,6 +434,7 @@ class _Lane:
         if self._unchecked:
             await self._forward()
         batch, locator = dict(self._next_batch()), self._source.routing.locator
+        # ``counts[0]`` is the number of founding groups, so a higher number is an added group.
         if batch and locator.has_grown and self._to > locator.counts[0]:
             await self._drop_done(batch)
         deliveries = await self._prepare_all(batch)
@@ -479,10 +497,12 @@ class _Lane:
                 source.put(number, message, left=self._to)
 
     async def _drop_done(self, batch: dict[int, Message]) -> None:
-        """Remove the messages from a batch for an added group that a later leader has delivered.
+        """Remove the messages that a later leader has delivered from a batch for an added group.
 
-        That group's watermark knows nothing of deliveries to an older one. But while a message is pending, the run that
-        it has started holds its id there, and its receipt is kept. So a majority must confirm that it still is.
+        This node may have been deposed without knowing it. Its successor may have delivered a start to the older group,
+        where the child has since been purged. The added group knows nothing of that, and would start the child again.
+        While a message is pending, the older group keeps its run and its receipt. So a majority must confirm that it
+        still is.
         """
         routing, group = self._source.routing, self._source.group
         await routing.barrier(group)
@@ -491,7 +511,7 @@ class _Lane:
                 del batch[number]
 
     def _fenced(self, delivery: Delivered) -> Delivered:
-        """Return a delivery that the group refuses if its run's id has left. An ask has its own fence."""
+        """Return a delivery that the group refuses as moved if its run's id has left. An `Ask` has its own check."""
         route = self.routes.get(self._waiting[delivery.number], {}).get(delivery.number)
         return (
             delivery if route is None or route.receipt else replace(delivery, target=route.run_id)
@@ -562,6 +582,7 @@ class _Lane:
         routing = self._source.routing
         must_exist = earlier_children.must_exist(routing.state(self._source.group), begin)
         requested = begin.version
+        # A retried parent calls this child differently than before, so the start replaces the earlier child.
         if requested and earlier_children.has_other_call(routing.state(self._source.group), begin):
             requested = await self._version_of_replaced(begin)
         try:
@@ -593,6 +614,8 @@ class _Lane:
             start = replace(start, cancel_after=limit, reports_waits=begin.reports_waits)
         if begin.queue:
             holder = await self._source.family.holder_of_queue(begin)
+            # An ancestor that waits for this child has a permit of the same queue, so both could wait forever. A child
+            # that has started already is only joined.
             if holder and not (begin.policy == JOIN and await self._version_of(begin.run_id)):
                 return await self._refuse(number, begin, children.held_queue_error(begin, holder))
             state = routing.state(self._source.group)
@@ -611,8 +634,10 @@ class _Lane:
             # An earlier delivery may have succeeded while another version was the newest.
             return _Finished(number)
         parked = parked_starts.command_for(begin, error, self._source.starts.rules())
+        # No deployed version accepts the child yet. It is created all the same, and waits for a deploy.
         if parked and not version:
             return await self._complete_start(number, begin, low, parked, must_exist=must_exist)
+        # A retried parent needs its earlier child, which has expired, unless an earlier message has yet to start it.
         if must_exist and not version:
             pending = earlier_children.first_starts(self._source.routing.state(self._source.group))
             if pending.get(begin.run_id, number) == number:
@@ -642,8 +667,10 @@ class _Lane:
             sent=deduplication.start_digest((), begin.input),
             is_unchanged=must_exist and earlier_children.has_one_call(state, begin),
         )
-        # A closed cluster's schedules start runs only for a trigger, a backfill or a time from before the restore.
+        # The parent of a scheduled run is its schedule, which has no step's path.
         is_scheduled = parent is not None and not parent.path
+        # After a restore, a cluster is closed until an operator reopens it. Its schedules then start runs only for a
+        # trigger, a backfill or a time from before the restore, which the original cluster may have run too.
         restored = begin.restored or (is_scheduled and self._source.starts.may_repeat_lost)
         if restored or inherited or must_exist:
             start = replace(start, restored=restored, lineage=inherited, must_exist=must_exist)
@@ -682,7 +709,7 @@ class _Lane:
         """Propose the deliveries to the receiving group as one log entry, and return the result of each."""
         if not deliveries:
             return []
-        # The size of a batch was estimated without the cuts of retried children.
+        # The size of a batch was estimated without the retry plans that the starts of retried children carry.
         if len(deliveries) > 1 and sum(len(each.command) for each in deliveries) > BATCH_BYTES_MAX:
             half = len(deliveries) // 2
             return await self._deliver(deliveries[:half]) + await self._deliver(deliveries[half:])
@@ -700,7 +727,7 @@ class _Finished(NamedTuple):
 
 
 def _may_be_lazy(message: Message | None) -> bool:
-    """Return whether nothing waits for a delivered message to be marked as done. None has been removed already."""
+    """Return whether nothing waits for a delivered message to be marked as done. None stands for a removed one."""
     match message:
         case Begin(run_id, then=then, policy=policy):
             return "/" in run_id and policy == JOIN and not then

@@ -1,4 +1,13 @@
-"""Prepares the messages that forward a topic's events (`raftoral.machines.topics.hubs`)."""
+"""Prepares the messages that forward a topic's events to its subscribers.
+
+An event is published to a key with 1,000 subscribers. The key's Raft group stores the payload once, and a `Forward`
+message for each subscriber (`raftoral.machines.topics.hubs`). Before its leader delivers such a message
+(`raftoral.runtime.control.delivery.send_queues`), this module puts the payload into the command.
+
+Usually the payload is copied as it is. But a run that started before the cluster had keys is not encrypted, and can
+read only plain values. So a plain payload is encrypted (*sealed*) for an encrypted subscriber, and an encrypted one is
+decrypted for a plain subscriber.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +26,16 @@ if TYPE_CHECKING:
 
 
 async def prepare(asks: Asks, group: GroupId, message: send_queue.Forward) -> bytes:
-    """Return the command that delivers an event. It needs no application, and keys only if one run predates them."""
+    """Return the command that delivers an event. This runs no application code."""
     encryption = asks.routing.encryption
     payload = send_queue.shared_payload(asks.routing.state(group), message)
     if payload is None:
         raise Unavailable("another leader has delivered the event meanwhile")
     if encryption.is_on or message.encrypted:
         run_id = RunId(message.to)
+        # `Forward.encrypted` says whether the subscriber was encrypted when it subscribed.
         if not (message.encrypted or await _waits_for_retry(asks, run_id)):
-            payload = await asks.for_run(run_id, payload)  # It may have become encrypted since.
+            payload = await asks.for_run(run_id, payload)  # Checks whether it is still plain.
         elif sealed_in(unpack(payload)) is None:
             payload = await encryption.seal(payload)
     return message.command_with(payload)

@@ -1,6 +1,11 @@
 """Finds out which expired children a purge must keep, because their parent or their top-level run is live.
 
-The leader of a child's group asks only when the child's retention is over, so a run that ends sooner costs nothing.
+A subscription runs for a year. Its child `setup` ended on the first day, and the child's retention is over after a
+week. The child is kept for as long as the subscription is live. But that run may be in another Raft group, which the
+child's group cannot read while it applies a purge (`raftoral.machines.runs.retention`).
+
+So the leader of the child's group reads the ancestors first. Its `Forget` command lists each due child as ``kept`` or
+``released``. It does that only when the child's retention is over, so a parent that ends sooner costs nothing.
 """
 
 from __future__ import annotations
@@ -39,6 +44,7 @@ class KeptChildren:
         kept: list[RunId] = []
         released: list[RunId] = []
         for child, ancestors in due.items():
+            # The generation must match too: a live run with that id may have continued as new, or be another run.
             if any(known.get(run_id) == generation for run_id, generation in ancestors):
                 kept.append(child)
             elif all(run_id in known for run_id, _ in ancestors):
@@ -46,7 +52,7 @@ class KeptChildren:
         return Forget(limit, spares_children=True, kept=kept, released=released)
 
     async def _live_keys(self, run_ids: Iterable[RunId]) -> dict[RunId, int | None]:
-        """Return `Run.key_generation` of each live run, and None for the others. It omits unreadable ones."""
+        """Return `Run.key_generation` of each live run, and None for the others. Unreadable runs are omitted."""
         by_group: defaultdict[GroupId, list[RunId]] = defaultdict(list)
         found: dict[RunId, int | None] = {}
 

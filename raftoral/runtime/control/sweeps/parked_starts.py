@@ -1,7 +1,16 @@
-"""Starts the children that wait for code (`raftoral.machines.starts.parked_starts`), once a version accepts them.
+"""Continues the runs that wait for a deploy, in the Raft groups that this node leads.
 
-After a deploy, it also resumes the runs that are parked for a refused message (`raftoral.owner.asks.park_reason`).
-It tells each parent which of its children wait, and has `RefusedCalls` correct the calls that a release has changed.
+A new release of `order` calls the child `invoice`, whose code is deployed ten minutes later. Meanwhile the child exists
+as a *parked start*: a blocked run without code or owner (`raftoral.machines.starts.parked_starts`). The deploy changes
+only group 0, which has the versions, so nothing in the child's group would wake it. That group's leader therefore makes
+a *pass* after each change of group 0, and regularly while such runs exist. A pass does three things:
+
+1. It corrects the calls that a release has changed instead, such as a misspelt child
+   (`raftoral.runtime.control.sweeps.refused_calls`).
+2. It builds each parked start again, and starts the child if a version accepts it. It reports to the parent first,
+   whose group decides between this start and a correction.
+3. After a change of group 0, it resumes the runs that are parked because another run's version refused their message
+   (`raftoral.owner.asks.park_reason`). They then send it again.
 """
 
 from __future__ import annotations
@@ -48,14 +57,17 @@ class ParkedStarts:
     def __init__(self, routing: Routing, starts: Starts, calls: RefusedCalls) -> None:
         self._calls = calls
         self._noted: set[bytes] = set()
-        """The `Run.parent` of the parked starts whose parents have been told."""
+        """The `Run.parent` of the parked starts that have been reported to their parents."""
+        # Whether `on_parked` wants a pass, and whether a group may have parked runs whose calls can be corrected.
         self._has_news = self._has_parked = False
         self._routing = routing
         self._starts = starts
         self._led: set[GroupId] = set()
         self._due_at = self._rests_until = 0.0
         self._checked_index = 0
+        """The applied index of group 0 when a pass was last considered."""
         self._resends_due = 0
+        """How many more passes resume the runs whose messages were refused."""
         self._task: asyncio.Task[None] | None = None
 
     def on_leadership(self, group: GroupId, is_leader: bool) -> None:
@@ -75,7 +87,8 @@ class ParkedStarts:
         if not self._led or (self._task is not None and not self._task.done()):
             return
         if self._starts.loader.unchecked:
-            return  # Without its code, this node would pass a message that its target refuses.
+            # This node's own code is not admitted yet. It would let a message pass that its target refuses.
+            return
         loop, index = asyncio.get_running_loop(), self._routing.applied(MANAGEMENT)
         if self._has_news and loop.time() >= self._rests_until:
             self._has_news, self._due_at = False, 0.0
@@ -84,9 +97,8 @@ class ParkedStarts:
         if index != self._checked_index:
             self._calls.futile.clear()
             self._has_parked = True
-            self._resends_due = (
-                2  # A run may park just after the first pass, for a refusal from before the deploy.
-            )
+            # A run may park just after the first pass, for a refusal from before the deploy.
+            self._resends_due = 2
         self._due_at, self._checked_index = loop.time() + CHECK_EVERY_S, index
         self._has_parked = self._has_parked and any(map(self._parked, self._led))
         if self._resends_due or self._has_parked or any(map(self._waiting, self._led)):
@@ -176,13 +188,14 @@ class ParkedStarts:
             )
         except (InvalidInput, UnknownDefinition) as error:
             start = replace(request, refusal=parked_starts.refusal_of(error))
+        # Report a refusal to the parent only once, but always report before the child starts.
         if not (start.refusal and run.parent in noted) and not await self._note(run.parent, start):
             return None
         self._noted.add(run.parent)
         return None if start == request else StartParked(run.generation, start.encode())
 
     async def _note(self, packed_parent: bytes, start: StartRun) -> bool:
-        """Tell a parent whether its child starts. Return False if it has corrected the call meanwhile."""
+        """Report to a parent whether its child starts. Return False if the parent has corrected the call meanwhile."""
         parent = parent_of(packed_parent)
         if parent is None or not parent.path or not self._routing.supports("corrected_calls"):
             return True
@@ -192,11 +205,13 @@ class ParkedStarts:
 
 
 def _awaits_deploy(state: Reader, run_id: RunId) -> bool:
-    """Return whether a run is parked for a message that no deployed version has taken. A resume would lift a pause."""
+    """Return whether a run is parked for a message that no deployed version has accepted."""
     run = runs.find(state, run_id)
+    # A resume would also lift a pause, and count as an operator's decision after a restore.
     if run is None or run.paused is not None or run.restored:
         return False
     if park_kinds.of_fault(run) is not park_kinds.Kind.TARGET_VERSION:
         return False
     refused = (ask for ask in asks.open_asks(state, run_id).values() if ask.refusal)
+    # `FITS_LATER` means that the target must be migrated, which no deploy does.
     return any(ask.value != asks.FITS_LATER for ask in refused)

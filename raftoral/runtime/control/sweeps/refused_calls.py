@@ -1,7 +1,11 @@
-"""Corrects the refused calls of the runs that no node can continue; see `raftoral.machines.runs.refused_calls`.
+"""Records the corrected calls of a run whose history no node's code replays any longer.
 
-After a release that corrects such a call, the run's history replays on no node, so the run loses its owner. The group's
-leader then finds the calls that its own code makes, and has them recorded.
+A run calls the child `invoce`, a misspelt name, which no workflow accepts. The next release calls `invoice`. That code
+does not replay the recorded request, so no node can execute the run, and it loses its owner. But the refused call has
+had no effect, so it may be replaced (`raftoral.machines.runs.refused_calls`).
+
+The leader of the run's Raft group replays the history on its own code, takes the calls that this code makes at the
+refused steps, and proposes them. `raftoral.runtime.control.sweeps.parked_starts` decides when it tries.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class RefusedCalls:
-    """Tries this node's code on such runs. All methods must be called on the node's loop."""
+    """Tries this node's code on runs with refused calls. All methods must be called on the node's loop."""
 
     def __init__(self, routing: Routing, loader: Loader, guard: Guard) -> None:
         self._routing, self._loader, self._guard = routing, loader, guard
@@ -34,15 +38,17 @@ class RefusedCalls:
         """The histories, each with its refused calls, that this code does not correct. Clear it after a deploy."""
 
     async def correct(self, group: GroupId, run_id: RunId) -> None:
-        """Correct a run's refused calls, if it has no owner, and this node's code replays it only with others."""
+        """Replace the refused calls of a run without an owner, if this node's code makes other calls there."""
         reader = self._routing.state(group)
         run = runs.find(reader, run_id)
         if run is None or not run.live or run.owner or run.unstarted:
             return
         workflow = self._loader.local_workflow(run.name, run.version)
+        # Do not replay a run that was parked because its code computes for too long or ends the process.
         if workflow is None or park_kinds.of_fault(run) in park_kinds.HARMFUL_TO_REPLAY:
             return
         refused = refused_calls.paths(reader, run)
+        # `Run.chain` is the digest of the history.
         if not refused or (key := (run.chain, *refused)) in self.futile:
             return
         sealer = self._routing.encryption.sealer() if run.encrypted else None

@@ -1,7 +1,12 @@
 """Parks the runs that wait for a child whose end can no longer arrive.
 
+A child's start and its end travel as messages between Raft groups. Suppose that a bug in Raftoral loses one. The parent
+would show as running forever, and no error would point to it. So the node that executes the parent reads the child,
+once the wait is older than `OVERDUE_MS`. If the child does not exist, or ended that long ago, the parent is *parked*:
+marked as blocked, with a reason that operators can see.
+
 The check is independent of `raftoral.runtime.control.delivery.send_queues`, so that it also finds that module's bugs.
-It reads one child at a time, and only for waits that are older than `OVERDUE_MS`.
+It reads one child at a time.
 """
 
 from __future__ import annotations
@@ -82,6 +87,7 @@ class StalledParents:
             or not isinstance(wait, ChildWait)
         ):
             return None
+        # The wait is as old as the event that led to it.
         position = Position(min(replay.wait_location(wait.path)[1], run.length - 1))
         since = runs.settled_at(self._routing.state(group), run, position)
         return wait if since + OVERDUE_MS <= cached.core.now() else None
@@ -105,6 +111,7 @@ class StalledParents:
         try:
             child = await self._lookup.show(wait.id)
         except UnknownRun, ResultExpired:
+            # While the parent's group has any undelivered message, that may be the child's start.
             is_starting = not self._routing.is_here(group) or send_queue.count(
                 self._routing.state(group)
             )
