@@ -1,7 +1,15 @@
 """Finds the `.rwf` versions in use that call other workflows, and compares those calls with their targets.
 
-A version is *in use* if it has a share, a schedule or live runs, or if a version in use starts it. Only a node with
-the code of a Python workflow knows its types, so other nodes send it the calls to compare.
+`order`, written in the `.rwf` language, calls the child `invoice` with a `total`. A deploy then changes `invoice` to
+take an `amount`. Each file is valid by itself, so the mismatch would show only when an order reaches that call. So a
+deploy compares the calls that the new code makes, and those that versions in use make of it.
+`raftoral.registry.child_calls` compares one call. This module finds the calls, and a node that can compare them.
+
+A version is *in use* if it gets a share of the new runs, has a schedule or live runs, or if a version in use starts it.
+The cluster stores no types of Python workflows and activities. Only a node with their code knows those, so other nodes
+send it the calls to compare.
+
+A difference refuses new code that makes the call. A *caution*, such as that no node has the target's code, only warns.
 """
 
 from __future__ import annotations
@@ -49,6 +57,7 @@ log = OwnLogger("raftoral.node")
 T = TypeVar("T")
 R = TypeVar("R")
 Key = tuple[str, int]
+"""A workflow's name and version."""
 
 COUNT_TIMEOUT_S: Final = 3.0
 """A deploy needs only group 0, so it must not wait long for the others."""
@@ -87,7 +96,7 @@ class CallChecks:
         return found
 
     def _earlier_children(self, caller: Caller) -> set[Key]:
-        """Return the children of the code before an amendment, on which live runs may have stayed."""
+        """Return the children that a version called before its code was replaced. Live runs may have that code."""
         key = self._routing.topology, caller.name, caller.version
         amended = catalog.find(*key) if caller.live_runs else None
         revisions = (catalog.revision(*key, each) for each in (amended.amends if amended else ()))
@@ -102,6 +111,8 @@ class CallChecks:
             for each in (catalog.all_definitions(topology) if names else ())
             if each.kind == "rwf"
         }
+        # A fast path: counting runs asks all groups, so first look for the names in the sources. An amended version may
+        # have made the call in its earlier code.
         relevant = [key for key, each in code.items() if each.amends or mention.search(each.source)]
         if not relevant:
             return []
@@ -147,7 +158,8 @@ class CallChecks:
     ) -> list[CallWarningView]:
         """Compare the calls of workflows that are about to be deployed, and the calls that others make of them.
 
-        Unless it ``trusts_peers``, the functions of other nodes refuse nothing, since a rollout may be replacing them.
+        Without ``trusts_peers``, a difference from another node's function only warns, since a rollout may be replacing
+        that function.
         """
         given = {(each.name, each.version): each for each in definitions}
         topology, warnings = self._routing.topology, list[CallWarningView]()
@@ -306,6 +318,8 @@ class CallChecks:
 
         responses = await self._calls_method.on_all([*map(asdict, calls)])
         is_complete = len(responses) == len(self._routing.nodes())
+        # A response has one item for each call, None if that node lacks the target. The positions of the cautions
+        # follow.
         cautions = {node: each[len(calls)] for node, each in responses.items()}
         results: dict[Call, list[str]] = {}
         for at, call in enumerate(calls):

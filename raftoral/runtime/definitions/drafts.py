@@ -1,10 +1,12 @@
 """Activates draft versions of Python workflows once enough nodes have their code.
 
-While a draft exists, the leader of group 0 polls all nodes every second. Two members of each group must have the
-code (three with five replicas), so that a run survives as many failures as its group.
+During a rollout, node 1 is the first to start with version 2 of `checkout`. If new runs took that version at once, only
+node 1 could execute them, and they would stop whenever it did. So the version starts as a *draft*: it is deployed, but
+accepts no runs yet.
 
-A *draft* is a deployed version that accepts no runs yet. Group 0 is the management group, which stores the catalog
-of versions.
+While a draft exists, the leader of group 0, which stores the catalog of versions, polls all nodes every second. Two
+members of each Raft group must have the code (three with five replicas), so that a run survives as many failures as its
+group.
 """
 
 from __future__ import annotations
@@ -59,7 +61,9 @@ class Drafts:
     async def _activate_ready_drafts(self) -> None:
         """Ask all nodes which drafts they have the code for, and propose activating those with a majority."""
         drafts, group_zero = self._drafts, self._host.groups[MANAGEMENT]
-        if commands := retirements(group_zero.state):  # The node that added them may have died.
+        # A stand-in, the placeholder for an earlier version, is a draft only until the node that added it retires it.
+        # That node may have died.
+        if commands := retirements(group_zero.state):
             await asyncio.gather(
                 *(self._host.propose(MANAGEMENT, each, timeout=2.0) for each in commands)
             )

@@ -1,7 +1,13 @@
 """Counts the starts that a version has refused although the version before it accepts them.
 
-Such a start leaves no run of that version, so a canary would not see it. Each node counts in memory. After a restart,
-new refusals count again, and so do parked starts, which are tried regularly.
+Version 4 of `checkout` gets 10 % of the new runs, as a *canary*, and is rolled back if too many of them fail
+(`raftoral.runtime.definitions.canaries`). Suppose that it has a new required parameter, which callers do not send. All
+its starts are refused. They leave no run, so the canary would look flawless. `raftoral.runtime.control.starts`
+therefore reports each such refusal here, and the canary counts it as a failed run.
+
+Each node counts in memory, and starts from zero after a restart. New refusals then count again, and so do the refused
+starts of children, which are tried regularly. A count belongs to one *share*, the canary's percentage of the new runs,
+and starts again when an operator sets another.
 """
 
 from __future__ import annotations
@@ -58,5 +64,6 @@ class Refusals:
         return Refused(sum(row[0] for row in rows), rows[0][1] if rows else "")
 
     async def _serve_count(self, name: str, version: int, since: int) -> list[Any]:
+        """Return the fields of this node's `Refused`, or nothing if it has counted none."""
         count = self._counts.get((name, version))
         return [count.starts, next(reversed(count.ids))] if count and count.since == since else []

@@ -1,7 +1,16 @@
-"""Adds and retires the stand-ins of `raftoral.registry.earlier_served`, and clears them away for a release.
+"""Adds and retires stand-ins, and clears them away when a release needs their number.
 
-It uses only the commands of any deploy, and a stand-in is a draft between two of them. If a node dies there, the leader
-of group 0 retires the draft, and never activates it.
+A Python function serves versions 1 to 3 of `invoice`, and a `.rwf` workflow calls ``invoice@2``. A new cluster would
+only ever get version 3, so that call would find nothing. The deploy therefore adds versions 1 and 2 as *stand-ins*:
+retired versions whose hash depends only on their name and number (`raftoral.registry.earlier_served`).
+
+Stand-ins need no commands of their own. Each is added as a *draft*, a version that takes no runs yet, and a second
+command retires it. If the node dies between the two, the leader of group 0 retires the draft, and never activates it
+(`raftoral.runtime.definitions.drafts`).
+
+Later, real code may be released under a stand-in's number. The catalog has two rules against that: version numbers only
+grow, and a removed number can be used again only by the code that had it. So `StandIns.make_room` removes the higher
+stand-ins, gives this one the new code, and removes it too. The deploy then succeeds as usual.
 """
 
 from __future__ import annotations
@@ -44,7 +53,7 @@ class StandIns:
         """As `Versions.set_state`, which refuses to remove a version that has runs."""
 
     def can_add(self, stand_in: Definition) -> bool:
-        """Return whether the catalog takes a stand-in, and lacks it."""
+        """Return whether the catalog lacks a stand-in, and would accept it."""
         key = self._routing.topology, stand_in.name, stand_in.version
         state = catalog.state_of(*key)
         is_free = state.state != catalog.REMOVED or state.meaning_hash == stand_in.meaning_hash
@@ -104,6 +113,7 @@ class StandIns:
         """Give a stand-in the code of ``new`` and remove it, since only the removed code may have its number again."""
         key = self._routing.topology, new.name, new.version
         state = catalog.state_of(*key)
+        # The stand-in has been removed with its own hash. Add it again, so that it can get the new one.
         if state.state == catalog.REMOVED and state.meaning_hash != new.meaning_hash:
             empty = Interface().encode()
             await self.add([Definition(*key[1:], "python", state.meaning_hash, "", "", empty)])
@@ -112,12 +122,12 @@ class StandIns:
             await self._routing.propose(
                 MANAGEMENT, AmendVersion(new.encode(), old.meaning_hash).encode()
             )
+        # The numbers come newest first, so this asks whether all higher stand-ins are gone.
         if catalog.version_numbers(*key[:2])[:1] == [new.version] and is_unreleased(*key):
             with suppress(DefinitionRefused):
                 await self._remove(new.name, new.version)
-        if catalog.find(*key) and is_unreleased(
-            *key
-        ):  # Runs need it, so it becomes the release in place.
+        # It could not be removed, because runs need it or a higher one. So it becomes the release in place.
+        if catalog.find(*key) and is_unreleased(*key):
             command = SetStanding(*key[1:], catalog.ACTIVE, "", "", share.percent, [*share.limit])
             await self._routing.propose(MANAGEMENT, command.encode())
 

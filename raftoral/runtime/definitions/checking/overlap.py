@@ -1,7 +1,12 @@
-"""The release check of a process that starts beside the node of its data folder, and may take over from it later.
+"""The release check of a process that starts while another one is still the node of their data folder.
 
-It predicts `raftoral.runtime.definitions.checking.admission`, while the old process can still keep running. The
-takeover checks again, since the runs continue meanwhile.
+A web server reloads. Its new process starts while the old one, the *holder*, still runs the node, and takes over when
+that one exits. A node refuses code on which its live runs do not replay
+(`raftoral.runtime.definitions.checking.admission`). If that showed only at the takeover, the old process would be gone,
+and no node would be left.
+
+So the new process fetches the runs through the holder's API, and makes the same check at its own start. The takeover
+checks again, since the runs continue meanwhile.
 """
 
 from __future__ import annotations
@@ -46,6 +51,7 @@ async def check_beside(
     for name, functions in own.items():
         first = await _read(holder, name, "")
         digest = accepted.digest_of(functions, types, registry.newest_versions)
+        # The node has run this code before, under the same conditions, such as the version of Python.
         if {digest, *accepted.conditions(functions)} <= {*first.accepted}:
             continue
         is_new = True
