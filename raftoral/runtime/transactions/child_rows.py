@@ -1,4 +1,12 @@
-"""Reads which rows the completed children of a run have committed, since the run builds on them as on its own."""
+"""Reads which rows the completed children of a run have committed, since the run builds on them as on its own.
+
+A transactional step commits a *row* with its result to the application's database. Suppose that a transfer debits an
+account in a child, and that a failover of the database loses this commit. The transfer must not continue with the
+credit (`raftoral.runtime.transactions.row_guard`). But its own history only says that the child has completed. The
+debit is in the child's history, which may be in another Raft group, so this module reads it from there.
+
+A `RowWatch` stands for one table of such rows.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +37,9 @@ class ChildRows:
     async def of(
         self, children: dict[RunId, int], watches: list[RowWatch]
     ) -> dict[RowWatch, list[Committed]]:
-        """Return the steps of these children and of their descendants, by table.
+        """Return the committed steps of these children and of their descendants, by table.
 
-        ``children`` has the position at which each has ended in its parent, which becomes that of its steps.
+        ``children`` maps each child to the position of its end in the parent's history. Its steps get that position.
         """
         unread, steps = [*children.items()], list[Committed]()
         while unread:
@@ -55,6 +63,7 @@ class ChildRows:
         if run is None or run.status != runs.COMPLETED:
             return [[], []]
         steps = committed_steps.of_run(reader, run)
+        # An operator who skips the compensation of a lost step has given that step up.
         skipped = committed_steps.skipped(runs.history(reader, run_id))
         return [
             [[*each] for each in steps if each.path not in skipped],

@@ -1,7 +1,16 @@
 """Reads from histories which rows the application's databases must have.
 
-A successful step whose row is watched has the outcome ``done`` in its `ActivityEnded`. This module only reads a
-group's state; `raftoral.transactions.missing_rows` compares the steps with a table.
+A transactional step commits a *row* with its result, together with its SQL. If a failover of the database loses that
+commit, the history still says that the step succeeded, and the run would build on it
+(`raftoral.runtime.transactions.row_guard`). Finding such a loss takes a list of the rows that must exist.
+
+If a table is *watched* for losses, the `ActivityEnded` of a successful step has the outcome ``done``, followed by a
+digest of the table's name. This module turns those events into `Committed` records, which have what is needed to
+compute a row's key. It only reads a Raft group's state; `raftoral.transactions.missing_rows` compares the records with
+a table.
+
+A *generation* is one history of a run. A retry starts a new one, but its steps keep their keys. A run's *lineage*
+distinguishes it from other runs that had its id.
 """
 
 from __future__ import annotations
@@ -72,6 +81,7 @@ def of_events(
     ends = [offset for offset, data in enumerate(events) if may_have_row(data)]
     if not ends:
         return []
+    # Times in a history are the run's own. Subtracting ``ahead`` makes them comparable with wall clocks.
     ahead, restored_at = runs.clock_ahead(reader, run), restored_runs.lost_until(reader)
     completed_at = runs.end_time(reader, run) - ahead if run.status == runs.COMPLETED else 0
     copied, steps = _count_copied(reader, run), []
@@ -81,11 +91,13 @@ def of_events(
         if path.endswith(OUTCOME):  # A saga has found the row of a step in doubt.
             path = path.removeprefix(UNDO).removesuffix(OUTCOME)
         record = reuse.find(reader, run.id, path) if run.retried else None
+        # A fork has copied the first events of its source, and a retry of it may reuse them. Their rows are the
+        # source's.
         is_of_source = start + offset < copied or (run.forked_from and record and record.answer)
         if not (end.ok and end.outcome) or is_of_source:
             continue
         is_sealed = run.encrypted and not decrypt and may_be_sealed(end.call)
-        # The lost cluster may have completed a restored run, and purged its rows.
+        # The step is from before a restore. The original cluster may have completed the run, and purged its rows.
         is_restored = times[offset] + run.clock_offset < restored_at
         steps.append(
             Committed(
@@ -132,6 +144,7 @@ def _count_copied(reader: Reader, run: Run) -> int:
     if not run.forked_from:
         return 0
     first: Any = decode(runs.event(reader, run, 0))
+    # `Run.forked_from` ends with ``@`` and the number of copied events.
     return int(run.forked_from.rpartition("@")[2]) if first.at <= run.started_at else 0
 
 
@@ -142,6 +155,7 @@ def page(reader: Reader, after: bytes) -> tuple[list[Committed], bytes]:
     for key, _ in reader.scan(prefix, after, reverse=True):
         if events >= PAGE_EVENTS:
             return steps, key
+        # A key of this index is the prefix, eight bytes of start time, and the run's id.
         if run := runs.find(reader, RunId(key[len(prefix) + 8 :].decode())):
             steps += of_run(reader, run)
             events += 1 + run.length
@@ -149,10 +163,14 @@ def page(reader: Reader, after: bytes) -> tuple[list[Committed], bytes]:
 
 
 def may_fork(reader: Reader, run: Run, lost: Sequence[Committed]) -> bool:
-    """Return whether a fork at the first ``lost`` step repeats only lost work, as far as the history shows.
+    """Return whether a fork at the first ``lost`` step would repeat only lost work, as far as the history shows.
 
-    It repeats all later work under new keys. It cannot start within a saga's compensation, no parent waits for the
-    fork of a child, and the end of its source may close that one's children.
+    A fork repeats all later steps under new keys, so each of those that may have had an effect must be lost too. Three
+    kinds of run are ruled out:
+
+    - a child, since no parent would wait for its fork;
+    - a run whose first lost step is a compensation, since a fork cannot start there;
+    - a run with children, since terminating it may stop those too.
     """
     if "/" in run.id or lost[0].path.startswith(UNDO):
         return False

@@ -1,6 +1,14 @@
-"""Decides how long a lost step stays named, and tells `show` and `attention` of the runs that have one.
+"""Reports the runs whose commits a database has lost, and decides when such a loss counts as repaired.
 
-`raftoral.transactions.loss_report` finds the steps. Call all methods on the node's loop.
+A failover of the application's database loses the debit that transfer-7 has committed. The run is *damaged*: its
+history has a step whose *row*, the record that it commits with its SQL, is missing. `raftoral.transactions.loss_report`
+finds such steps, but only on nodes that have the database. `raftoral show` and `raftoral attention` must name the run
+on any node, so `DamagedRuns.find` asks the nodes that warn of a loss.
+
+An operator may give the debit up: they cancel the transfer, and skip the debit's compensation. The row then stays
+missing for good. `DamagedRuns.unrepaired` drops such a step once its saga has compensated, so that the warning ends.
+
+Call all methods on the node's loop.
 """
 
 from __future__ import annotations
@@ -41,7 +49,7 @@ class DamagedRuns:
         inspect_run: Callable[..., Awaitable[Any]],
         reporters: Callable[[], Collection[NodeId]],
     ) -> None:
-        """``inspect_run`` is that of `replayed_facts`, without its first two arguments.
+        """``inspect_run`` replays a run's events, and returns what a given function reads from that replay.
 
         ``reporters`` returns one node for each different warning of a loss.
         """
@@ -50,7 +58,7 @@ class DamagedRuns:
         self._damaged_method = routing.serve_plain("run.damaged", self._known_here)
 
     async def find(self, run_id: str = "") -> list[DamagedRunView]:
-        """Return the losses of one run, or else the oldest of all runs: one more than `LISTED_MAX` at most."""
+        """Return the losses of one run, or else the oldest of all runs: at most one more than `LISTED_MAX`."""
         if not (reporters := self._reporters()):
             return []
         silent = {*self._routing.nodes()}.difference(reporters)
@@ -69,9 +77,10 @@ class DamagedRuns:
     async def unrepaired(
         self, steps: Iterable[Committed], recorded: Container[Hashable]
     ) -> list[Committed]:
-        """Return those of the steps without a row that their runs still count on.
+        """Return those of the steps without a row that their runs still rely on.
 
-        For the groups that are not here, the table's record decides: ``recorded`` has the identities in it.
+        A step in a group that this node does not store is kept if it is ``recorded``: listed as lost in the table
+        itself.
         """
         by_group: dict[GroupId, dict[RunId, list[Committed]]] = defaultdict(dict)
         for each in steps:
@@ -107,7 +116,7 @@ class DamagedRuns:
         return kept
 
     async def _given_up(self, run: Run, generation: int, events: list[bytes]) -> frozenset[str]:
-        """Return the steps whose compensation was skipped, and whose saga has compensated. Only a replay shows that."""
+        """Return the steps whose compensation was skipped, and whose saga has compensated. That takes a replay."""
         if not (skipped := committed_steps.skipped(events)):
             return skipped
         has_ended = not run.live or generation < run.generation

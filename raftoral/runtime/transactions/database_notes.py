@@ -1,4 +1,10 @@
-"""Keeps the notes for `raftoral doctor` that this process and its workers report; see `raftoral.transactions.audit`."""
+"""Keeps the notes about the application's databases that this process and its workers report.
+
+Suppose that a row of the outbox, the application's table of starts and signals, was refused. Only a process with access
+to that database can see it (`raftoral.transactions.audit`), and that may be a worker. But `raftoral doctor` can ask any
+node. So each such process reports its *notes* to its node, which keeps the latest ones for each table and passes them
+on to its peers. `raftoral.runtime.transactions.findings` turns them into the doctor's findings.
+"""
 
 from __future__ import annotations
 
@@ -52,13 +58,14 @@ class DatabaseNotes:
 
     def __init__(self) -> None:
         self._reports: dict[str, tuple[float, Sequence[Note]]] = {}
+        """For each table, when its notes expire, and the notes."""
 
     def replace(self, table: str, notes: Sequence[Note]) -> None:
         """Replace the notes about one table."""
         self._reports[table] = time.monotonic() + EXPIRES_S, notes
 
     def rows(self) -> list[list[str]]:
-        """Return the current notes, as they are sent to peers."""
+        """Return the current notes, warnings first, as they are sent to peers."""
         now = time.monotonic()
         self._reports = {table: each for table, each in self._reports.items() if each[0] > now}
         notes = [note for _, notes in self._reports.values() for note in notes]

@@ -1,4 +1,9 @@
-"""Turns what the nodes have noted about the application's databases into findings."""
+"""Turns the nodes' notes about the application's databases into findings of `raftoral doctor`.
+
+A note says, for example, that a table lacks committed rows (`raftoral.runtime.transactions.database_notes`). Each node
+sends its notes to its peers among its `Symptoms`, the report on its own health. Nodes that share a database make the
+same notes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""Words the reason of a run that a lost commit has parked. Each command in it must be safe as it is printed."""
+"""Words the reason for which a run is blocked after its database has lost one of its commits.
+
+A failover loses the debit that transfer-7 has committed, so `raftoral.runtime.transactions.row_guard` does not let the
+credit start. The operator then has up to four choices, which this text lists with their commands:
+
+- drop the run, with `terminate`;
+- do the lost steps again, with `terminate` and `fork`;
+- compensate only the steps that are not lost, with `cancel` and a `skip` for each lost one;
+- redo the debit by hand, insert its row, and `resume`.
+
+Operators copy these commands, so each must be safe as it is printed. A choice that is not safe for a run is left out.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +57,8 @@ def loss_reason(run: Run, path: str, loss: Loss, skipped: Container[str], *, may
 
 
 def _undoing_choice(run: Run, path: str, loss: Loss, skipped: Container[str]) -> str:
-    """Return how to compensate the steps that are not lost; empty if no skip can excuse a lost one."""
+    """Return how to compensate only the steps that are not lost; empty if that does not apply."""
+    # A skip in this run cannot make up for a child's lost step, or for a lost compensation.
     if any(each.run_id != run.id or each.path.startswith(UNDO) for each in loss.steps):
         return ""
     run_id, left = (
@@ -54,6 +66,7 @@ def _undoing_choice(run: Run, path: str, loss: Loss, skipped: Container[str]) ->
         [each.path for each in loss.steps if each.path not in skipped],
     )
     commands = [f"`raftoral skip {run_id} {shlex.quote(UNDO + each)}`" for each in left]
+    # A run that is compensating already needs no cancellation.
     if not (path.startswith(UNDO) or run.cancel_asked):
         commands.insert(0, f"`raftoral cancel {run_id}`")
     if not commands:

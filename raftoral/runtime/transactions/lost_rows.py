@@ -1,7 +1,18 @@
 """Decides which rows of an application's outbox a restored cluster lacks.
 
-The receipt in a row has a time and a *receiver*, which says whose clock that is. It is the cluster's id for the
-founding group of the run's id, and ``CLUSTER/GROUP`` for a group that was added. Stored rows depend on this form.
+The *outbox* is a table in which the application commits starts and signals, for nodes to deliver. A cluster is restored
+from the backup of 09:00, while the database is current. The rows that were delivered after 09:00 must be delivered
+again. Older ones must not be: the id of a terminated order may have become free, and the order would start again.
+
+So each delivered row has a *receipt*: a time, and the *receiver* that says whose clock that is. Each Raft group has its
+own clock, and a restore records the time of each group's state. A row is lacking if its receipt is from that time or
+later.
+
+    receiver        the clock of
+    CLUSTER         the *founding* group of the run's id: the one that had the id when the cluster was formed
+    CLUSTER/GROUP   a group that was added later
+
+``CLUSTER`` is the cluster's id, which a restore changes. Stored rows depend on this form.
 """
 
 from __future__ import annotations
@@ -44,7 +55,7 @@ class Restores(NamedTuple):
     """Where the state of a restored cluster comes from."""
 
     sources: Sequence[Mapping[str, int]]
-    """`restored_runs.sources` of each group, from group 1 on."""
+    """For each group from group 1 on: the clusters that its state was restored from, with the time of each state."""
     founding_groups: int
     since: int
     """The earliest time of any state that was restored."""
@@ -62,6 +73,7 @@ class Restores(NamedTuple):
         return min(self._lost_from(cluster, group) for group in groups)
 
     def _lost_from(self, cluster: str, group: int) -> int:
+        """Return the time from which this cluster lacks what a group of ``cluster`` has received."""
         sources = self.sources[group - 1] if group <= len(self.sources) else {}
         if any(cluster in each for each in self.sources):
             # Without a record, the backup lacked the group, even if one with its number was added since.

@@ -1,11 +1,18 @@
 """Delays a timer that a signal could beat, until this node's outboxes have no earlier signal for its run.
 
-An *outbox* is a table in the application's database, whose rows a node delivers as starts and signals. A signal that
-was committed there before the timer was due must win, even if its delivery lags. An outbox is *overdue* once it has
-not been delivered for a minute, and `raftoral.owner.outbox_timers` then parks the runs that wait for it.
+An *outbox* is a table in the application's database, whose rows a *relay* delivers as starts and signals. An order
+waits until 12:00 for the signal ``paid``. The application commits that signal at 11:59:59, and the relay reads it at
+12:00:01. Without this code the timeout would win, and a paid order would be cancelled.
 
-The responses are kept outside the cache, so a run may be evicted while it waits. `raftoral.transactions.answers` gives
-them from the application's loop. Everything else happens on the node's.
+So before the timer fires, each outbox gets a `Question`: is a signal for this run pending that was written by 12:00?
+Once all have said no, the run is *clear* until 12:00, and the timer may fire. An outbox that has not been delivered for
+a minute is *overdue*. `raftoral.owner.outbox_timers` then blocks the runs that wait for it, until an operator decides.
+
+`OutboxAnswers` keeps the responses outside the cache of runs, so a run may be dropped from memory while it waits.
+`raftoral.transactions.answers` gives them from the application's loop. Everything else happens on the node's.
+
+Three clocks meet here. Rows have *dates* of the wall clock. A Raft group's *log time* is a date plus
+`group_time.offset`. A run's own time is the log time minus `Run.clock_offset`.
 """
 
 from __future__ import annotations
@@ -32,7 +39,7 @@ log = OwnLogger("raftoral.node")
 
 CHECK_EVERY_S: Final = 1.0
 OUTAGE_CHECKS: Final = 60
-"""After how many checks a relay that does not work is overdue. They are counted, so a frozen process loses none."""
+"""After how many checks a relay that does not work is overdue. Time in a frozen process does not count."""
 
 FIRST_READ_CHECKS: Final = 2
 """For how many checks timers wait for an optional outbox that has never been read."""
@@ -40,10 +47,11 @@ FIRST_READ_CHECKS: Final = 2
 
 @dataclass(eq=False, slots=True)
 class Question:
-    """Asks that no signal for a run is pending that was written by the date ``until``.
+    """A request to report once no signal for a run is pending that was written by the date ``until``.
 
-    ``on_clear`` is called once no outbox has one. It gets the date by which no run has one. ``on_overdue`` is
-    called at most once before that.
+    ``on_clear`` is called once no outbox has one. It gets ``all_until``, the date by which no signal for any run is
+    pending. ``on_overdue`` is called at most once before that. ``unanswered`` counts the outboxes that have yet to
+    respond.
     """
 
     run_id: str
@@ -53,7 +61,7 @@ class Question:
     unanswered: int
     all_until: int = DUE_MAX
     hubs: Sequence[str] = ()
-    """The hubs of the topics that the run subscribes to. Their signals are its events."""
+    """The runs of the topics' keys that the run subscribes to. A signal for one of them is an event for the run."""
 
 
 class Questions:
@@ -63,13 +71,13 @@ class Questions:
         self.new: deque[Question] = deque()
         self.open: set[Question] = set()
         self.wake: Callable[[], None] | None = None
-        """Tells the relay of a new question, while there is a relay."""
+        """Notifies the relay of a new question, while there is a relay."""
         self._loop = asyncio.get_running_loop()
         self._checks_left = OUTAGE_CHECKS
         self._is_optional = self._is_logged = self.has_failed = False
 
     def make_optional(self) -> None:
-        """Wait through an outage only after the outbox has been read. Tests often run without their database."""
+        """Let timers wait through an outage only once the outbox has been read. Tests often lack their database."""
         self._is_optional, self._checks_left = True, FIRST_READ_CHECKS
 
     def note_progress(self) -> None:
@@ -111,7 +119,7 @@ class Questions:
             wake()
 
     async def watch(self) -> None:
-        """Tell the open questions whenever an outage has lasted too long, until cancelled."""
+        """Count the checks without progress, and notify the open questions of a long outage, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_EVERY_S)
             if self.wake or self.open:  # The relay starts only after the node, which may take long.
@@ -151,10 +159,10 @@ class OutboxAnswers:
         self.unanswered = 0
         self._port, self._outboxes, self._on_answer = port, outboxes, on_answer
         self._all_clear = 0
-        """The time for all runs. Of the timers that come due together, only the first therefore ask."""
+        """The log time until which all runs are clear. So of many timers that are due together, only the first ask."""
 
     def is_overdue(self) -> bool:
-        """Return whether one of the outboxes is."""
+        """Return whether one of the outboxes is overdue."""
         return any(each.is_overdue for each in self._outboxes)
 
     def clear_until(self, run: Run, due: int) -> int:
@@ -164,7 +172,8 @@ class OutboxAnswers:
         if due <= run.resumed_at and any(
             each.has_failed or each.is_overdue for each in self._outboxes
         ):
-            clear = max(clear, run.resumed_at + run.clock_offset)  # An operator has decided.
+            # An operator has resumed the run since the timer was due, and so decided not to wait for the outbox.
+            clear = max(clear, run.resumed_at + run.clock_offset)
         if at > max(times.asked, clear):
             if not (outboxes := [each for each in self._outboxes if each.is_awaited()]):
                 return due
@@ -181,6 +190,7 @@ class OutboxAnswers:
 
     def _on_clear(self, run_id: RunId, at: int, asked_at: int, offset: int, all_until: int) -> None:
         self.unanswered -= 1
+        # The response says nothing about signals that were written after the question.
         self._all_clear = max(self._all_clear, min(asked_at, all_until + offset))
         if (times := self.by_run.get(run_id)) is not None:
             self.by_run[run_id] = times._replace(clear=max(times.clear, at))

@@ -1,6 +1,16 @@
-"""What an application's outbox needs to know from the cluster; see `raftoral.transactions.relay`.
+"""What an application's outbox needs to know from the cluster.
 
-A *receipt* records when a row reached its group. After a restore, it shows whether the backup had the row.
+The *outbox* is a table in which the application commits starts and signals. A *relay* (`raftoral.transactions.relay`)
+delivers its rows, and calls the methods here: directly if it runs in a node's process, and through
+`Receipts.serve_worker` if it runs in a worker.
+
+The main one is for restores. A relay delivers a start at 09:30, and the cluster is later restored from the backup of
+09:00. That row must be delivered again, and one from 08:30 must not. So after each delivery, the relay stores a
+*receipt* in the row: the time of the run's Raft group. After a restore, it compares the receipts with
+`Receipts.restores` (`raftoral.runtime.transactions.lost_rows`).
+
+A run's *lineage* distinguishes it from other runs that had or will have its id. A *founding* group is one that the
+cluster was formed with; others were added later.
 """
 
 from __future__ import annotations
@@ -130,7 +140,10 @@ class Receipts:
         return dict(response)
 
     async def record_pass(self, label: str, cluster: str, *, by_worker: bool = False) -> None:
-        """Record the first pass over a database's outbox for ``cluster``, if workers deliver that outbox."""
+        """Record that a database's outbox has been delivered once to ``cluster``, if workers deliver that outbox.
+
+        After a restore, timers wait for that (`raftoral.runtime.transactions.redelivery`).
+        """
         routing, digest = self._routing, sha256(label.encode()).digest()
         last = worker_outboxes.clusters(routing.topology).get(digest)
         if last == cluster or (last is None and not by_worker) or cluster != await self.cluster():
@@ -138,7 +151,7 @@ class Receipts:
         await routing.propose(MANAGEMENT, MarkOutboxes([digest], cluster).encode())
 
     async def report_watermark(self, name: str, watermark: int) -> None:
-        """See `RemoteOutboxes.report`."""
+        """Record that one of this node's outboxes has no pending signal that was written by the date ``watermark``."""
         await self.remote_outboxes.report(name, watermark, by_worker=False)
 
     async def is_closed(self) -> bool:
@@ -146,7 +159,11 @@ class Receipts:
         return reopening.read(self._routing.topology).is_closed
 
     async def claim_outbox(self, table: str, label: str, verdict: str) -> str:
-        """Record a relay's verdict on an outbox, if it has one, and return the `outbox_claims.standing`."""
+        """Record whether this cluster delivers an outbox, and return what group 0 then says of it.
+
+        A relay's ``verdict`` is `outbox_claims.HELD` if the rows have only other clusters' receipts, and empty if it
+        has none to report. An outbox that is `outbox_claims.OWN` stays so.
+        """
         routing, digest = self._routing, sha256(table.encode()).digest()
         standing = outbox_claims.standing(routing.topology, digest)
         if verdict and standing not in (verdict, outbox_claims.OWN):
@@ -212,6 +229,7 @@ class Receipts:
         return pack_message(result, 3 * EVENT_BYTES_MAX)
 
     async def _serve_receipt(self, run_id: str) -> Value:
+        """Return the fields of a `_ReceiptRow`, without the trailing ones that have their defaults."""
         group = await self._routing.find_group(run_id)
         state = await self._latest_state(group)
         run = runs.find(state, RunId(run_id))

@@ -1,7 +1,14 @@
-"""Tracks whether the outboxes have been delivered once: a node's own since its start, and workers' since the restore.
+"""Makes the timers of restored runs wait until the application's outboxes have been delivered once.
 
-The timers of restored runs wait for that, since a signal that the lost cluster received in time is among those rows.
-After `WAIT_S`, their runs park; see `raftoral.owner.outbox_timers`.
+An order waits until 10:00 for the signal ``paid``, which arrives at 09:30 through the *outbox*, a table in the
+application's database. At 11:00 the cluster is restored from the backup of 09:00. The timer is overdue, and the signal
+is gone. The outbox will deliver it again, but the timer would fire first, and cancel a paid order.
+
+So such timers wait for one *pass* over each outbox: over this node's own since its start, and over those of workers
+since the restore. A node cannot see a worker's databases, so group 0 records to which cluster each of those was last
+delivered. A restore changes the cluster's id, which makes all those records outdated.
+
+After `WAIT_S`, the waiting runs are blocked until an operator decides; see `raftoral.owner.outbox_timers`.
 """
 
 from __future__ import annotations
@@ -27,7 +34,7 @@ WAIT_S: Final = 60.0
 """How long timers wait before an operator is asked, because a database may be down, or no worker may start."""
 
 REOPENING_S: Final = 2.0
-"""How long timers wait after the reopening. A signal that waited for it may yet cancel a child whose timer is due."""
+"""How long timers wait once a restored cluster is reopened. A waiting signal may yet cancel the timer's run."""
 
 
 class Redelivery:
@@ -37,14 +44,15 @@ class Redelivery:
         self._has_started = self._has_waited_long = False
         self._is_given_up = self._is_reopening = False
         self._remaining = databases
+        """How many databases have yet to `report` their pass."""
         self._has_outboxes = databases > 0
         self._waiting: list[Callable[[], None]] = []
         self._routing: Routing | None = None
-        """Set until a timer first waits. From then on, all workers' outboxes count as one database."""
+        """Set while the workers' outboxes are not in `_remaining`. Once a timer waits, they count as one database."""
         self._task: asyncio.Task[None] | None = None
 
     def include_workers(self, routing: Routing) -> None:
-        """Also wait for the outboxes that workers have delivered to the lost cluster."""
+        """Also wait for the outboxes that workers had delivered before the restore."""
         self._routing = routing
 
     @property

@@ -1,8 +1,9 @@
 """Lets the owner of a run wait for an outbox that only other processes deliver.
 
-The nodes run `.rwf` files, and only the workers can reach the application's database. A customer's `withdraw` is
-committed to the outbox at 11:59, while the workers are being deployed. At 12:00 the timer of that wait is due. The
-run's owner cannot query the outbox, and without this code the timer would win.
+The *outbox* is a table in the application's database, whose rows a *relay* delivers as starts and signals. Suppose that
+only the workers can reach that database. A customer's `withdraw` is committed to the outbox at 11:59, while the workers
+are being deployed. At 12:00 the timer of that wait is due. The run's *owner*, the node that executes it, cannot query
+the outbox, and without this code the timer would win.
 
 So after each pass, a relay reports a *watermark* to its node: the date until which it has delivered every signal. The
 first report also records the outbox in group 0, so that nodes still wait for it when no relay is running. An owner that
@@ -54,6 +55,7 @@ class RemoteOutboxes(Questions):
         if not by_worker:
             self._own.add(name)
         recorded = outbox_relays.read(self._routing.topology).get(name)
+        # Group 0 stores whether a worker has delivered the outbox. Such an outbox is never forgotten by `_poll`.
         is_new = recorded is None or (by_worker and not recorded)
         if is_new and self._routing.supports("ordered_inlets"):
             await self._routing.propose(MANAGEMENT, NoteRelay(name, by_worker).encode())

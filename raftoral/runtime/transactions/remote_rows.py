@@ -1,9 +1,11 @@
-"""Tells a worker which earlier rows of its run a transactional step must find.
+"""Gives a worker the earlier rows of a run that a transactional step must find before it commits.
 
-A failover loses a debit that a worker has committed. The run's owner may have no access to that database, so it cannot
-look for the row itself, as `raftoral.runtime.transactions.row_guard` does. It sends the newest rows of each table with
-the credit, and the worker looks for those of its own table inside its transaction. A database loses only its newest
-commits, so those rows stand for the older ones.
+Each transactional step commits a *row* with its result. A failover of the database loses a debit that a worker has
+committed, so the credit that follows must not commit. The run's *owner*, the node that executes it, may have no access
+to that database. So it cannot look for the debit's row itself, as `raftoral.runtime.transactions.row_guard` does.
+
+Instead it sends the run's newest rows of each table with the credit, and the worker looks for those of its own table
+inside its transaction. A database loses only its newest commits, so those rows stand for the older ones.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ class NewestRows:
 
 
 def for_attempt(reader: Reader, cached: CachedRun, path: str) -> list[list[Any]]:
-    """Return the `StepInfo.failure` of a remote attempt. As on a node, a skipped compensation excuses its step."""
+    """Return the rows that an attempt of the step at ``path`` must find. They travel in `StepInfo.failure`."""
     run, replay, rows = cached.core.run, cached.core.replay, cached.newest_rows
     assert replay is not None, "a step is due only in a replay"
     if rows is None or rows.generation != run.generation:
@@ -43,6 +45,8 @@ def for_attempt(reader: Reader, cached: CachedRun, path: str) -> list[list[Any]]
         rows.by_table.setdefault(each.table, deque(maxlen=ROWS_PER_TABLE)).append(each)
     rows.position = run.length
     skipped = replay.compensations.skipped
+    # An operator gives a lost step up by skipping its compensation. Other compensations may then proceed at once, and
+    # other steps once its saga has compensated.
     excused = skipped if path.startswith(UNDO) else skipped & replay.compensations.unwound
     return [
         [*each] for steps in rows.by_table.values() for each in steps if each.path not in excused

@@ -1,10 +1,27 @@
-"""Keeps a restored run from committing SQL on another path than the one that it took in the lost cluster.
+"""Keeps a restored run from committing SQL on another path than the one that it took before the restore.
 
-Timers and signals leave no rows, so a restored run may branch otherwise. The rows of the run are listed before its
-first transactional step. A row is *unreached* if it has a result, and the run has not come to its step. While there is
-one, a step without a row does not start and the run does not end. Nor does a step start that the lost cluster has
-stopped, because its bar would report that as a failure. A timer is *beaten* if such a row is from before it was due,
-and then fires only after a resume. docs/design/transactions.md has the reasons.
+The *lost cluster* is the one from which the backup came, and which kept working after it. The application's database
+has all that it committed:
+
+    09:00   Backup. An order waits until 10:00 for the signal ``approve``.
+    09:30   The signal arrives, and the transactional step `ship` commits.
+    11:00   Restore. The signal is gone, so the timer would fire, and the step `refund` would commit too.
+
+Timers and signals leave no trace in the database. But each transactional step that has ended has a *row* there, with
+its result or with a *bar*: its failure, which keeps any late attempt from committing. So the run's rows are listed
+before it takes such a step. A row is *unreached* if it has a result, and the run has not come to its step, like that of
+`ship`. The run is *parked* (blocked for an operator) rather than contradict the rows:
+
+- While a row is unreached, a step without a row does not start, and the run does not end. The lost cluster cannot have
+  got past a step without a row, so the unreached row is from another path. That does not follow between parallel
+  branches, or between compensations.
+- A timer is *beaten* if an unreached row is from before it was due, since the timer cannot have led to that row. It
+  then fires only after a resume.
+- A step that the lost cluster has cancelled or terminated does not start, because its bar would report that as a
+  failure.
+
+Timers also wait until the application's outbox has delivered its signals again (`redelivery`). `restored_sagas` handles
+the steps that the lost cluster has compensated.
 """
 
 from __future__ import annotations
@@ -49,9 +66,10 @@ _REACHING: Final = (ActivityEnded, ChildRequested, StepSkipped)
 
 
 class Verdict(NamedTuple):
-    """Why a run must park, or "" while its rows are being listed, and the steps that must not start."""
+    """The result of a check: whether the whole run must stop, and which of its steps must not start."""
 
     withheld: str | None = None
+    """Why the run must park; "" while its rows are being listed, and None if it may continue."""
     deferred: Collection[str] = ()
 
 
@@ -68,9 +86,9 @@ class LostRows:
     steps: dict[str, ListedRow] = field(default_factory=dict)
     """The run's own rows, by path."""
     children: dict[str, ListedRow] = field(default_factory=dict)
-    """A result of each descendant, by the part of its id that starts with the path of the run's child."""
+    """One result of each descendant, by its id after the run's own id and generation."""
     later: ListedRow | None = None
-    """A result of a later generation."""
+    """A result from a later generation (history) of the run, which the lost cluster has therefore reached."""
     position: int = 0
     """The position in the history up to which passed rows have been removed."""
 
@@ -94,7 +112,7 @@ class RestoredPaths:
         """The table of each listed activity."""
 
     def check(self, cached: CachedRun, replay: Replay) -> tuple[Obstacle | None, set[str]]:
-        """Return why a run must not continue now, and the value for `RunOwner.deferred`."""
+        """Return why a run must not continue now, if so, and the paths of the steps and timers that must wait."""
         withheld, steps = self._check_steps(cached, replay)
         core, awaiting_outbox = cached.core, self._deferred_timers(cached, replay)
         reason, overdue, signals = restored_timers.check(
@@ -113,6 +131,7 @@ class RestoredPaths:
     def _check_timers(self, cached: CachedRun, replay: Replay) -> Verdict:
         """Defer the timers that may be beaten, and park the run before one that is. Rows are read once one is due."""
         core, reader = cached.core, self._port.reader
+        # Rows are listed through a transactional activity of the run, so one that has called none has no listing.
         if not any(map(self._fences.is_transactional, (replay.called or {}).values())):
             return Verdict()
         timers, now = restored_timers.with_first_due(core, reader, replay), core.now()
@@ -163,7 +182,7 @@ class RestoredPaths:
         return paths
 
     def _is_blocked_by_outbox(self, cached: CachedRun, replay: Replay, paths: list[str]) -> bool:
-        """Return whether all that a run can do is fire one of the `_deferred_timers`, which have waited too long."""
+        """Return whether the outbox is overdue, and the run's next input would be one of the timers in ``paths``."""
         core = cached.core
         if not (
             self._redelivery.is_overdue or core.run.fault == outbox_timers.NOT_REDELIVERED.text
@@ -180,6 +199,7 @@ class RestoredPaths:
         self._on_progress([*run_ids])
 
     def _check_steps(self, cached: CachedRun, replay: Replay) -> Verdict:
+        """Compare the transactional steps that a run is about to start, or its end, with its rows."""
         run = cached.core.run
         waits = [
             wait
@@ -201,7 +221,10 @@ class RestoredPaths:
     def _check_starts(
         self, cached: CachedRun, replay: Replay, rows: LostRows, waits: list[ComputeWait]
     ) -> Verdict:
-        """Hold those ``waits`` that were stopped or that leave the lost path. Park if nothing else can continue."""
+        """Defer those ``waits`` that the lost cluster has stopped, or that would leave its path.
+
+        The run parks only if none of its other steps can change that.
+        """
         run = cached.core.run
         stopped = [wait.path for wait in waits if (row := rows.steps.get(wait.path)) and row.stop]
         new = [wait.path for wait in waits if wait.path not in rows.steps]
@@ -318,6 +341,8 @@ class RestoredPaths:
             rows.children = {
                 name: row
                 for name, row in rows.children.items()
+                # The prefixes of ``a/b/c`` are ``a``, ``a/b`` and ``a/b/c``. One of them is the path of the run's own
+                # child.
                 if paths.isdisjoint(accumulate(name.split("/"), "{}/{}".format))
             }
 
@@ -336,6 +361,7 @@ def _add(run: runs.Run, rows: LostRows, row: ListedRow) -> None:
     """Add a listed row, unless it belongs to an earlier generation."""
     generation, child = row.generation, ""
     if row.run_id != run.id:
+        # A descendant's id is the run's id, its generation and a path, as in ``order-7/0/pay``.
         number, _, child = row.run_id.removeprefix(f"{run.id}/").partition("/")
         generation = int(number) if number.isdecimal() else -1
     if generation > run.generation:
@@ -374,7 +400,7 @@ def _would_start(cached: CachedRun, wait: ComputeWait) -> bool:
 def _conflicts(
     replay: Replay, path: str, unreached: list[tuple[str, ListedRow]], later: ListedRow | None
 ) -> Iterator[ListedRow]:
-    """Yield the rows that the lost cluster cannot have written on a path that leads to a step without a row."""
+    """Yield the unreached rows that show that the lost cluster did not take the step or timer at ``path``."""
     groups = replay.parallel_groups(path) if unreached else []
     for other, row in unreached:
         step = other.removeprefix(UNDO)

@@ -1,8 +1,20 @@
-"""Keeps a restored run from building on steps that the lost cluster has compensated.
+"""Keeps a restored run from building on steps that were compensated after its backup.
 
-A saga that failed at a bar fails there again. Any other cause, such as a cancellation, left no row, so the run may
-now take another way. The rows of its compensations show that. They are looked up before the run continues, and it is
-parked unless the table shows that it is repeating a failure.
+The *lost cluster* is the one from which the backup came. The application's database has all that it committed:
+
+    09:00   Backup. A transfer has committed its debit.
+    09:30   The transfer is cancelled, and its saga refunds the debit.
+    11:00   Restore. The cancellation is gone, so the run would credit money that has been refunded.
+
+Each transactional step that has ended has a *row* in the database, with its result or with a *bar*, which records its
+failure. So before a restored run continues, *probes* look for the rows of its compensations. A probe is a call of an
+activity that only reads such a row.
+
+If one is found, the run is *parked* (blocked for an operator), with one exception. A saga that failed at a bar fails
+there again, and then finds its compensations done. So a run continues if it is on its way to a bar, through steps that
+all have rows. Compensating automatically instead would be wrong if the lost cluster had retried the run.
+
+`raftoral.runtime.transactions.restored_paths` handles the other ways in which a restored run can diverge.
 """
 
 from __future__ import annotations
@@ -59,6 +71,8 @@ class RestoredSagas:
         assert steps is not None, "the replay of a restored run collects them"
         if cached.findings is None or cached.findings.resumed_at != run.resumed_at:
             cached.findings = Findings(run.resumed_at)
+        # Each value is a finished step and its compensation. That is `OPEN` while its saga runs, and `KEPT` once the
+        # saga has completed. A cancelled run will compensate its open sagas anyway.
         kept = [each for each in steps.values() if each[1].state == KEPT][-KEPT_MAX:]
         opened = [each for each in steps.values() if each[1].state == OPEN and not run.cancel_asked]
         steps = replay.compensable = {each[0].path: each for each in (*kept, *opened)}
@@ -73,6 +87,7 @@ class RestoredSagas:
         rows = {path: self._probe(cached, FIND, *each) for path, each in calls.items()}
         if None in rows.values():
             return ""  # A probe is in flight.
+        # These steps were not compensated, and need no further look-up.
         for path in [path for path in steps if rows[path] != HAS_RESULT]:
             del steps[path]
         for path, (_, entry) in steps.items():
@@ -90,12 +105,13 @@ class RestoredSagas:
     def _repeats_failure(
         self, cached: CachedRun, waits: list[ComputeWait], called: ComputeWait, subject: ComputeWait
     ) -> bool | None:
-        """Return whether a run is on its way to a bar, through steps that have rows; None while that is open."""
+        """Return whether a run is on its way to a bar, through steps that have rows; None during probes."""
         transactional = filter(self._fences.is_transactional, waits)
         rows = {self._probe(cached, FIND, each, each) for each in transactional}
         # A retry has lifted the bars of descendants, whose generations are not known here.
         if rows <= {HAS_RESULT} and not cached.core.run.retried:
             rows.add(self._probe(cached, FIND_BAR, called, subject))
+        # A probe responds with "" if it finds nothing.
         return None if None in rows else HAS_BAR in rows and "" not in rows
 
     def _calls(self, step: WorkWait, entry: Compensate | None) -> tuple[ComputeWait, ComputeWait]:
@@ -105,7 +121,7 @@ class RestoredSagas:
         """
         effect = entry.compensation if entry else step.effect
         assert isinstance(effect, Work), "a step that succeeded is not in doubt"
-        # An ask counts as a plain activity: it has no table.
+        # A message to another run counts as a plain activity: it has no table.
         effect = Compute.of(effect.key, effect.call, effect.options)
         if not isinstance(step, ComputeWait):
             step = ComputeWait(step.path, Compute.of(None, step.effect.call), step.call)

@@ -1,11 +1,24 @@
-"""Keeps the runs of one group from building on a step whose row the database has lost.
+"""Keeps the runs of one Raft group from building on a step whose commit the database has lost.
 
-An attempt looks for the earlier rows of its own table inside its transaction. All other rows are looked up just before
-the attempt. A database loses only its newest commits, so the row of a step *vouches* for the rows that the step has
-found: later steps look for that row alone. The rows of a completed child count as its parent's own.
+A transactional step commits a *row* with its result, together with its SQL. Suppose that the database fails over:
 
-A step whose compensation was skipped is *excused*: at once for compensations, and for other steps once its saga has
-compensated. So a run has one `EarlierRows` for each set of excused steps.
+    10:00:00   transfer-7 commits its debit, and the history records that.
+    10:00:01   A standby takes over that lacks this commit.
+    10:00:02   The run would commit its credit, and so create money.
+
+So before a step starts, the run's earlier rows must be found. An attempt looks for those of its own table inside its
+transaction, so that no failover fits between the check and its commit. Rows in other tables get a *look-up* just before
+the attempt. If a row is missing, the run is *parked*: blocked until an operator decides.
+
+Looking for all rows at each step would take quadratic time. But a database loses only its newest commits. So the row of
+a step *vouches* for the rows that the step has found, and later steps look for that row alone.
+
+An operator gives a lost step up by skipping its compensation. The step is then *excused*: at once for compensations,
+and for other steps once its saga has compensated. So a run has one `EarlierRows` for each set of excused steps.
+
+`committed_steps` reads the rows from a history, and `child_rows` those of completed children, which count as their
+parent's own. A `RowWatch` stands for one table. `remote_rows` serves the steps that workers execute, and `loss_reasons`
+words what the operator can do.
 """
 
 from __future__ import annotations
@@ -55,9 +68,10 @@ FIRST_DELAY_S, LONGEST_DELAY_S = 0.025, 1.5
 
 @dataclass(slots=True)
 class EarlierRows:
-    """What the owner of a run knows about its rows, in one epoch and generation."""
+    """What the node that executes a run knows about that run's rows."""
 
     scope: tuple[int, int]
+    """The epoch and the generation in which this holds. A new owner or a new history starts again."""
     is_suspect: bool = False
     """Whether a row was missing, so that the next look-up covers the whole history."""
     fallback: str = ""
@@ -65,7 +79,9 @@ class EarlierRows:
     misses: Counter[str] = field(default_factory=Counter)
     """How many attempts of each step have missed a row."""
     position: int = 0
+    """How many events of the history have been read."""
     unvouched: dict[RowWatch, list[Committed]] = field(default_factory=dict)
+    """The rows that the next step must find, by table."""
     first_attempts: dict[str, int] = field(default_factory=dict)
     """For each open step, the length of the history whose rows all its attempts have looked for."""
     open_children: dict[str, RunId] = field(default_factory=dict)
@@ -74,8 +90,9 @@ class EarlierRows:
     reading: asyncio.Task[None] | None = None
     is_looking: bool = False
     found_until: int = 0
+    """The length of the history whose rows the last look-up has found."""
     found_at: float = -math.inf
-    """The length of the history whose rows the last look-up has found, and when it ended."""
+    """When that look-up ended."""
     loss: Loss | None = None
 
 
@@ -85,7 +102,7 @@ class Clearance(NamedTuple):
     may_start: bool
     reason: str = ""
     rows: list[list[Any]] | None = None
-    """See `StepInfo.failure`."""
+    """The rows that the attempt itself must find. They travel in `StepInfo.failure`."""
 
 
 class RowGuard:
@@ -130,6 +147,7 @@ class RowGuard:
     ) -> Clearance:
         """Return whether an attempt may start. ``wake`` is called at the end of a look-up that this starts."""
         run, own = cached.core.run, self.watch_of(fences, wait)
+        # A step that is no compensation and not transactional is checked only if a loss is not ruled out.
         is_guarded = (
             wait.path.startswith(UNDO)
             or fences.is_transactional(wait)
@@ -168,14 +186,17 @@ class RowGuard:
             return Clearance(may_start=False)
         if own is None:
             return Clearance(may_start=True)
+        # A step vouches only for the rows that its first attempt looked for, since any attempt may be the one that
+        # commits.
         if wait.attempt == 1 and wait.outcome is AttemptOutcome.NOT_STARTED:
             state.first_attempts.setdefault(wait.path, run.length)
         return Clearance(may_start=True, rows=[[*each] for each in ours])
 
     def on_missing_row(self, cached: CachedRun, path: str = "") -> None:
-        """Have the run's next step look up its whole history, which tells all that is lost.
+        """Have the run's next step look up its whole history, which shows all that is lost.
 
-        ``path`` is the step whose attempt has missed a row. That attempt may have reached a former primary.
+        ``path`` is the step whose attempt has missed a row. That alone proves no loss: the attempt may have reached a
+        former primary.
         """
         run, states = cached.core.run, cached.earlier_rows or {}
         scope, misses = (run.epoch, run.generation), Counter[str]()
@@ -193,7 +214,10 @@ class RowGuard:
             watch.named.add(run.id)
 
     def _may_fork(self, fences: Fences, cached: CachedRun, due: ComputeWait, loss: Loss) -> bool:
-        """Return whether a fork repeats only lost work. An attempt that was lost with its owner has left no event."""
+        """Return whether a fork would repeat only lost work, so that the operator may be advised to fork.
+
+        The history does not show the attempts in flight, or those that were lost with their node, so check those too.
+        """
         core, lost_in = cached.core, self._watches.of_activity(loss.steps[0].activity)
         assert core.replay is not None
         waits = [each for each in core.replay.waits.values() if isinstance(each, ComputeWait)]
@@ -246,6 +270,7 @@ class RowGuard:
             return
         state.is_looking = True
         futures = [asyncio.wrap_future(look_up(steps)) for look_up, steps in tables if look_up]
+        # Attempts keep missing a row that look-ups find. Delay the next one, by a task that reports no loss.
         if state.is_suspect and (misses := max(state.misses.values(), default=0)) > 1:
             delay_s = min(FIRST_DELAY_S * 2**misses, LONGEST_DELAY_S)
             futures.append(self._loop.create_task(asyncio.sleep(delay_s, Loss([]))))
@@ -266,12 +291,14 @@ class RowGuard:
         if len(losses) < len(responses.result()) or not is_current:
             return  # The step's alarm starts another look-up.
         loss = next((each for each in losses if each.steps), None)
+        # This look-up covered only the unvouched rows. Older ones may be lost too, so look up the whole history.
         if loss and not state.is_suspect:
             self.on_missing_row(cached)
         elif loss:
             state.loss = loss
         else:
             state.is_suspect, state.found_until, state.found_at = False, position, self._loop.time()
+            # All rows were found. Keep only the newest of them, which a later loss would take first.
             for steps in state.unvouched.values():
                 found = sorted((s for s in steps if s.position < position), key=lambda s: s.at)
                 later = [each for each in steps if each.position >= position]

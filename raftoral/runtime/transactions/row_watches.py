@@ -1,7 +1,16 @@
-"""What one node knows about each watched table.
+"""What one node knows about each table of the application that is watched for lost commits.
 
-A `RowWatch` joins the node's groups, which have the histories, to `raftoral.transactions.loss_report`, which has the
-table. Call all methods on the node's loop.
+A transactional step commits a *row* with its result. If a failover of the database loses the debit of transfer-7, the
+history has a step that the table lacks, and the run must not continue (`raftoral.runtime.transactions.row_guard`). The
+node's Raft groups have the histories, and `raftoral.transactions.loss_report` has the table. A `RowWatch` is where they
+meet:
+
+    the groups   add the steps that they apply to ``new``, and mark themselves as ``unscanned`` when they are loaded
+    the report   takes those (`take_news`, `page`), and compares them with the table
+    the report   names the runs that seem to lack a row (`suspect`), and later clears the others (`finish`)
+    the guard    has the rows of a named run looked up before its next step
+
+Call all methods on the node's loop.
 """
 
 from __future__ import annotations
@@ -64,7 +73,7 @@ class RowWatch:
         return run_id in self.named or any(each.startswith(f"{run_id}/") for each in self.named)
 
     def candidates(self, steps: Iterable[Committed]) -> list[Committed]:
-        """Return the steps of this table, and the encrypted ones, which may be."""
+        """Return the steps of this table, and the encrypted steps, whose table is not known yet."""
         of_activity = self._watches.of_activity
         return [each for each in steps if each.sealed_call or of_activity(each.activity) is self]
 
@@ -74,6 +83,7 @@ class RowWatch:
         for each in steps:
             if each.sealed_call:
                 call: Any = await routing.encryption.open(unpack_trusted(each.sealed_call))
+                # A call starts with the name of its activity.
                 plain.append(each._replace(activity=str(call[0]), sealed_call=b""))
             else:
                 plain.append(each)
@@ -119,4 +129,5 @@ class RowWatch:
     ) -> None:
         """Record a comparison: the groups from `take_news` are scanned, and the runs in ``cleared`` lack no row."""
         self.named -= cleared
+        # A group that was loaded again during the scan has a new token, and so stays unscanned.
         self.unscanned = dict(self.unscanned.items() - scanned.items())
