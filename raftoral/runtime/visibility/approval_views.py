@@ -1,4 +1,12 @@
-"""Builds the views of approvals, and the cursors by which the inbox is paged."""
+"""Builds the views of approvals, and the cursors by which the inbox is paged.
+
+An *approval* is a step that waits for a person's decision, and its *request* is what that person is shown, such as an
+expense claim. The *inbox* lists the open approvals of all runs, oldest first (`raftoral.runtime.control.approvals`). A
+cursor is ``SINCE:ID``, the time and the id of a page's last approval.
+
+A view is built in two stages. A member of the run's Raft group fills it with the stored values, which may be encrypted.
+The node that serves the caller then makes those `readable`, with its own keys.
+"""
 
 from __future__ import annotations
 

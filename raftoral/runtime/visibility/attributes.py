@@ -1,7 +1,14 @@
 """Matches runs by the ``attributes`` of a list, which map searchable checkpoints to required values.
 
-A caller may have only JSON, so a required value matches several stored ones, its *forms*: a number every equal
-number, and a string also the time, decimal, amount, duration or bytes that a response shows as that string.
+A *checkpoint* (a *cell* in the code) is a replicated variable of a workflow. A caller lists the runs with ``{"total":
+5}``. One run has stored the integer 5, another the float 5.0, and a third ``Decimal("5.00")``. All should match, since
+a caller may have only JSON. But the index compares bytes, and in an encrypted cluster only keyed digests of them.
+
+So a required value is expanded to its *forms*, the stored values that it matches, and each is looked up. The forms of a
+number are all equal numbers. Those of a string include the time, decimal, amount, duration or bytes that a response
+shows as that string. If the forms cannot be enumerated, each run's value is decoded and compared instead.
+
+A *facet* is the part of the index that has the runs with one value.
 """
 
 from __future__ import annotations
@@ -58,6 +65,7 @@ class Attributes:
     def facets(self) -> list[bytes]:
         """Return the facets that together have all matching runs, or none if the index cannot serve the values."""
         for path, forms in self._indexed.items():
+            # One checkpoint is enough to find the candidates. `match_stored` checks the others.
             return sorted({search.facet(path, data) for data in forms})
         return []
 

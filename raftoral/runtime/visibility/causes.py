@@ -1,4 +1,17 @@
-"""Builds and merges the causes of `attention`, for a node and for the test world."""
+"""Builds and merges the causes that `raftoral attention` lists, for a node and for the test world.
+
+A payment provider is down, and 4,000 orders keep failing at the step `charge`. An operator needs one line for that, and
+not 4,000. A *cause* is such a shared reason: a kind, a workflow and its version, a step, and an error. Each Raft group
+and each node reports its own runs as a `CauseRow`:
+
+    (Cause("failing", "order", 3, "charge", "Timeout"), 1300, [[1767225600000, "order-7"], ...])
+
+`raftoral.runtime.visibility.counts` collects the rows. This module merges those with the same cause, sorts them by
+urgency, and adds the filter that selects their runs.
+
+A step is *held* while it waits for an operator's decision. It is *in doubt* if it may or may not have taken effect,
+which is the more urgent case.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +79,7 @@ def is_selected(cause: Cause, selection: Selection | None) -> bool:
 
 
 def listed_rows(merged: list[CauseRow], selection: Selection | None) -> list[CauseRow]:
-    """Return the merged rows that a view has."""
+    """Return as many of the merged rows as a response may have."""
     return merged[:CAUSES_MAX] if selection is None else _first_of_each_kind(merged, CAUSES_MAX)
 
 
@@ -109,6 +122,7 @@ class HeldCauses:
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[int, tuple[Cause, tuple[int, str]]]] = {}
+        """For each run, a hash of what its result was computed from, and that result."""
 
     def of(
         self, state: Reader, cause: Cause, since: int, run_id: str
@@ -132,7 +146,7 @@ def skipping_rows(state: Reader) -> Iterator[CauseRow]:
 
 
 def view_of(cause: Cause, number: int, oldest: list[Any]) -> CauseView:
-    """Return the view of a row. It has a message only if that needs no run."""
+    """Return the view of a row. Most messages come from an example run, and are left for the caller to add."""
     kind, workflow, version, step, detail, *_ = cause
     error = detail if kind in ("failed", "failing", HELD, IN_DOUBT) else ""
     ids = [run_id for _, run_id in oldest]
@@ -189,9 +203,11 @@ def merge_rows(rows: list[CauseRow], selection: Selection | None = None) -> list
         _, total, examples = by_cause.get(cause, (cause, 0, []))
         by_cause[cause] = cause, total + number, sorted([*examples, *map(list, oldest)])[:EXAMPLES]
     selected = (row for row in by_cause.values() if is_selected(row[0], selection))
+    # One more than the limit, so that the caller can tell that some are left out.
     return _first_of_each_kind(sorted(selected, key=_urgency), CAUSES_MAX + 1)
 
 
 def _urgency(row: CauseRow) -> tuple[Any, ...]:
+    """Return the sort key of a row: by kind, then steps in doubt first, then the most runs, then the oldest."""
     cause, number, oldest = row
     return CAUSE_KINDS.index(cause.kind), not cause.in_doubt, -number, oldest

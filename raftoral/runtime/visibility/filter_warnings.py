@@ -1,4 +1,8 @@
-"""Warns of filters that probably select other runs than their caller means."""
+"""Warns of filters that probably select other runs than their caller means.
+
+A script cancels the runs with ``parent == "$ORDER"``, and the variable is empty. That filter is valid, and selects
+every top-level run. A misspelt workflow is valid too, and selects none.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,12 @@
 """Traces the kept events of a topic's key: their payloads, and which runs have received them.
 
-The hub's group knows where it has posted an event (`machines.topics.addressees`), and the group of each such run knows
-what has become of it there.
+An order still waits for its payment, although the event was published. Did it go to another key, or is it unread in the
+order's mailbox? A topic keeps its recent events in a *hub*, the built-in run of one key, and this module lists them
+with their fates.
+
+That takes two kinds of read. The hub's Raft group knows the first few runs to which it has posted an event
+(`raftoral.machines.topics.addressees`). The group of each such run knows the event's *fate* there: received, unread or
+set aside. Reporting each fate back to the hub instead would cost a commit for every event.
 """
 
 from __future__ import annotations
@@ -60,6 +65,7 @@ class KeptEventReader:
     async def _view_of(
         self, number: int, event_id: str, at: int, stored: bytes, omitted: int, *sent: Any
     ) -> KeptEventView:
+        """Return the view of a row from `_serve_kept`. ``omitted`` is the size of a payload that is left out, or 0."""
         run_ids, has_more, *_ = sent
         payload = None
         if not omitted:
@@ -107,12 +113,17 @@ class KeptEventReader:
     async def _serve_kept(
         self, hub_id: str, before: int, limit: int, wanted: str, brief: bool
     ) -> list[Any]:
+        """Return a hub's numbers of events and subscribers, some of the subscribers, and a row for each event.
+
+        The events are the newest ones below the number ``before``, or only the one with the id ``wanted``. 0 and ""
+        select all.
+        """
         state, _ = await self._state_with(hub_id)
         hub, examples = (
             hubs.find(state, hub_id),
             hubs.first_subscribers(state, hub_id, SUBSCRIBERS_SHOWN_MAX),
         )
-        # Who has had an event without a record is unknown, but the present subscribers may have.
+        # An event from an earlier release has no record of its runs. The present subscribers may have got it.
         unrecorded = addressees.Addressees(examples[: addressees.NAMED_MAX], has_more=True)
         rows: list[Any] = []
         for number in reversed(range(hub.first, min(hub.end, before or hub.end))):

@@ -1,4 +1,8 @@
-"""Reads what a live run has besides its history: its unread messages, and its present time."""
+"""Reads what a live run has besides its history: its unread messages, and its present time.
+
+The debugger can continue a copy of a live run, to show what it would do next. The history is not enough for that: a
+signal that the run has yet to read is only in its mailbox, and the run's time decides which timers are due.
+"""
 
 from __future__ import annotations
 

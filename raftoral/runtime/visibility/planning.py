@@ -1,11 +1,15 @@
 """Chooses the index ranges to scan for a filter.
 
-A plan may include runs that do not match, because every candidate is tested afterwards. It must never omit a
-matching run. A *facet* is one index of runs by start time: those with one status, workflow, label, parent or checkpoint
-value.
+Runs are indexed by start time in several *facets*: one for each status, workflow, label, parent and checkpoint value.
+Take ``workflow == "order" and status == "failed" and age < 2h``. Testing every stored run would read millions. The plan
+is one range instead: the last two hours of the facet of failed runs, which is probably smaller than that of orders. A
+filter with ``or`` has several *alternatives*, and each gets its own ranges.
 
-A *checkpoint* (a *cell* in the code) is a replicated workflow variable. In an encrypted cluster, its index holds
-keyed digests of the values, which ``sealer`` computes.
+A plan may include runs that do not match, because every candidate is tested afterwards. It must never omit a matching
+run.
+
+A *checkpoint* (a *cell* in the code) is a replicated workflow variable. In an encrypted cluster, its index holds keyed
+digests of the values, which ``sealer`` computes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Finds the times that a single node's runs and schedules are waiting for."""
+"""Finds the times that a single node's runs and schedules are waiting for.
+
+In development, a workflow that sleeps for three days should not take three days to try. So the clock of a lone node can
+be moved ahead (`raftoral.runtime.cluster.dev_clock`). That needs to know when a run's next timer is due, and which
+other timers and schedules the jump would fire. Timeouts and retries show only in a replay, so this module loads each
+run that may have one.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +52,7 @@ class Timers:
         """Return the timers and the schedules that are due by a time, earliest first."""
         due = []
         for group, run in self._running():
+            # A fast path: the group has recorded that the run only waits until then, so a later time needs no replay.
             if run.idle_until - group_time.offset(self._routing.state(group)) <= until:
                 due += [each for each in await self._of_run(group, run) if each.at <= until]
             await asyncio.sleep(0)
@@ -57,6 +64,7 @@ class Timers:
         return sorted(due, key=lambda each: (each.at, each.id, each.step))
 
     def _alarms(self) -> Iterator[DueView]:
+        """Yield the delayed starts and the time limits of all runs."""
         for group in self._executors:
             state = self._routing.state(group)
             for at, run_id in alarms.by_due(state):

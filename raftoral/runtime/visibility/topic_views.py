@@ -1,4 +1,9 @@
-"""Shows the subscriptions of a run, and keeps the hubs of topics out of the lists that do not ask for them."""
+"""Shows the subscriptions of a run, and keeps the hubs of topics out of the lists that do not ask for them.
+
+A topic has one built-in run for each key, its *hub*, which keeps the key's events and subscribers. A shop that
+publishes each payment under its own key has as many hubs as orders, and they would crowd every list and count. So hubs
+are shown only if the filter names their workflow, or one of their ids.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,11 @@
-"""Notices the runs that wait for their turn after a hold in a line that does not move, for `attention`.
+"""Notices the runs that wait for their turn in a line that does not move, for `raftoral attention`.
 
-The runs that have their place may need something of theirs outside Raftoral, such as a lock. Only an operator knows.
+A run is *held* while one of its steps waits for an operator, and gives up its place in its queue or schedule meanwhile.
+Suppose that import-1 takes a lock in another system, and is then held. import-2 gets its place, and keeps trying to
+take that lock. Once the step is resolved, import-1 waits for its *turn*, which never comes.
+
+Raftoral cannot see the lock, so only an operator can tell this from a slow run. This module therefore only reports the
+waiting runs, once the same runs have been ahead of them for `UNMOVED_S`.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ UNMOVED_S: Final = 20.0
 
 
 class _Line(NamedTuple):
-    """The runs ``waiting`` for a queue or a schedule, those ``ahead`` of them, and when it last moved on the loop."""
+    """The runs ``waiting`` for a queue or a schedule, those ``ahead`` of them, and the loop's time of the last move."""
 
     waiting: list[str]
     ahead: set[str]
@@ -41,6 +46,7 @@ class WaitingLines:
         self._due_at = 0.0
         self._lines: dict[GroupId, dict[tuple[str, str], _Line]] = {}
         self._read_at: dict[GroupId, int] = {}
+        """The applied index of each group when its lines were last read."""
 
     def tick(self) -> None:
         """Read the lines again, if that is due."""
@@ -69,6 +75,7 @@ class WaitingLines:
         for limit, waiting in _waiting_runs(state):
             line = _Line(waiting, {*occupants.read(state, *limit).runs}, now)
             old = earlier.get(limit)
+            # A run that joins the line does not count as a move.
             if old and old.ahead == line.ahead and {*old.waiting} <= {*waiting}:
                 line = line._replace(moved_at=old.moved_at)
             lines[limit] = line
