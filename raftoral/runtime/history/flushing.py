@@ -1,4 +1,9 @@
-"""Lets interceptors export what they have buffered, at the end of an orderly stop."""
+"""Lets interceptors export what they have buffered, at the end of an orderly stop.
+
+An *interceptor* is a hook of the application, for example for tracing. One that sends its spans in batches would lose
+the last batch when the process exits. So a stopping node calls its ``flush``. That may hang on the network, so the wait
+is bounded by what is left of the *grace*: the time that a stop gives running activities to finish.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ def stop_wait_s(grace_left_s: float) -> float:
 
 
 async def flush_buffers(interceptors: Iterable[Interceptor], grace_left_s: float) -> None:
-    """Flush all that buffer, each in a thread of its own, which may outlast the wait."""
+    """Flush each interceptor that buffers, in a thread of its own, which may outlast the wait."""
     buffering = [each for each in interceptors if isinstance(each, BufferingInterceptor)]
     if not buffering:
         return

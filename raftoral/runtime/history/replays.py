@@ -1,7 +1,15 @@
 """Serves replays and workflow diagrams from a helper process, one at a time, because they are CPU-bound.
 
-The process (`raftoral_repl.serving`) starts on the first request, runs at low priority, and exits with its node
-or after five idle minutes. It caches the last few histories, so only new events are sent to it.
+The web console shows a run's variables after any of its events. That takes a replay of the history in the debugger,
+which must not compete with the node's loop. So the node sends the work to a process (`raftoral_repl.serving`):
+
+    define   a workflow's definition, and where to import it from    no response
+    open     a run                                                   how many of its events the process has
+    extend   the next page of events                                 likewise
+    stops    a range of events                                       the run's state after each
+
+The process starts on the first request, runs at low priority, and exits with its node or after five idle minutes. It
+caches the last few histories, so only new events are sent to it.
 """
 
 from __future__ import annotations
@@ -132,6 +140,7 @@ class Replays:
             process = self._process = _Process(self._working_folder)
         if name not in process.definitions:
             workflow = self._loader.local_workflow(definition.name, definition.version)
+            # The function's module, file, name and first line; empty if this node has no such function.
             location = ["", "", "", 1]
             if workflow is not None and definition.kind == "python":
                 function = inspect.unwrap(workflow.function)
@@ -200,6 +209,7 @@ class _Process:
             await asyncio.wait([self._request_task])
         self.send_later(*record)
         self._request_task = asyncio.create_task(self._exchange())
+        # Retrieve the exception, so that asyncio does not log it if the caller was cancelled.
         self._request_task.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await asyncio.shield(self._request_task)
 

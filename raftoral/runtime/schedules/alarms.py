@@ -1,4 +1,12 @@
-"""Rings the alarms of the groups that this node leads; see `raftoral.machines.runs.alarms`."""
+"""Starts delayed runs and enforces time limits, in the Raft groups that this node leads.
+
+A reminder is started with a delay of a day, and with ``cancel_after`` of an hour. A group changes only when a command
+is applied, so something must propose one at each of those times. The group keeps an index of *alarms*: for each such
+run, the next time at which it must be checked. Its leader sleeps until the first alarm, and proposes `RingAlarm`.
+`raftoral.machines.runs.alarms` then starts or cancels the run.
+
+The index is in the group's state, so a new leader continues where the old one stopped.
+"""
 
 from __future__ import annotations
 
@@ -68,9 +76,12 @@ class AlarmRunner:
 
     async def _run(self, group: GroupId) -> None:
         changed = self._changes[group]
+        # Each item of the index is a time and a run's id.
         while first := next(alarms.by_due(self._routing.state(group)), None):
             changed.clear()
             if (left_s := (first[0] - self._log_time(group)) / 1_000) > 0:
+                # Every applied entry sets ``changed``, so sleep a little first. The group's clock may jump, so the
+                # second wait is bounded too.
                 await asyncio.sleep(min(left_s, SCAN_EVERY_S))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(left_s, POLL_S) - SCAN_EVERY_S):

@@ -1,8 +1,14 @@
 """Keeps the stored schedules equal to those that the application's code declares.
 
-A starting node records its declarations as votes in group 0 (`raftoral.machines.cluster.schedule_votes`). Each node
-whose own declaration has won then stores it, since only such a node can check and encrypt its input. Any node carries
-out a removal. So a decision survives the crash of the node that caused it; the schedule's group ignores the duplicates.
+A release moves the `Schedule` ``nightly`` from 03:00 to 04:00. During the rollout, nodes start with either release. If
+each stored its own schedule, the time would change back and forth. So:
+
+1. A starting node only records its declarations as *votes* in group 0, which is on every node. A majority makes a
+   *decision* (`raftoral.machines.cluster.schedule_votes`).
+2. A vote has only a digest. So each node whose own declaration has won stores it in the schedule's Raft group: only
+   such a node can check and encrypt its input. Any node carries out a removal.
+
+So a decision survives the crash of the node that caused it. The schedule's group ignores the duplicates.
 """
 
 from __future__ import annotations
@@ -43,7 +49,7 @@ WARN_AT_FAILURES: Final = 10
 
 
 class _Storing:
-    """This node's work on the decision of the time ``at``."""
+    """This node's work on one decision, which was made at the time ``at``. It has no task if others store it."""
 
     def __init__(self, at: int) -> None:
         self.at = at
@@ -103,7 +109,10 @@ class DeclaredSchedules:
                 new.task = asyncio.get_running_loop().create_task(work)
 
     async def before_edit(self, schedule: str) -> None:
-        """Wait for a decision on a schedule. After a rollback, the old code puts what the new code had declared."""
+        """Wait until the latest decision on a schedule is stored, before a caller changes that schedule.
+
+        After a rollback, the old code may put a schedule that the new code had declared, and whose removal is pending.
+        """
         if schedule in self._storing:
             await self._routing.barrier(MANAGEMENT)
             await self._wait(schedule)

@@ -1,4 +1,9 @@
-"""Words the warnings and refusals for a caller whose change of a schedule, or backfill, may not do what was meant."""
+"""Words the warnings and refusals for a caller whose change of a schedule, or backfill, may not do what was meant.
+
+A *put* creates or replaces a schedule, and services often repeat theirs at each start. Suppose that an operator has
+added a time zone since. The same put then omits a setting that the schedule has, and the caller must learn what became
+of it. A *backfill* starts the runs of past times. `raftoral.runtime.schedules.schedules` decides which text applies.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ _STATED_DEFAULTS: Final = {"input": "{}", "zone": '"UTC"', "overlap": '"skip"', 
 
 
 def omission_refusal(schedule: str, omitted: list[str]) -> str:
-    """Say that a put omits settings that the schedule has. A release that means to remove them makes the same call."""
+    """Say that a put omits settings that the schedule has. It cannot be known whether they are to be removed."""
     return (
         f"schedule {schedule} is unchanged: this put omits {', '.join(omitted)}, which the schedule has. State each "
         f"setting, or its default ({_defaults(omitted)}). With `edit=True`, omitted settings stay"
@@ -24,7 +29,7 @@ def omission_refusal(schedule: str, omitted: list[str]) -> str:
 
 
 def omission_warning(schedule: str, omitted: list[str]) -> str:
-    """Say that a put has left the settings that it omits, which an operator may have added."""
+    """Say that a put has kept the settings that it omits, which an operator may have added."""
     return (
         f"schedule {schedule} keeps its {', '.join(omitted)}, which this put omits. State each setting; to remove "
         f"it, put its default ({_defaults(omitted)}) once with `edit=True`"
@@ -47,7 +52,7 @@ def kept_warning(view: ScheduleView) -> str:
 
 
 def overdue_edit_warning(schedule: str, due: int) -> str:
-    """Return the warning for an edit of a schedule that is due in a closed cluster."""
+    """Warn of an edit of a schedule that is due while the cluster is closed after a restore, and fires nothing."""
     return (
         f"schedule {schedule} has been due since {_time_text(due)}, and the cluster is closed. At `raftoral reopen` "
         "it catches up from that time with its new settings. Start the runs that those leave out yourself"

@@ -1,7 +1,13 @@
 """Finds out whether a schedule waits for a parked run, so that its due times are kept until the repair.
 
-Later runs cannot start meanwhile, since they might repeat work that the parked run has left unfinished. That run and
-its children are in any group, so `apply` cannot read them.
+A nightly export must not overlap itself, so its schedule skips a time while the previous run is live. On Monday that
+run hits a bug, and is *parked*: blocked until the code is corrected on Thursday. Tuesday and Wednesday would be skipped
+for good. Their runs cannot start meanwhile either, since they might repeat work that Monday's has left unfinished. So
+those times count as missed, and the schedule catches up once Monday's run has ended.
+
+The same holds if the run waits for a parked descendant. Those runs may be in any Raft group, and the schedule's group
+cannot read another while it applies its log. So its leader searches before it fires
+(`raftoral.runtime.schedules.firing`).
 """
 
 from __future__ import annotations
@@ -34,6 +40,7 @@ class ParkedRuns:
 
     async def block(self, run_ids: Sequence[str]) -> bool:
         """Return whether one of these runs, or a descendant that it awaits, is parked or cannot be reached."""
+        # A breadth-first search. The first ``done`` runs of ``family`` have been read.
         family, done = [*run_ids], 0
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -44,7 +51,7 @@ class ParkedRuns:
                             return True
                         family += awaited
         except Unavailable, TimeoutError:
-            return True  # An outage loses no time either.
+            return True  # The run may be parked, and an outage must not lose a due time either.
         return False
 
     @rerouted
