@@ -1,6 +1,13 @@
-"""Warns when work succeeds without reaching a tool call that an agent made in an earlier attempt.
+"""Warns when an activity succeeds without reaching a tool call that its agent made in an earlier attempt.
 
-It never refuses: a batch that skips its finished items looks the same as a fallback agent whose work is repeated.
+A durable AI agent saves each tool call as a *part*: a named result that later attempts of the step reuse. The first
+attempt calls ``refund``, and then crashes. The second attempt takes another path, such as a fallback agent, and so
+never looks that part up. The refund stands, and the fallback may have made a second one.
+
+When an attempt or one of its parts succeeds, the earlier calls inside it that were not reused are therefore logged.
+They are never refused: a batch that skips its finished items looks just the same.
+
+`raftoral.replay.activity.agent_parts` shows the names and the values of these parts.
 """
 
 from __future__ import annotations
@@ -18,6 +25,8 @@ if TYPE_CHECKING:
 
 log = OwnLogger("raftoral.agents")
 
+# The part of a model's response, such as `desk-DIGEST/request-2`. `_CALL` matches the parts that show a tool call below
+# it: its outcome, `.../refund-DIGEST`, or a mark that it has started or may have run.
 _REQUEST: Final = re.compile(r".*-[\w-]{22}(#\d+)?/request-\d+(-[\w-]{22})?")
 _CALL: Final = re.compile(
     rf"(?P<call>{_REQUEST.pattern}/[^/~]+-[\w-]{{22}})(/~started[\w-]*|/~in-doubt)?"
@@ -25,7 +34,11 @@ _CALL: Final = re.compile(
 
 
 class _EarlierCalls:
-    """The calls of earlier attempts. ``unchecked`` maps each to a part that shows it."""
+    """The tool calls of earlier attempts.
+
+    ``unchecked`` maps each call to a part that shows it; a call is removed once checked, so it is reported only once.
+    ``by_scope`` has the calls inside each enclosing part, and all of them under "".
+    """
 
     def __init__(self, memory: Memory) -> None:
         found = filter(None, map(_CALL.fullmatch, memory.earlier_names()))
@@ -58,12 +71,14 @@ def warn_of_dropped_calls(context: ActivityContext) -> None:
 
 
 def _is_dropped(memory: Memory, call: str, part: str) -> bool:
+    """Return whether this attempt has ignored an earlier ``call``, which ``part`` shows."""
     # A recalled result stands for the calls inside it, but a response does not stand for the calls that it requests.
     calls = [call, *(each for each in _enclosing(call) if not _REQUEST.fullmatch(each))]
     results = (each + end for each in calls for end in ("", "/deferred", "/deferred-again"))
     if any(map(memory.has_result, (part, *results))):
         return False
     match memory.peek(call):
+        # A stored outcome. If the tool only asked the model to try again, the call is not reported.
         case [str(kind), _, dict(), list()]:
             return kind != RETRY
         case _:
@@ -71,4 +86,5 @@ def _is_dropped(memory: Memory, call: str, part: str) -> bool:
 
 
 def _enclosing(part: str) -> list[str]:
+    """Return the parts around a part: ``a`` and ``a/b`` for ``a/b/c``."""
     return [*accumulate(part.split("/")[:-1], "{}/{}".format)]
