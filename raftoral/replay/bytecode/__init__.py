@@ -1,1 +1,9 @@
-"""Reads CPython's bytecode to learn what a suspended generator will do next."""
+"""Reads CPython's bytecode to learn what the application's code will do next, without running it.
+
+- `cleanup`: is a suspended generator in a `finally` block, which a cancellation must not interrupt?
+- `escapes`: will the exception that it is cleaning up after leave the workflow?
+- `lookahead`: for which message will it wait last?
+- `discarded`: is the result of a call thrown away?
+
+docs/design/cpython.md lists what each module assumes, and which test checks that on a new Python.
+"""

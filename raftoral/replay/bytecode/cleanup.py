@@ -1,5 +1,16 @@
 """Determine from its bytecode whether a suspended generator is running clean-up code.
 
+A run is cancelled while it waits at the last line::
+
+    try:
+        yield from Compute("book", book, room)
+    finally:
+        yield from Compute("unlock", unlock, room)
+
+Raising `Cancelled` there would interrupt ``unlock``, and could leave the room locked. So `raftoral.replay.scheduler`
+defers a cancellation while a branch cleans up. A handler that can recover is no clean-up, since its fallback may wait
+forever. Python has no API that tells in which block a generator is suspended, but its exception table shows it.
+
 Clean-up is a `finally` block, or a part of an `except` block that can only end by raising. Replay depends on the
 result, so it must be the same on every node. It therefore needs neither source files nor column positions, and
 relies only on what all supported versions of Python compile alike:
@@ -109,6 +120,8 @@ class Handlers:
             for n, instruction in enumerate(self._instructions)
             if instruction.opname == "YIELD_VALUE" and instruction.positions is not None
         ]
+        # By line, and not by offset: only the handler's copy of a `finally` is found, and the lines cover the other
+        # copies.
         self.cleanup = {line for n, line in yields if self._cleanup_exit(n) is not None}
         # Depending on the version, a suspended frame points at its `yield` or at the next instruction.
         self.unwinding = {
@@ -146,6 +159,7 @@ class Handlers:
         """Return the exit of the outermost clean-up handler around an instruction; None if there is none."""
         outermost = None
         for depth, block in enumerate(self._enclosing_exits(n)):
+            # A handler that is no `except` is a `finally`, or the exit of a `with`.
             if block not in self._except_exits or self._only_raises(n, block, depth):
                 outermost = block
         return outermost

@@ -1,8 +1,15 @@
 """Determine from its bytecode whether an exception will leave a suspended generator once its `finally` has ended.
 
-The answer is True only if no `except` on the way matches, and no `with` or `finally` can end the exception. Anything
-that is not understood gives False. Unlike with `raftoral.replay.bytecode.cleanup`, no replay depends on the answer, so
-nodes and releases may disagree.
+Workflow code raises a `KeyError` inside a ``try``, and its `finally` yields the step ``unlock``. If nothing will catch
+the error, it is a bug: the run must stop before ``unlock``, so that corrected code can still replay the history
+(`raftoral.replay.bugs`). But if a caller has ``except KeyError``, all is well, and the step must run. Running the code
+to find out would need the step's result, so this module follows the exception through the bytecode of the ``yield
+from`` chain.
+
+The answer is True only if no `except` on the way matches, and no `with` or `finally` can end the exception. A `finally`
+can end it by returning, by raising another, or by yielding `ContinueAsNew`, which restarts the run. Anything that is
+not understood gives False. Unlike with `raftoral.replay.bytecode.cleanup`, no replay depends on the answer, so nodes
+and releases may disagree.
 """
 
 from __future__ import annotations
@@ -63,7 +70,11 @@ def _handled_by(generator: Any) -> Exception | None:
 
 
 def _escapes(error: Exception, callers: list[Any], handling: Any, helpers: list[Any]) -> bool:
-    """Return whether ``error`` must reach the saga or the branch around the generator that is ``handling`` it."""
+    """Return whether ``error`` must reach the saga or the branch around the generator that is ``handling`` it.
+
+    ``callers`` are the generators outside that one, outermost first. ``helpers`` are those that its clean-up is
+    running.
+    """
     if isinstance(error, StopIteration):
         return False  # It becomes a `RuntimeError` on its way.
     if any(_may_restart(each.gi_code.co_names, each.gi_frame) for each in helpers):
@@ -146,7 +157,10 @@ class _Routes(Handlers):
         return is_complete and all(each is scope.__exit__ for each in exits[:count])
 
     def _may_match(self, n: int, kind: type, frame: FrameType) -> bool:
-        """Return whether one of the `except` clauses that start at an instruction matches ``kind``, or may do so."""
+        """Return whether one of the `except` clauses that start at an instruction matches ``kind``, or may do so.
+
+        It evaluates the expression of each clause on a stack of its own, where None stands for an unknown value.
+        """
         stack: list[Any] = []
         while True:
             instruction, n = self._instructions[n], n + 1
@@ -187,6 +201,7 @@ class _Routes(Handlers):
         """Return whether the rest of a `finally` block can only end by passing its exception on."""
         names = []
         for instruction, depth in self._reachable(start, exit_block, 0):
+            # The block returns or jumps out, or raises a new exception. A bare `raise` has the argument 0.
             if depth < 0 or (instruction.opname == "RAISE_VARARGS" and instruction.argval):
                 return False
             if instruction.opcode in dis.hasname:

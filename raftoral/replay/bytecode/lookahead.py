@@ -2,13 +2,21 @@
 
 A branch sends a reminder, and then waits for the signal ``withdraw``. While the reminder is being sent, the branch has
 no wait for that signal, but one that is in the mailbox will end it. A history cannot show that, and the code can.
-Another branch takes notes in a ``while True``. No note can end it, so none has to wait for anything.
+That matters in a race: a later message for another branch must not overtake the withdrawal (`raftoral.replay.rivalry`).
+A third branch receives notes in a ``while True``. No note can end that branch, so no note has to be delayed.
 
 A *last* effect is one after which the function can end without another that blocks. Only the names in its expression
 are read, and nothing is called. So of a name that the code computes, such as ``f"withdraw-{claim}"``, only a prefix is
 known, and any message with that prefix counts. If not even that is known, as for ``claim.signal()``, any message
 counts that the workflow does not await by name elsewhere (`awaited_names`). No replay depends on the result.
-It only makes an owner delay a message (`raftoral.owner.barrier`).
+It only makes the run's node delay a message (`raftoral.owner.barrier`).
+
+The analysis has three stages. For ``yield from ReceiveSignal("withdraw")``:
+
+1. `_rest_of` finds the last effects in a function's control flow (`_Graph`), and lists the *loads* in the expression of
+   each: the global ``ReceiveSignal``, the constant ``"withdraw"``, and a call.
+2. `_values` looks those up in the frame, and follows calls of generator functions (*helpers*).
+3. `_inlets` pairs each class of wait among the values with the texts there: ``Inlet("signal", "withdraw")``.
 """
 
 from __future__ import annotations
@@ -50,6 +58,7 @@ _VARIABLES: Final = ("LOAD_FAST", "LOAD_DEREF")
 class Inlet(NamedTuple):
     """A way by which a message reaches a wait. A callback's ``name`` is its path.
 
+    ``outbox`` says that a signal may come through the outbox table of the application's database.
     If the wait is in a `Parallel`, ``beside`` has the possible inlets of each wait there. All of those need a message.
     If ``is_prefix``, the code computes the name, and ``name`` is what it starts with. It is none of the ``others``.
     """
@@ -162,6 +171,7 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
     found = {*inner}
     for frame in frames:
         rest = _rest_of(frame.f_code, frame.f_lasti)
+        # This outer frame must block again before it ends, so the waits of the inner frames are not last.
         if not rest.may_pass:
             found.clear()
         for loads in rest.last:
@@ -234,6 +244,7 @@ def _named(inlet: Inlet, names: list[str], values: list[Any]) -> Iterator[Inlet]
 
 
 def _names(keywords: object, name: str) -> bool:
+    """Return whether a value is the tuple of a call's keywords, and has this one."""
     return type(keywords) is tuple and any(type(each) is str and each == name for each in keywords)
 
 
@@ -244,6 +255,7 @@ def _values(
     value: Any = None
     for n, (opname, argument) in enumerate(loads, 1):
         value = _loaded(loads[n - 1], value, names, variables)
+        # `loads[n]` is the next load. Reading `pending.token` only passes a callback's token on, and is no wait for it.
         if loads[n : n + 1] != (("LOAD_ATTR", "token"),) or type(value) is not Pending:
             yield value
         if loads[n - 1] == _OPERANDS or loads[n : n + 1] == (_FORMAT,):
@@ -389,6 +401,8 @@ class _Graph:
                 found += ((at, _Load("LOAD_FAST", name)) for name in _variables_of(each))
             elif each.opname in ("CALL", "CALL_KW", "CALL_FUNCTION_EX"):
                 found.append((at, _Load("CALL", None)))
+            # An operator's instruction follows its operands, but its source starts with the first of them. Put one
+            # `_OPERANDS` before that.
             elif each.opname in _OPERATORS:
                 operand = next((k for k, (place, _) in enumerate(found) if place >= at), len(found))
                 operands = [it for it in found[operand:] if it[1] is not _OPERANDS]
