@@ -2,7 +2,8 @@
 
 A run has called the child ``collect_fines``, which does not exist, and a release corrects the name. The history no
 longer replays, although nothing has executed that call. With the corrected request in its place, it does.
-`raftoral.machines.runs.refused_calls` knows which calls may be replaced.
+`raftoral.machines.runs.refused_calls` knows which calls may be replaced: requests for children (`ChildRequested`)
+and messages to other runs (`RunAsked`) that were refused.
 """
 
 from __future__ import annotations

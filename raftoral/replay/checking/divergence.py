@@ -1,5 +1,10 @@
 """Explain why code diverges from a history: which step was inserted, removed, moved, renamed or changed.
 
+A release inserts the step ``reserve`` before ``charge``. A replay stops at the first event that does not fit, and can
+only say that the history has ``charge`` where the code yields ``reserve``. That would be the same if ``charge`` had
+been removed, moved or renamed. So the code is run further, and the report says: "`reserve` is new here, before
+`charge`".
+
 `explain` builds two lists of steps, from the history and from the code, and the pure function `compare` finds
 their first difference. Steps are compared branch by branch, since only the log decides how branches interleave.
 
@@ -141,6 +146,8 @@ def compare(
         steps_by_branch(recorded, branches),
         steps_by_branch(yielded, branches),
     )
+    # For each branch that differs: its first recorded step that the code does not repeat, the branch, and that step's
+    # index there.
     mismatches = [
         (recorded_by_branch[branch][index], branch, index)
         for branch in branches
@@ -227,6 +234,8 @@ def _diagnose(
     if was.path == END:
         action = f"{_VERBS.get(now.kind, 'run')} {_label(now)}"
         return "goes on", f"the recorded run ended here; this code would {action} next", []
+    # The two steps have different names. If the history has the code's step later, the recorded one has moved or is
+    # gone. Otherwise the code's step is a renamed or a new one.
     later = {step.name for step in new[1:]}
     recorded_later = {step.name: step for step in old[1:]}
     if now.name in recorded_later and _has_same_arguments(recorded_later[now.name], now):
@@ -279,6 +288,7 @@ def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
         changes = "; it ".join(_child_changes(was.arguments, now.arguments))
         return "arguments", f"{_label(was)} {changes}", differences
     if was.kind in ("compute", "ask"):
+        # A recorded call is a list that starts with the name of its activity.
         before, after = unpack(was.arguments), unpack(now.arguments)
         if isinstance(before, list) and isinstance(after, list) and before[0] != after[0]:
             message = f"{_label(was)} called {before[0]!s}, and calls {after[0]!s} now"

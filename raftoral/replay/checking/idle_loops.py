@@ -1,6 +1,21 @@
-"""Decide whether a run can continue as new now, as it would have if its last `HistoryIsLong` had been true.
+"""Decide whether a waiting loop can be moved to a new version by letting it continue as new at once.
 
-It can if it has only waited since then, so that no work is dropped. The start of a generation counts as such a call.
+A subscription loops for years, and restarts with an empty history whenever that has grown long::
+
+    while not (yield from HistoryIsLong()):
+        yield from Sleep("30d")
+        yield from Compute(None, bill, customer)
+    return (yield from ContinueAsNew(customer))
+
+Version 2 has other steps, so this history does not replay on it. The run could switch at its next restart, but that is
+years away. `migrate --as-new` therefore pretends that the last `HistoryIsLong` had returned true. A correct loop
+handles that at any call, and the run's own code then computes the input of the next *generation* (the next history of
+the run).
+
+That drops whatever the run has done since that call, so it is allowed only if the run has merely waited. The start of a
+generation counts as such a call. `plan` decides this. `first_events` carries a started timer over, so that the
+customer's 30 days do not begin again.
+
 This runs workflow code, and changes nothing.
 """
 
@@ -25,7 +40,11 @@ if TYPE_CHECKING:
 
 
 class Plan(NamedTuple):
-    """What the run's own code would do. The reasons quote no values."""
+    """Whether and how a run can continue as new. The reasons quote no values of the run.
+
+    ``why_later`` says why it cannot now, but may later. ``refusal`` says why waiting would not help. Both are empty if
+    it can. ``waits`` are its pending steps.
+    """
 
     started: h.RunStarted | None
     """The first event of the next generation. With ``why_later``, it comes from an earlier state, or is None."""
@@ -45,6 +64,7 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
         if refusal := lost_field(replay):
             return Plan(None, "", waits, refusal)
         why_later = _why_busy(replay, decoded[at + 1 :])
+    # The code has not called `HistoryIsLong` yet, so the next generation starts with the same input.
     if not isinstance(check, h.ValueRecorded):
         return Plan(started, why_later, waits)
     with replayed(run_id, own, [*events[:at], h.encode(check._replace(value=True))]) as replay:
@@ -88,15 +108,17 @@ def _why_busy(replay: Replay, since_check: Sequence[h.Event]) -> str:
 
 
 def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event] | None:
-    """Return the events with which a ``new`` generation takes over the started timers of ``waits``, if it can.
+    """Return the events with which a ``new`` generation takes over the started timers of ``waits``; None if it cannot.
 
-    Each needs exactly one first wait of the same length. The old generation's clock is ``ahead`` of the new one's.
+    For each timer, the new code must begin with exactly one wait of the same length. The old generation's clock is
+    ``ahead`` of the new one's by that many milliseconds.
     """
     timers = [(_span(each), due) for each in waits if (due := getattr(each, "due", None))]
     timers = [(span, due) for span, due in timers if span is not None]
     if not timers:
         return []
     events = new.uncommitted
+    # A loop starts with its check, so answer that to reach its first real wait.
     if isinstance(check := new.waiting, ValueWait) and isinstance(check.effect, HistoryIsLong):
         events = [*events, h.encode(h.ValueRecorded(check.path, check.kind, False))]
         new.feed_all(events)

@@ -1,5 +1,14 @@
 """Reduce a history, or a workflow's code, to a list of steps, so that the two can be compared.
 
+If a release inserts ``reserve`` before ``charge``, the two lists are:
+
+    recorded    charge, ship, the end
+    yielded     reserve
+
+The code stops at ``reserve``, for which the history has no result. If the release swaps the two recorded steps instead,
+each gets its result, and the code yields ``ship``, ``charge`` and the end. `raftoral.replay.checking.divergence`
+reports the first difference of such lists, and `raftoral.replay.checking.what_if` all of them.
+
 A step is one effect in the workflow's source. It can have several events: a timer starts and fires, or an attempt
 fails and the next succeeds. `recorded_steps` reads steps from events. `yielded_steps` runs the code with the
 recorded answers, and continues past a divergence so that a step that only moved is not reported as removed.
@@ -272,7 +281,7 @@ def yielded_steps(
     """Return the steps that the code yields now.
 
     Each step gets the answer recorded under its path, even if its arguments have changed. The code stops at the
-    first step that has no recorded answer. With ``respond``, updates are handled anew.
+    first step that has no recorded answer. With ``respond``, the handlers of updates are called again.
     """
     return _Lookahead(run_id, begin, history, respond).walk()
 
@@ -363,6 +372,7 @@ class _Lookahead:
         data, line = yielded
         event = decode(data)
         if recorded := self._yielded.get((type(event), getattr(event, "path", ""))):
+            # If a replay would accept the recorded event, use that, so that a tolerated change is not reported.
             candidate = recorded.popleft()
             event = candidate if self._replay.repeats(encode(candidate, floats=True)) else event
         step = None if isinstance(event, ChildAbandoned) else _step_of(event)
@@ -377,6 +387,7 @@ class _Lookahead:
     def _feed_answer(self) -> bool:
         """Feed the oldest recorded answer to any current wait; return whether there was one."""
         self._add_waits()
+        # For each current wait, the history position of its next answer.
         candidates = [
             (answers[0][0], path)
             for path in self._replay.waits
@@ -385,6 +396,7 @@ class _Lookahead:
         if not candidates:
             return self._feed_renamed()
         position, path = min(candidates)
+        # An interruption was recorded before this answer, and must be fed first.
         if self._arrivals and self._arrivals[0][0] < position:
             return False
         self._answered.add(path)
@@ -464,6 +476,7 @@ def _step_of_wait(wait: Wait) -> Step | None:
             return None  # Its step was added when it was opened or requested.
 
 
+# What a branch adds to the path of its group: `/hotel` or `[7]`.
 _SEGMENT: Final = re.compile(r"/[^/]+|\[[^\]]*\]")
 
 

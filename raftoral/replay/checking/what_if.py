@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     """Returns the names of an activity's positional parameters, as far as they are known."""
 
 SETTLING_MS: Final = 2_000
-"""A history has a timer's end, and when that was stored. The timer has started up to this much earlier."""
+"""A history has a timer's due time, and when that was committed. The timer may have started this much earlier."""
 
 _INDEX: Final = re.compile(r"\[[^\]]*\]")
 _TIMED: Final = ("sleep", "receive", "callback", "compute")
@@ -166,6 +166,7 @@ def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tupl
         yield from _leaves(was.name, now.name, " workflow")
         yield from _leaves(was.close, now.close, " on close")
         yield from _arguments(was.input, now.input)
+    # The arguments of a run's end are its status and its value.
     elif old.path == END and was[0] != now[0]:
         yield "", old.text, new.text
     elif old.path == END:
@@ -177,6 +178,7 @@ def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tupl
 
 
 def _changed_call(old: Any, new: Any, names: Sequence[str]) -> Iterator[tuple[str, Any, Any]]:
+    # A recorded call is `[activity, args, kwargs]`, or `[activity, digest, size]`.
     if str(old[0]) != str(new[0]):
         yield " activity", str(old[0]), str(new[0])
     elif isinstance(old[1], str) or isinstance(new[1], str):  # A long call is stored as a digest.
@@ -196,6 +198,7 @@ def _arguments(old: Any, new: Any, names: Sequence[str] = ()) -> Iterator[tuple[
 
 
 def _leaves(old: Any, new: Any, at: str) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the place, the old value and the new value of each innermost difference between two values."""
     if is_equivalent(old, new):
         return
     if isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys():
@@ -208,7 +211,7 @@ def _leaves(old: Any, new: Any, at: str) -> Iterator[tuple[str, Any, Any]]:
 
 
 def _moved(old: dict[tuple[str, int], Step], new: list[Step]) -> Iterator[Difference]:
-    """Yield the first step of each branch that comes before one which it used to follow."""
+    """Yield the first step of each branch that comes before one which it follows in the history."""
     common = [step for step in new if step.name in old and step.kind != CLOSED]
     for steps in steps_by_branch(common, branches_of(new)).values():
         positions = [old[step.name].position for step in steps]
@@ -274,6 +277,7 @@ class _Limits:
         if limit is not None and limit.is_date:
             is_same = abs(timer.due - limit.millis) <= SETTLING_MS
             return limit if is_same else Limit(timer.due, is_date=True)
+        # The length was not recorded, so estimate it from when the timer's start was stored.
         rest = timer.due - times[position]
         if limit is not None and abs(limit.millis - rest) <= SETTLING_MS:
             return limit
