@@ -1,4 +1,11 @@
-"""Advice for errors about Raftoral's objects. It goes beside the message, which workflow code can read."""
+"""Advice for errors about Raftoral's objects.
+
+Workflow code forgets a ``yield from``, and computes ``Compute("price", quote, item) * 2``. Python only says
+"unsupported operand type(s) for *: 'Compute' and 'int'". `advice_for` matches such messages against patterns, and
+returns what to write instead.
+
+The advice is shown beside the message. The message itself must not change, since workflow code can read it.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +27,7 @@ def _naming(classes: str) -> str:
     return rf"""(['"`]|\b(not|type|got|a|an) )({classes})\b|\b({classes})( found| object|\.__format__)"""
 
 
+# Maps a pattern for an error's message to its advice. The first match counts.
 _ADVICE: Final = {
     r"'(Activity|Workflow|Task|Compute|CallWorkflow|ReceiveSignal|Sleep|function|method)' has no len|'isprintable'|"
     r"(Compute|Workflow|Checkpoint|ForEach|Parallel|Race)\.__init__\(\) missing": (
@@ -69,6 +77,7 @@ _ADVICE: Final = {
 def advice_for(error: BaseException, message: str) -> str:
     """Return how to correct the code that has raised an error; empty if that is unknown."""
     is_ours = type(error).__module__.startswith("raftoral.")
+    # A message that mentions `yield from` has its advice already.
     if not (is_ours or isinstance(error, TypeError | AttributeError)) or "yield from" in message:
         return ""
     fixes = (fix for pattern, fix in _ADVICE.items() if re.search(pattern, message[:500]))
@@ -83,6 +92,7 @@ def _usage_of_effect(message: str) -> str:
     found = re.match(
         r"(\w+)\.(\w+)\(\) (got an unexpected|missing)|'(\w+)' object has no attr", message
     )
+    # Groups 1 and 2 are the class and the method of a wrong call. Group 4 is the class that lacks an attribute.
     kind = found and getattr(effects, found[1] or found[4], None)
     if not (found and isinstance(kind, type) and issubclass(kind, effects.Effect)):
         return ""

@@ -60,6 +60,7 @@ class Notation:
 
     def is_timeout(self, path: str) -> bool:
         """Return whether the timer at ``path`` acts as a timeout: it is the ``after`` branch of an unnamed race."""
+        # The path is like `race#0/after/sleep#0`. The padding lets a shorter one be unpacked too.
         *outer, branch, _ = "", "", *path.split("/")
         return branch == "after" and outer[-1].startswith("race#")
 
@@ -78,6 +79,7 @@ class PythonNotation(Notation):
 
     def value(self, value: Any, role: Role = "any", name: str = "", columns: int = 0) -> str:
         """Format a value; see `Notation.value`."""
+        # These maps are keyword arguments or fields, and are shown as `(name=value, ...)`.
         has_names = role in ("input", "child input", "error") and type(value) in _MAPS
         if tagged.outer_tag(value).startswith(tagged.DEFAULTS):
             value = tagged.remove_outer_tag(value)

@@ -2,6 +2,9 @@
 
 Workflow code can read these messages and histories store them, so a change where they are raised would make
 recorded runs diverge.
+
+A history has ``UsageError: a timeout is longer than nothing``, for example, and `reword` shows it as ``UsageError: a
+timeout must be greater than zero``.
 """
 
 from __future__ import annotations
