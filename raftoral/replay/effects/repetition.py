@@ -1,4 +1,9 @@
-"""What the author of an activity has said about attempting it again."""
+"""What the author of an activity has said about attempting it again.
+
+``@activity`` has two flags for that. After a refused connection, a single request has done nothing, so ``retry=True``
+is enough. After a timeout it may have charged the card, so another attempt needs ``idempotent=True``.
+`raftoral.owner.failure_table` compares the declaration with the error.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`run_version`, with which one function serves several versions of a workflow."""
+"""`run_version`, with which one function serves several versions of a workflow.
+
+Version 2 of a workflow adds a fraud check before the charge. Live runs of version 1 have no such step in their
+histories, and would not replay. So the code takes the step only ``if run_version() >= 2``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Finds the activity behind a plain function, whose options a step with that function does not get."""
+"""Finds the activity behind a plain function, whose options a step with that function does not get.
+
+``charge`` is an activity with a queue that limits its rate. In ``Compute("pay", lambda: charge(order))``, or with
+another decorator above ``@activity``, the step's function is only a wrapper, and would silently escape that limit. This
+module follows ``__wrapped__`` and the names in the wrapper's bytecode. `raftoral.replay.effects.activities` reports the
+lost options.
+"""
 
 from __future__ import annotations
 
@@ -62,8 +68,10 @@ def _loads(code: CodeType) -> list[tuple[bool, str, list[str]]]:
             attributes = []
             is_global = each.opname == "LOAD_GLOBAL"
             if is_global or (each.opname == "LOAD_DEREF" and each.argval in code.co_freevars):
+                # The list is still empty. The `LOAD_ATTR` instructions that follow fill it.
                 loads.append((is_global, each.argval, attributes))
     for nested in code.co_consts:  # A lambda or a generator expression.
         if type(nested) is CodeType:
+            # Keep its globals, and the closure variables that come from outside this function.
             loads += [each for each in _loads(nested) if each[0] or each[1] in code.co_freevars]
     return loads
