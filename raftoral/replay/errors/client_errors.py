@@ -1,5 +1,16 @@
 """What is known about the errors of client libraries, in one table: `CLIENTS`.
 
+An activity posts a payment with httpx. After ``ConnectError``, the request was never sent. After ``ReadTimeout``, the
+card may have been charged. Only knowledge of the library tells these apart, so each `Client` has *rows*, which map the
+names of its exception classes to a *finding*, such as `UNREACHED` or `UNKNOWN`.
+
+Even a clear refusal can mislead. An SDK may lose a response, resend the request by itself, and report only that the
+second one failed. So a `Client` also has a function that looks for an earlier request (`Resend`), in the error or in
+the local variables of the library's frames.
+
+Two results are derived from the table. The *outcome* says whether the attempt may have taken effect, and is stored with
+the failure. The *kind* is finer, and decides whether the step is retried, fails, or waits for an operator.
+
 Libraries are recognized by package and class name, without importing them. `raftoral.replay.errors.outcomes` reads the
 table for the outcome, and `raftoral.replay.errors.error_kinds` for the kind. To add a library, give it a `Client` with
 ``kind_rows``, and a test against the real library in tests/replay/test_clients.py.
@@ -40,7 +51,7 @@ UNEXPLAINED: Final = "unexplained"
 """The attempt may have taken effect, and another one would fail in the same way. Only `Client.kind_rows` have it."""
 
 Finding: TypeAlias = str | int
-"""One of those verdicts, or an HTTP status, which the reader of the table judges. Empty if a row does not apply."""
+"""A constant from above, or an HTTP status, which the table's reader judges. Empty if a row does not apply."""
 
 Rows: TypeAlias = "Mapping[str, Finding | Callable[[Any], Finding]]"
 """The finding for each exception class, by its name, or a function that derives the finding from the exception."""
@@ -82,7 +93,7 @@ class Client(NamedTuple):
     resend: Callable[[Any, Sequence[FrameType]], Resend] = _unrecorded
     """Whether an earlier request has preceded an error that has passed through these frames."""
     readers: tuple[str, ...] = ()
-    """The functions that run only after a request was sent. Any error inside them is *lost*."""
+    """The functions that run only after a request was sent. Any error inside them means a lost response."""
 
 
 def name_of(frame: FrameType) -> str:
@@ -336,8 +347,10 @@ def _classify_postgres(error: Any) -> str:
             "connection failed|connection is (bad|closed)|connection to server (at|on)|could not connect"
             "|could not translate|failed to resolve"
         )(error)
+    # The connection could not be made or was rejected, there are too many, or the server cannot accept one yet.
     if state in ("08001", "08004", "53300", "57P03"):
         return UNREACHED
+    # Any other connection error, an unknown completion of the statement, or a shutdown or crash of the server.
     return UNKNOWN if state.startswith("08") or state in ("40003", "57P01", "57P02") else FAILED
 
 
@@ -473,7 +486,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
     "anyio": Client(_rows("BrokenResourceError EndOfStream IncompleteRead"), resend=_never),
     "grpc": Client(_rows(RpcError=_classify_grpc), _rows(RpcError=_grpc_status), _never),
     **dict.fromkeys(("httpcore", "httpcore2", "httpx", "httpx2"), _HTTPX),
-    # Its ConnectionError wraps an error of urllib3, which decides the verdict.
+    # Its ConnectionError wraps an error of urllib3, which decides the finding.
     "requests": Client(
         _rows(
             "Timeout ChunkedEncodingError ContentDecodingError",

@@ -1,4 +1,10 @@
-"""Extract the application's frames from a traceback, without locals, source text or private directories."""
+"""Extract the application's frames from a traceback, without locals, source text or private directories.
+
+A call of an HTTP client fails ten frames deep in that library. The useful line is the application's own, and a history
+stores only such frames, as in ``shop/pay.py:12 in charge``. Code is the application's *own* if it is not installed as a
+library. But an application may be installed too, so the package of the function that Raftoral has called (``package``)
+always counts, together with the rest of its distribution.
+"""
 
 from __future__ import annotations
 

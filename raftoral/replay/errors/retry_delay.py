@@ -1,4 +1,9 @@
-"""The delay that an exception requests before the next attempt, with its attribute ``retry_after``."""
+"""The delay that an exception requests before the next attempt, with its attribute ``retry_after``.
+
+A service responds with HTTP 429 and ``Retry-After: 30``, and the activity raises an error whose ``retry_after`` is 30.
+The delay travels in the details of the attempt's failure to the node that schedules the next attempt. It is an
+attribute and not a class of ours, so the error keeps its name, and libraries that already set it need no adapter.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,7 @@ def requested_delay(error: BaseException) -> int:
 
 def delay_in(failure: Sequence[object]) -> int:
     """Return the `requested_delay` in the stored form of an attempt's failure."""
+    # A stored failure is `[name, message, details, ...]`.
     details = failure[2]
     delay = details.get(RETRY_AFTER, 0) if isinstance(details, dict) else 0
     return delay if isinstance(delay, int) else 0

@@ -105,6 +105,7 @@ def _format_exception(error: BaseException, frames: list[Frame], frames_max: int
     """Format one exception with at most ``frames_max`` frames, after any traceback that it already stores."""
     lines = [f'  File "{frame.file}", line {frame.line}, in {frame.function}' for frame in frames]
     if len(lines) > frames_max:
+        # Keep the outermost frame and the innermost ones.
         lines[1 : len(lines) - frames_max + 1] = [f"  [{len(lines) - frames_max} more frames]"]
     if lines:
         lines.insert(0, "Traceback (most recent call last):")
@@ -116,6 +117,7 @@ def _format_exception(error: BaseException, frames: list[Frame], frames_max: int
 
 
 def _stored_traceback(error: BaseException) -> str:
+    """Return the traceback that a step's failure has brought from its history; empty for any other error."""
     return error.traceback if isinstance(error, WorkflowFailed) else ""
 
 
