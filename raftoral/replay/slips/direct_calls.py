@@ -1,4 +1,13 @@
-"""Tell from the stack whether workflow code has made a call, and refuse it if that was a call of an activity."""
+"""Tell from the stack whether workflow code has made a call, and refuse it if that was a call of an activity.
+
+A workflow writes ``charge(order)`` instead of ``yield from Compute("pay", charge, order)``. That seems to work. But
+nothing is recorded, so every replay charges the card again. The lint finds such a call if it can see it, under the code
+`DIRECT_CALL`. This check finds the others when they happen: `Activity.__call__` asks `check_caller`.
+
+A direct call is fine anywhere else, as in a test or in another activity. A replay sets `current_log_fields` while it
+runs workflow code, but also runs other code in that time, such as validators and log handlers. Only the stack tells
+them apart.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +31,7 @@ CALLS_PER_SITE_MAX: Final = 2_000
 """After this many calls from one site, a replay no longer even counts those of that activity."""
 exempt_replays: Final[dict[str, object]] = {}
 """The `current_log_fields` of the last such replay, by the activity's name."""
+# How often each call site was reached. A site is the id of a code object, an offset in it, and the activity's name.
 _checks: Final[ContextVar[dict[tuple[int, int, str], int]]] = ContextVar("direct_call_checks")
 
 _OTHER_CALLERS: Final = tuple(
@@ -71,6 +81,7 @@ def check_caller(caller: FrameType | None, name: str, function: Callable[..., An
     if count > CHECKS_PER_SITE_MAX:
         return
     stack = workflow_stack(caller)
+    # Calling a generator function does no work yet.
     if stack is None or inspect.isgeneratorfunction(function) or is_allowed_in(stack, DIRECT_CALL):
         return
     is_async = inspect.iscoroutinefunction(function)

@@ -1,4 +1,14 @@
-"""Find what code has left undone: effects that it never yielded, and changes that no checkpoint recorded."""
+"""Find what code has left undone: effects that it never yielded, and changes that no checkpoint recorded.
+
+Both of these lines run without an error, and neither does what it seems to::
+
+    Compute("mail", send_mail, order)       # Without `yield from`, no mail is sent.
+    items.value.append(item)                # Without `items.set(...)`, queries still see the old list.
+
+In tests, each replay has a `Leftovers`. It notes every effect that the application creates, and crosses it off when it
+is yielded or given to another effect. An effect that is freed before that, or that remains at the run's end, is
+reported. It also keeps a fingerprint of each checkpoint's recorded value, and compares that later.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +49,17 @@ class Leftovers:
     def __init__(self) -> None:
         self._unused: dict[int, tuple[weakref.ref[Any], str, slips.Location]] = {}
         """The effects that still exist, by id, with their class's name and where they were created."""
+        # The class's name and the location of each effect that was freed unused, and is not reported yet.
         self._dropped: list[tuple[str, slips.Location]] = []
+        # By path: a checkpoint's handle, the fingerprint of its recorded value, and where it was created.
         self._cells: dict[str, tuple[Cell[Any], int | None, slips.Location]] = {}
 
     def on_created(self, effect: object, frame: FrameType | None) -> None:
-        """Track an effect that ``frame`` creates. The copy that an option returns replaces its originals."""
+        """Track an effect that ``frame`` creates.
+
+        An option such as ``step.retry(3)`` returns a copy, and only that has to be yielded. So the effects among the
+        variables of Raftoral's frames, up to the application's line, count as used.
+        """
         inputs: list[object] = []
         at = None
         while frame is not None and (at := location_of(frame)) is None:
@@ -112,6 +128,7 @@ def _fingerprint(value: object) -> int | None:
 
 
 def _state_of(value: Any) -> object:
+    """Return a hashable copy of a value's public state."""
     kind = type(value)
     if isinstance(value, dict):
         return tuple(map(_state_of, dict.items(value)))
@@ -137,6 +154,7 @@ def _state_of(value: Any) -> object:
 
 def note_used(effect: object) -> None:
     """Note the use of an effect that the scheduler never sees."""
+    # `current` is the workflow and its `Leftovers`, which is None outside tests.
     if (current := current_workflow.get()) is not None and current[1] is not None:
         current[1].on_used([effect])
 
