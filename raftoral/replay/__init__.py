@@ -14,14 +14,14 @@ Code yields *effects*, a history holds *events*, and a replay matches the two. A
   that await a response.
 - `asks`, `child_ids`, `topic_ids`, `transactional`: steps on other runs; the ids of children, and of topics; steps that
   commit in a database.
-- `doubt`: what may happen while nobody knows whether an attempt has done its work.
+- `doubt`: what may happen while it is unknown whether an attempt has done its work.
 - `errors/`, `stored_failures`, `attempt_outcomes`: classifying and storing errors; whether an attempt did its work.
 - `declared_errors`: the class by which workflow code catches a failure.
 - `bugs`, `origins`: bugs in workflow code; which step caused a run's failure.
 - `checking/`: whether a history fits other code, and where it diverges.
 - `activity/`: what an attempt uses: its context, parts and stream.
 - `current`, `muting`: which of the application's code is running; muting its log lines in a replay.
-- `slips/`: handles that are used as values, activities that are called directly, and effects that are never yielded.
+- `slips/`: misuses of the API: handles that are used as values, direct calls of activities, unyielded effects.
 - `display/`, `waiting`: events, values and waits as text.
 - `bytecode/`: whether a suspended generator is cleaning up, and for which message it will wait last.
 - `rivalry`: the messages that could end a race first.

@@ -1,8 +1,15 @@
-"""Track which branch *owns* each accepted update, so that no sender waits for a branch that is gone.
+"""Tracks which branch must respond to each accepted update, so that no sender waits for a branch that is gone.
 
-A branch owns the updates that it has accepted. If it succeeds, they pass to its parent along with its result. If it
-loses or fails, or its group fails, they are *abandoned*. A cancellation of the parent abandons none, because the
-parent's clean-up may still respond.
+An *update* is a message to a run whose sender waits for a response. With ``Update("book").later()``, workflow code
+accepts the update, takes some steps, and responds afterwards. Suppose that this happens in one branch of a race, and
+that a timer in the other branch wins. The first branch is cancelled before it responds. The run may live for months,
+and the sender would wait all that time. So the update is *abandoned*, and the sender gets ``Unanswered``.
+
+A branch owns the updates that it has accepted. If the branch succeeds, they pass to its parent along with its result,
+which may contain them. If the branch loses or fails, or its group of branches fails, they are abandoned. A cancellation
+of the parent abandons none, because the parent's clean-up may still respond.
+
+This module only selects the updates. `raftoral.replay.scheduler` yields an `UpdateAbandoned` event for each.
 """
 
 from __future__ import annotations
@@ -22,10 +29,11 @@ class AcceptedUpdates:
     __slots__ = ("_by_group",)
 
     def __init__(self) -> None:
+        # By the path of a group, and then by the index of the branch in it.
         self._by_group: dict[str, dict[int, list[AcceptedUpdate[Any]]]] = {}
 
     def add(self, branch: Branch, update: AcceptedUpdate[Any]) -> None:
-        """Let a branch hold an update."""
+        """Make a branch the owner of an update. The workflow's own branch has no `join`, and is not tracked."""
         if branch.join is not None:
             held = self._by_group.setdefault(branch.join.path, {}).setdefault(branch.index, [])
             while held and not held[-1].is_open:
@@ -35,6 +43,7 @@ class AcceptedUpdates:
     def end_branch(self, join: Join, index: int) -> list[AcceptedUpdate[Any]]:
         """Return the updates to abandon now that a branch has ended."""
         status = join.outcomes[index].status
+        # A cancelled branch of a decided group has lost. In an undecided group, it was cancelled with its parent.
         if status == FAILED or (status == CANCELLED and join.decided):
             return self._by_group.get(join.path, {}).pop(index, [])
         return []
@@ -45,6 +54,7 @@ class AcceptedUpdates:
         """Pass the updates of a closed group to its parent, and return those to abandon instead."""
         abandoned = []
         for index, held in self._by_group.pop(join.path, {}).items():
+            # The result of a race has only the value of the winner, which is first in `order`.
             is_in_result = join.outcomes[index].status == DONE and (
                 join.plan.mode != RACE or index == join.order[0]
             )

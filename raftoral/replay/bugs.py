@@ -1,8 +1,26 @@
-"""Track the bugs in a run's code, and withhold the clean-up that follows them.
+"""Tracks the bugs in a run's code, and keeps the clean-up after a bug from running.
 
-A bug that nothing can handle is reported at the first effect of its clean-up, so the owner parks the run, and starts
-and records nothing new. The code itself continues as always. A history that has the clean-up therefore replays, on this
-release and on earlier ones.
+A *bug* is an exception that the workflow has not declared. It does not fail the run, but *parks* it: the run is blocked
+until corrected code replays its history, and then continues. A `finally` block would spoil that::
+
+    yield from Compute("lock", lock, room)
+    try:
+        guest = booking["geust"]                        # KeyError
+        yield from Compute("book", book, room, guest)
+    finally:
+        yield from Compute("unlock", unlock, room)
+
+Python runs the `finally` before the error leaves the generator. If ``unlock`` were executed and recorded, the corrected
+code would yield ``book`` where the history has ``unlock``, and could not replay.
+
+So a bug that no handler can catch is reported at the first effect of its clean-up (`raftoral.replay.bytecode.escapes`
+finds out whether one can). The clean-up is then *withheld*: the node that executes the run, its *owner*, parks the run,
+and starts and records nothing new. The generator itself continues as always, so a history that does have the clean-up
+replays, on this release and on earlier ones. Withheld clean-up is *released* if the history turns out to have some of
+it, or if the run is cancelled.
+
+A *slip* is a misuse of the API that Raftoral detects while the code runs, such as a direct call of an activity
+(`raftoral.replay.slips.reporting`). It is raised as `UsageError`, and counts as a bug even if the code catches it.
 """
 
 from __future__ import annotations
@@ -29,10 +47,11 @@ _DESCRIPTION_MAX: Final = 1_900
 
 @dataclass(slots=True)
 class _Unwinding:
-    """An undeclared ``error`` after which a branch is cleaning up, ``since`` a position of the history.
+    """The clean-up of one branch after the bug ``error``.
 
-    While the clean-up is withheld, ``withheld_from`` is the sequence number of its first event, and otherwise 0.
-    ``cancel`` is the reason of the cancellation that has released it.
+    ``since`` is the history position of the event that had last resumed the code when the clean-up began. While the
+    clean-up is withheld, ``withheld_from`` is the sequence number of its first event in `PendingEvents`, and otherwise
+    0. ``cancel`` is the reason of the cancellation that has released the clean-up, if one has.
     """
 
     error: BaseException
@@ -64,7 +83,7 @@ class BugTracker:
         return self.rules.parks_on_bug and self.body is not None and bool(self.body.bug(error))
 
     def is_withheld(self, wait: Wait) -> bool:
-        """Return whether the code reached a wait after a bug whose clean-up is withheld, so no owner acted on it."""
+        """Return whether a wait follows a bug whose clean-up is withheld, so that no owner has acted on it."""
         branch = self._branch_of.get(wait.path)
         if not self._pending.withheld_from or branch is None or isinstance(wait, CallbackWait):
             return False
@@ -73,7 +92,11 @@ class BugTracker:
 
     @property
     def cancel_to_repeat(self) -> str | None:
-        """The reason of the cancellation that has released some clean-up, if only the bugs before that remain."""
+        """The reason of a cancellation that must be repeated to end the run's bugs; None if there is none.
+
+        A cancellation first releases the withheld clean-up. After that clean-up, the same exception stops its branch
+        again. If all remaining bugs are of that kind, the earlier cancellation was meant for them.
+        """
         reason = None
         for branch, (_, error) in self.bugs.items():
             unwinding = self._unwindings.get(branch)
@@ -101,9 +124,10 @@ class BugTracker:
         return slip
 
     def _stop_at_caught_slip(self, branch: Branch, outcome: object) -> bool:
-        """Suspend a branch whose code has caught a slip. Return False if that is on its way, like any other bug.
+        """Suspend a branch whose code has caught a slip, and return True.
 
-        ``outcome`` is the effect that the code has then yielded, or the error that it has ended with.
+        Return False if the slip is still propagating, and so will stop the branch like any other bug. ``outcome`` is
+        the effect that the code has yielded after the slip, or the error that it has ended with.
         """
         assert self.body is not None
         slip = self._take_slip()
@@ -111,6 +135,7 @@ class BugTracker:
             is_bug = self.is_bug(slip)
         else:
             is_suspended = getattr(branch.generator, "gi_frame", None) is not None
+            # The code may be in a `finally` through which the slip passes. True means that no handler can catch it.
             is_bug = is_suspended and bug_in_flight(branch.generator, self.is_bug) == (slip, True)
         if not is_bug:
             branch.blocked = Broken(slip)
@@ -142,6 +167,7 @@ class BugTracker:
                 return
             # If the clean-up has a bug of its own, its earlier events stay withheld.
             withheld_from = self._unwindings.pop(branch).withheld_from or withheld_from
+        # The branch is not cleaning up after a bug.
         if error is None:
             return
         unwinding = self._unwindings[branch] = _Unwinding(error, self._pending.last_input)
@@ -152,6 +178,7 @@ class BugTracker:
 
     def _release_cleanup(self, branch: Branch, *, cancel: str | None = None) -> None:
         """Stop withholding a branch's clean-up: the history has some of it, or the run is cancelled for this reason."""
+        # A compensation runs in a branch of its own. The bug is in the branch that has requested it.
         branch = branch.caller or branch
         unwinding = self._unwindings.get(branch)
         if unwinding is None or not unwinding.withheld_from:
@@ -159,13 +186,19 @@ class BugTracker:
         unwinding.withheld_from, unwinding.cancel = 0, cancel
         withheld = filter(None, (each.withheld_from for each in self._unwindings.values()))
         self._pending.withheld_from = min(withheld, default=0)
+        # A branch that is still in its clean-up may continue. One that has passed it stays stopped, and only the text
+        # of its report changes.
         if not isinstance(branch.blocked, Broken):
             self.bugs.pop(branch, None)
         elif branch.blocked.error is unwinding.error:
             self._report_bug(branch, unwinding.error)
 
     def _release_if_recorded(self, branch: Branch) -> None:
-        """Release a branch's clean-up if its oldest pending event, which the history has next, is a part of that."""
+        """Release a branch's clean-up if the history has recorded it.
+
+        The caller has found that the history's next event belongs to this branch, and so must match its oldest pending
+        event.
+        """
         unwinding = self._unwindings.get(branch)
         if (
             unwinding is not None

@@ -1,10 +1,20 @@
-"""Keeps track of the callbacks of one replay: who waits for each, and which of them nobody can wait for any more.
+"""Keeps track of the callbacks of one replay: which branches wait for each, and which ones no code will await.
 
-Unlike other waits, a callback belongs to no branch. Opening it returns a handle, which any number of branches can
-await, before or after its result arrives. A handle leaves a branch or a group with its result. So if one ends without
-a result, its callbacks are *abandoned*: they no longer count as what the run waits for.
+A *callback* is a step that an external system completes with a token::
 
-This is only bookkeeping. The scheduler resumes the branches that these methods return.
+    pending = yield from Callback("signed")             # opens it
+    yield from Compute("send", send_contract, pending.token)
+    contract = yield from pending.wait()                # awaits it
+
+Unlike other pending steps (*waits*), a callback therefore belongs to no branch. Any number of branches can await the
+handle ``pending``, before or after the result arrives.
+
+Suppose that these lines are in a branch that loses a race during ``send``. The callback stays open, and the run would
+seem to wait for a signature that no code will read. A handle normally leaves a branch, or a group of branches, only in
+its result. So if either ends without a result, its callbacks are *abandoned*: they no longer count as what the run
+waits for.
+
+This is only bookkeeping. `raftoral.replay.scheduler` resumes the branches that these methods return.
 """
 
 from __future__ import annotations
@@ -25,7 +35,7 @@ class Callbacks:
     __slots__ = ("_changed", "_opened_in", "_waiters", "_waits", "ended", "read")
 
     def __init__(self, waits: dict[str, Wait], changed: dict[str, None]) -> None:
-        """``waits`` and ``changed`` are those of the replay, which has the open callbacks among its other waits."""
+        """The replay shares its ``waits``, by path, and the paths of those that have ``changed``."""
         self._waits, self._changed = waits, changed
         self._waiters: dict[str, dict[Branch, None]] = {}
         """The branches that wait for each callback, in the order in which they started waiting."""
@@ -34,11 +44,12 @@ class Callbacks:
         self.ended: dict[str, CallbackEnded] = {}
         """The results that have arrived, by path."""
         self.read: set[str] = set()
-        """The paths of those that the code has got."""
+        """The paths of the results that the code has received."""
 
     def open(self, branch: Branch, wait: CallbackWait) -> None:
         """Add a callback that a branch has opened."""
         self._waits[wait.path] = wait
+        # The workflow's own branch ends only with the run, so its callbacks need no tracking.
         if branch.join is not None:
             self._opened_in.setdefault(branch.path, []).append(wait)
 
@@ -71,11 +82,12 @@ class Callbacks:
     def pass_on(self, ended: str, outer: str, *, has_result: bool) -> None:
         """Pass the callbacks of a branch or group to the one around it, or abandon them if no result can hold them.
 
-        This changes nothing that the code can observe, so it applies under all rules.
+        This changes nothing that the code can observe, so it is safe for the runs of earlier releases too.
 
         ``ended`` is the path of the branch or group that has ended, and ``outer`` the path of the enclosing one.
         """
         for wait in self._opened_in.pop(ended, ()):
+            # The callback has ended meanwhile.
             if self._waits.get(wait.path) is not wait:
                 continue
             if not has_result and not self.is_awaited(wait):

@@ -1,7 +1,12 @@
 """The ids of child runs. They are stored, so their formula must never change.
 
-An id is ``PARENT/GENERATION/PATH``, and so grows with its depth. One that would be too long is *shortened* to
-``TOP/GENERATION/~DIGEST``. It keeps the top-level run and that run's generation, by which families are found.
+An id is ``PARENT/GENERATION/PATH``: the step ``ship`` of the run ``order-1`` starts the child ``order-1/0/ship``, and
+that child's step ``label`` starts ``order-1/0/ship/0/label``. A *generation* is one history of a run id; continuing as
+new starts the next, whose children so get new ids.
+
+An id grows with its depth, so a recursive workflow would soon exceed `LENGTH_MAX`. Such an id is *shortened* to
+``TOP/GENERATION/~DIGEST``. It keeps the top-level run and that run's generation, by which all descendants of a run are
+found.
 """
 
 from __future__ import annotations
@@ -29,7 +34,10 @@ def child_id(parent: str, generation: int, path: str, *, shortens: bool = True) 
 
 
 def is_own(request: ChildRequested, parent: str, generation: int) -> bool:
-    """Return whether a request names a child of this run under any rules, and not one of a fork's source."""
+    """Return whether a request names a child of this run, by its full or its shortened id.
+
+    A fork copies the history of another run, so its requests can name the children of that run.
+    """
     full = child_id(parent, generation, request.path, shortens=False)
     return request.id == full or request.id == child_id(parent, generation, request.path)
 

@@ -1,10 +1,15 @@
 """Keeps track of the compensations of one replay: which run, which have failed, and which were skipped.
 
-A saga (`raftoral.replay.effects.sagas`) yields one `Compensate` for each step, newest first, and then
-`AwaitCompensations`. Each compensation runs in a branch of its own, so that its *caller*, the saga's branch, can start
-older ones while it keeps failing, or can leave it running when it is cancelled. The run ends only after the last.
+A *compensation* undoes a completed step when the saga around it fails. A saga has booked a flight and a hotel, and then
+fails to rent a car. It cancels the hotel first, but the hotel's service is down for a day. If the saga ran that
+compensation inline, the flight would stay booked all day too.
 
-This is only bookkeeping. The scheduler resumes the branches that these methods return.
+So each compensation runs in a branch of its own. The saga (`raftoral.replay.effects.sagas`) yields one `Compensate` for
+each step, newest first, and then `AwaitCompensations`. The saga's branch is the compensation's *caller*. The caller can
+start older compensations while one keeps failing. If the caller is cancelled, it leaves them running; they are then
+*detached*. The run ends only after the last one, and its error reports those that have failed.
+
+This is only bookkeeping. `raftoral.replay.scheduler` resumes the branches that these methods return.
 """
 
 from __future__ import annotations
@@ -41,13 +46,17 @@ class Compensations:
     def __init__(self) -> None:
         self.running: dict[str, Branch] = {}
         self.failed: dict[str, Compensate] = {}
+        # An operator has given these up, with `raftoral skip`.
         self.skipped: set[str] = set()
         self.unwound: set[str] = set()
         """The activity steps whose saga has compensated."""
         self.in_doubt: dict[str, Compensate] = {}
         """The entries that sagas have for steps with an unknown outcome."""
         self.parts_in_doubt: dict[str, dict[str, Position]] = {}
-        """The positions of the parts of each step with an unknown outcome. A saga attempts such a step again."""
+        """For each such step, the history positions of the results that its activity has saved with `remember`.
+
+        The saga attempts the step again to learn its outcome, and that attempt reuses them.
+        """
         self._deferred_end: Callable[[], None] | None = None
 
     def request(self, caller: Branch, step: Compensate, rules: Rules) -> Branch | None:
@@ -84,6 +93,7 @@ class Compensations:
         del self.running[step.path]
         if error is not None:
             self.failed[step.path] = step
+            # The saga will raise this failure in the caller. `origins` traces it for a later retry of the run.
             if caller is not None and not step.detached and (origin := origins.origin_of(error)):
                 caller.add_failures([origin])
         blocked = None if caller is None else caller.blocked
@@ -105,7 +115,10 @@ class Compensations:
         return final_error(error, self.failed.values())
 
     def raise_if_failed(self) -> None:
-        """Raise the failures of compensations in the code, since no end of the run will report them."""
+        """Raise the failures of detached compensations in the code, which is about to continue as new.
+
+        The next generation starts with an empty history, so no end of the run would report them.
+        """
         if (error := self.final_error(None)) is not None:
             for step in self.failed.values():
                 step.detached = False
@@ -130,11 +143,12 @@ def open_calls(
     calls, seen = {}, set[int]()
     for branch in branches:
         undo = branch.scopes.undo
+        # Walk from the innermost saga outwards. Several branches can share a saga.
         while undo is not None and id(undo) not in seen:
             seen.add(id(undo))
             for step in undo.entries:
                 if pause is not None:
-                    pause()  # A trial's time limit applies to each call.
+                    pause()  # The time limit of a dry-run replay applies to each call.
                 calls[step.path] = (
                     call_bytes(step.compensation, rules)
                     if isinstance(step.compensation, Work)

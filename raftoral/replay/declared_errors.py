@@ -7,6 +7,9 @@ Plain inheritance would be wrong. With ``class CardDeclined(ValueError)``, an ``
 ``int(text)`` would take a declined card for a bad number. ``except`` tests the method resolution order, which a
 metaclass may choose. Ours lists the declared classes and their subclasses, but no base above them. They come last,
 after `BaseException`, so their constructors and hooks never run, and they are not changed.
+
+`as_declared` is the entry point. It finds the loaded classes for the stored names (`_matching`), and makes a class with
+them (`_class_for`). `_DeclaredFailure` then serves the stored attributes, such as ``error.code``.
 """
 
 from __future__ import annotations
@@ -108,10 +111,12 @@ def _field(error: _DeclaredFailure, name: str) -> Any:
 def _member(error: _DeclaredFailure, name: str) -> Any:
     """Return a method, property or constant of the original classes. A default never stands in for a lost value."""
     kinds = _original_classes(error)
+    # `__static_attributes__` has the names that the methods of a class assign to `self`.
     is_of_instance = any(
         name in annotated_fields(kind) or name in vars(kind).get("__static_attributes__", ())
         for kind in kinds
     )
+    # This function itself is the sentinel for "not found".
     member = next((vars(kind)[name] for kind in kinds if name in vars(kind)), _member)
     if is_of_instance or isinstance(member, MemberDescriptorType | GetSetDescriptorType):
         raise AttributeError(
@@ -137,8 +142,8 @@ def _member(error: _DeclaredFailure, name: str) -> Any:
 def as_declared(error: WorkflowFailed, raises: Sequence[str], *, is_listed: bool) -> WorkflowFailed:
     """Return a step's failure as an instance of the classes in ``raises`` that match it, and of their subclasses.
 
-    ``is_listed`` says that only a declared error can have failed the step, unlike after a verdict, with ``best_effort``
-    or from a child.
+    ``is_listed`` says that only a declared error can have failed the step. That is not so for a ``best_effort`` step,
+    for a child, or if an operator has resolved the step.
     """
     stored = {*with_aliases(error.classes)}
     is_known = matches_any(raises, error.name, error.classes, exact=True)
@@ -191,8 +196,9 @@ def _matching(
 def _was_stored(kind: type, stored: Collection[str], has_base: bool) -> bool:
     """Return whether a class is a stored one that has since moved to another module.
 
-    Libraries have namesakes of the application's classes, and may not be imported yet. So a move counts only
-    within a package, or if the former module still imports the class, or if a base of the class has matched.
+    Libraries have namesakes of the application's classes, and may not be imported yet. So an equal name is not enough.
+    The former module must still import the class. Or, if that module is not loaded or lacks the name, the class must be
+    in the same package, or a base of it must have matched (``has_base``).
     """
     for name in exact_class_names([*stored]):
         module, _, qualified = name.partition(":") if ":" in name else name.rpartition(".")
@@ -227,7 +233,8 @@ def _named_subclasses(root: type, stored: Collection[str]) -> Iterator[type]:
 
 
 def _is_among(kind: type, stored: Collection[str]) -> bool:
-    """Return whether a class is a stored one. Failures from before rules 7 may not tell nested classes apart."""
+    """Return whether a class is a stored one. Failures of older runs may not tell nested classes apart."""
+    # A nested class is stored as `shop.models:Order.DoesNotExist`.
     has_nested = any(":" in name for name in stored)
     return (exact_class_name(kind) if has_nested else class_name(kind)) in stored
 
@@ -240,6 +247,7 @@ _classes: Final[WeakValueDictionary[tuple[object, ...], type[_DeclaredFailure]]]
 
 def _class_for(name: str, classes: Sequence[type]) -> type[_DeclaredFailure] | None:
     """Return the class of the failures that ``classes`` catch; None if no class can have their memory layouts."""
+    # The longest method resolution order first, which puts each class before its bases.
     usable = sorted(filter(_is_usable, dict.fromkeys(classes)), key=lambda kind: -len(kind.__mro__))
     while usable:
         key = name, *map(id, usable)
@@ -250,6 +258,7 @@ def _class_for(name: str, classes: Sequence[type]) -> type[_DeclaredFailure] | N
 
 
 def _is_usable(kind: type) -> bool:
+    """Return whether a class may be added to the method resolution order of a failure."""
     is_internal = kind.__module__.startswith("raftoral.") and kind.__module__ != "raftoral.errors"
     return (
         issubclass(kind, Exception)

@@ -1,10 +1,13 @@
-"""The law of doubt: what may happen while nobody knows whether an attempt has done its work.
+"""The law of doubt: what may happen while it is unknown whether an attempt has done its work.
 
 An order's saga has charged a card, and calls ``ship``. The customer cancels while the carrier takes 12 s to respond.
 If the step simply ended, the saga would refund the charge, and the goods would be free. If an operator terminated
 the run instead and then retried it, they would be shipped twice.
 
-So an attempt that may have worked stays on record until a result, a declared error or a verdict shows its outcome.
+Such a step is *in doubt*. It may be *held*: it stays open without a new attempt, until an operator gives a *verdict*
+(done, failed, or attempt it again).
+
+An attempt that may have worked stays on record until a result, a declared error or a verdict shows its outcome.
 Meanwhile nothing happens that is right only if it had not worked:
 
 - No repeat that its author has not allowed (`may_repeat`, `may_resume`). The one exception is a crash, which repeats
@@ -22,7 +25,7 @@ These functions are pure, so nodes, the test world and the debugger agree. Other
 - `raftoral.replay.scheduler` notes what is at stake when it cancels a step or a child, and makes a fallback wait.
 - `raftoral.owner.decisions` stops or holds the step, and `raftoral.owner.holds` judges it again after a release.
 - `raftoral.owner.stops` holds a step that a graceful stop has cut off.
-- `raftoral.owner.core` parks a restored run before a step that the lost cluster may have done.
+- `raftoral.owner.core` parks a restored run before a step that the original cluster may have done.
 - `raftoral.machines.runs.unrecorded_doubts` lists the steps that a termination has cut off.
 """
 
@@ -58,24 +61,27 @@ def may_repeat(wait: ComputeWait, declared: Repetition, *, is_transactional: boo
 
 
 def may_resume(wait: ComputeWait, declared: Repetition) -> bool:
-    """Return whether a stop may end an attempt between two `remember` parts, and leave the rest to another.
+    """Return whether a stopping node may end an attempt between two `remember` calls, and leave the rest to another.
 
-    The next attempt runs the code outside the parts again, such as a fee that is booked before the first. With a
-    retry of any error, the author has said that this is harmless. A cancelled step may get no next attempt.
+    The next attempt skips the remembered work, but runs all other code again, such as the booking of a fee before the
+    first `remember`. An author who retries any error has said that this is harmless. A cancelled step may get no next
+    attempt.
     """
     options = wait.effect.options
     if options.once or wait.cancelling:
         return False
     policy = options.policy
+    # `UNTIL_DONE` is the default of compensations, and so no statement of the author.
     has_retry = policy.attempts > 1 and not policy.only and policy is not UNTIL_DONE
     return declared is not Repetition.NEVER or options.best_effort or has_retry
 
 
 def lacked_key(failure: Failure | None) -> bool:
-    """Return whether a held attempt was neither declared idempotent nor has read its key.
+    """Return whether a held attempt was neither declared idempotent nor has read its idempotency key.
 
-    A release that declares that activity idempotent has probably just begun to send the key, which the service has
-    then never seen. An attempt that was only refused is not meant: it has no such mark.
+    Suppose that ``charge`` times out and is held, and the next release declares it idempotent. That release has
+    probably just begun to send the key. The service has then never seen the key, and a repetition would charge again.
+    The failure of an attempt that was only refused has no such mark, and gives False.
     """
     details = failure_details(failure) if failure else {}
     # Release 2.0 recorded only which declaration was missing.
@@ -94,7 +100,7 @@ class Halt(IntEnum):
 
 
 def may_be_lost(wait: ComputeWait) -> bool:
-    """Return whether nobody needs to know what became of a cancelled step's work."""
+    """Return whether it does not matter what became of a cancelled step's work."""
     return wait.effect.options.best_effort or wait.effect.key == NOTIFY
 
 
@@ -105,6 +111,7 @@ def is_final_work(wait: ComputeWait) -> bool:
 
 def has_work_to_undo(saga: Undo | None) -> bool:
     """Return whether a cancellation inside this saga would lead to a compensation."""
+    # A step with a compensation is still running, and may yet add that to its saga.
     if saga is not None and saga.outermost.open_steps:
         return True
     while saga is not None and not saga.entries:
@@ -117,7 +124,7 @@ def halt(wait: ComputeWait, *, is_transactional: bool) -> Halt:
     options = wait.effect.options
     if wait.in_saga or options.undo is not None or wait.effect.call.uninterruptible:
         return Halt.LET_END
-    # The probe that follows keeps a transaction from committing.
+    # A transaction may be left behind: the commit check that follows keeps it from committing.
     return Halt.ABANDON if options.best_effort or is_transactional else Halt.INTERRUPT
 
 
@@ -125,8 +132,9 @@ def stays_held(wait: ComputeWait, *, is_transactional: bool = False) -> bool:
     """Return whether a cancelled step waits for a verdict, instead of ending in doubt."""
     if not (wait.is_held and wait.outcome is AttemptOutcome.UNKNOWN):
         return False
-    # Its table knows the outcome, so only a database that does not respond needs a person.
+    # A transactional step's row in the database shows the outcome, unless that database has not responded (`UNPROBED`).
     can_find_out = is_transactional and UNPROBED not in failure_details(wait.failure)
+    # `is_rival`: the step is in a race, whose winner must not continue while this work may be done too.
     return wait.is_rival or (wait.in_saga and not can_find_out)
 
 
@@ -152,7 +160,10 @@ def relies_on(effect: object, doubts: Iterable[Doubt], *, is_cleanup: bool) -> l
 
 # ------------------------------------------------------------------ terminating
 class Termination(NamedTuple):
-    """The end of a run by `terminate`: ``at`` that time, after ``length`` events. No attempt cut off the ``spared``."""
+    """The end of a run by `terminate`, at the time ``at`` and after ``length`` events.
+
+    ``spared`` has the paths of the steps that are known to have had no attempt running.
+    """
 
     at: int
     length: int
@@ -167,10 +178,13 @@ def is_cut_off(
     A plain attempt leaves no event before its end, so this rules out only what the history disproves. ``pauses`` has
     the positions at which the run was paused and resumed, alternating.
     """
+    # A held step makes no attempts, and one that the code reaches only after the end has made none.
     if wait.is_held or wait.since >= end.length or wait.path in end.spared:
         return False
+    # Its next attempt was not due yet, or an operator has decided that it gets none.
     if (wait.not_before or 0) > end.at or (wait.verdict and wait.verdict.verdict != "again"):
         return False
+    # An `at_most_once` step records each start (`AttemptClaimed`), and a queued step its first one.
     if wait.effect.options.once:
         return wait.claimed_attempt == wait.attempt and (wait.claimed_at or 0) < end.length
     if is_queued:

@@ -1,10 +1,14 @@
 """The recorded concurrency limits of groups of branches.
 
-A limit decides which branches start, so a history may not replay under another. Python code can be rolled back
-without a check. Its groups therefore record their limits in `BranchesOpened`, and a replay uses those.
+A run sends 100 mails with ``ForEach(..., limit=10)``, and mail 7 finishes first. Then the code is edited to
+``limit=2``. A replay would start only mails 0 and 1, and could not place the recorded result of mail 7. Python code can
+also be rolled back without any check. So its groups record their limits in `BranchesOpened`, and a replay uses those. A
+recorded limit of 0 means that the code decides.
 
-A retry may drop that event, and still reuse steps in the group or after it. If the code's limit has been edited, the
-group starts again with the recorded one. Otherwise the code decides, since it may compute its limit from a new result.
+This module handles the retry of a failed run, which truncates the history. The retry may drop the `BranchesOpened`, and
+still reuse the results of steps in the group or after it. If the code's limit has been edited, the group starts again
+with the recorded one (`inherited`). Otherwise the code decides, since it may compute its limit from a new result
+(`as_retried`).
 """
 
 from __future__ import annotations
@@ -19,13 +23,18 @@ if TYPE_CHECKING:
 
 def inherited(earlier: BranchesOpened, limit: int | None) -> int | None:
     """Return the limit of a group that starts again, perhaps with more branches, on code that has ``limit``."""
+    # If the earlier limit held branches back, keep it. Otherwise all `n` branches ran at once, and must be able to do
+    # so again.
     if earlier.limit < earlier.n:
         return earlier.limit
     return None if limit is None else max(limit, earlier.n)
 
 
 def as_retried(ended: Sequence[bytes], kept: Sequence[bytes]) -> list[bytes]:
-    """Return an ended history in which the code decides the limit of each group that has none in ``kept``."""
+    """Return the ``ended`` history as a retry replays it, whose truncated history is ``kept``.
+
+    The limit of each group that has no recorded limit in ``kept`` is set to 0.
+    """
     recorded = {group.path for _, group in _groups(kept) if group.limit}
     events = [*ended]
     for position, group in _groups(ended):

@@ -1,7 +1,9 @@
 """Convert events from and to the legacy encoding, which tagged them by class name and stored no times.
 
-That encoding was written by release 0.1.0. Only the migration and the reader of old exports import
-this module.
+An event is a MessagePack list that starts with its tag. Release 0.1.0 wrote ``["TimerSet", path, due]`` where later
+releases write ``["timer", path, due]``. The other fields are the same, so only the tag's bytes are replaced.
+
+Only the migration of that release's data and the reader of old exports import this module.
 """
 
 from __future__ import annotations
@@ -50,6 +52,7 @@ _BACKWARD: Final = {tag: name for name, tag in _FORWARD.items()}
 
 def _replace_tag(data: bytes, names: dict[bytes, bytes]) -> bytes:
     """Replace the first item of a packed event. Both the list and the name have one-byte headers."""
+    # Byte 0 is the list's header. Byte 1 is the string's, whose low five bits are its length.
     end = 2 + (data[1] & 0x1F) if len(data) > 1 else 0
     name = names.get(data[1:end])
     if name is None:
@@ -69,6 +72,8 @@ def mark_as_legacy(data: bytes) -> bytes:
             case RunStarted() as started:
                 return encode(started._replace(rules=LEGACY.number), floats=True)
             case AttemptFailed() as failed:
+                # It is in a history, and must keep its position there. Without `kept`, most failures after a step's
+                # tenth are stored outside the history.
                 return encode(failed._replace(kept=True), floats=True)
             case _:
                 pass
@@ -94,6 +99,7 @@ def estimated_times(events: Sequence[bytes], ended_at: int = 0) -> list[int]:
     The known times are the start, the end (0 if there is none), each ``Now()`` and each timer that fired. No
     event takes the time of a later timer, which may have waited for months. Times never decrease.
     """
+    # The known times, by history position.
     known = {0: 0}
     timers: dict[str, int] = {}
     fired: set[int] = set()

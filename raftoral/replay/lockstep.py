@@ -1,8 +1,16 @@
 """Keeps the code of a debugger's replay from running ahead of its history.
 
-On a node, code does not wait for the events that it yields, such as a checkpoint. A debugger must show the state at
-each event, so there a yielded event *holds* the code until the history has reached it. It holds all branches, so that
-the code runs in exactly the same order as on a node. Nodes have no `Lockstep`.
+On a node, code does not wait for the events that it yields itself. Take this code::
+
+    total = yield from Checkpoint("total", 10)
+    yield from total.set(20)
+    yield from Sleep("1h")
+
+As soon as the run starts, the generator runs to the sleep, and both checkpoint events are committed afterwards. A
+debugger that stops at the first of them would show a total of 20, and the wrong line.
+
+So in a debugger, a yielded event *holds* the code until the history has reached that event. It holds all branches, so
+that the code runs in exactly the same order as on a node. Nodes have no `Lockstep`.
 """
 
 from __future__ import annotations
@@ -53,7 +61,11 @@ class Lockstep:
         return then
 
     def has_reached(self, event: Event) -> bool:
-        """Return whether the code has yielded what ``event`` is compared with. An input needs all that it does."""
+        """Return whether the code has run far enough for the recorded ``event`` to be fed.
+
+        For an event that code yields, its branch must have a pending event to compare it with. An event from outside,
+        such as an activity's result, gives False: the code must first run as far as it can, as it has on a node.
+        """
         path: str = getattr(event, "path", "")
         branch = self._branch_of.get(path) if path else self._root
         if type(event) is Logged:
@@ -63,4 +75,5 @@ class Lockstep:
             branch = branch_around(self._root, path)
         elif not isinstance(event, Yielded) or is_forced_end(event):
             return False
+        # Pending log lines do not count, since they are never compared.
         return any(each not in self._pending.logs for each in branch.uncommitted)

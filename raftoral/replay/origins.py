@@ -1,7 +1,19 @@
 """Trace the error that ends a run back to the steps whose failures caused it, which a retry attempts again.
 
-The interpreter marks an error with its `Origin` when it raises it in the code. The mark stays on the object, however
-long the code saves it. An error of the code's own has the causes of the error that it wraps.
+A run fails, and an operator retries it. Its history has two failed steps::
+
+    try:
+        yield from Compute("card", charge_card, order)          # fails
+    except WorkflowFailed:
+        yield from Compute("invoice", send_invoice, order)      # the *fallback*; it succeeds
+    yield from Compute("ship", ship, order)                     # fails, and ends the run
+
+Only ``ship`` may be attempted again. A second attempt of ``card`` could make the customer pay twice. The order of
+events does not show the cause in general, since code can save an error and raise it later, or wrap it.
+
+So the interpreter marks an error with its `Origin` when it raises it in the code. The mark stays on the object, however
+long the code saves it. An error of the code's own has the causes of the error that it wraps. `causes_of` follows these
+links when the run ends, and `raftoral.machines.retry.causes` uses the result.
 """
 
 from __future__ import annotations
@@ -42,15 +54,21 @@ class Origin:
 
 
 class Evidence(NamedTuple):
-    """What the interpreter knows about a run's end, and the order of events does not show. All are paths.
+    """What a retry needs to know about a run's end, and the order of events does not show. All values are paths.
 
-    ``causes`` and ``timeouts`` are as in `RunEnded`. ``alternatives`` holds the groups whose `BranchesClosed` says so,
-    and ``winners`` the branches that such events name.
+    The history records the first four, unless an early release has started the run:
 
-    Only a replay finds the others, which describe the run at its first cancellation or `HistoryFull`. ``interrupted``
-    has its open activities and asks, and ``repeatable`` those that are ``idempotent`` or ``best_effort``.
-    ``unrecorded`` has a path for each event of `LEAD_TO_STEPS` that the code had yielded and the history still lacked.
-    ``idempotent`` has the steps that failed in doubt, and that the replayed code declares so.
+    - ``causes``: the steps whose failures caused the run's error.
+    - ``timeouts``: if that error is the code's own, the last timer that ended a wait or a group in each branch.
+    - ``alternatives``: the groups that had enough successes, or that start some branches only if others fail.
+    - ``winners``: the branches that won a race, or whose success was enough.
+
+    Only a replay finds the others. The first three of them describe the run at its first cancellation or `HistoryFull`:
+
+    - ``interrupted``: its open activities, and its open steps on other runs.
+    - ``repeatable``: those of the activities that are ``idempotent`` or ``best_effort``.
+    - ``unrecorded``: the events of `LEAD_TO_STEPS` that the code had yielded, and the history still lacked.
+    - ``idempotent``: the steps that failed with an unknown outcome, and that the replayed code declares idempotent.
     """
 
     causes: Sequence[str] = ()
@@ -115,7 +133,11 @@ def causes_of(error: BaseException, run_id: str) -> list[str]:
 
 
 def _deciding_origin(error: BaseException) -> Origin | None:
-    """Return an error's origin, or that of its fallback's failure if the handler of that has raised it again."""
+    """Return the origin that counts for an error.
+
+    That is its own, with one exception. The code catches the error, tries a fallback, which fails too, and raises the
+    first error again while it handles the second. The fallback's failure has then decided the run's end.
+    """
     origin, context = origin_of(error), _context_of(error)
     if origin is None or context is None or not origin.has_fallback:
         return origin

@@ -1,4 +1,9 @@
-"""Keeps the bytes of a run's first event, so that a replay can read a large input in one pass."""
+"""Keeps the bytes of a run's first event, so that a replay can read a large input in one pass.
+
+A run starts with a long list of orders. Its `RunStarted` event has the input as plain lists and maps, and building the
+declared classes from those is slow. The converter has a fast path that builds them from MessagePack bytes instead.
+`raftoral.registry.python` gets the bytes of each argument here. This is only an optimization.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ class PackedStart(RunStarted):
     def arguments(self) -> dict[str, bytes]:
         """Return the packed arguments of an input that is a map, with or without a tag."""
         parts = wire.split(cast("list[bytes]", wire.split(self.data))[_INPUT])
+        # A value with a type tag is packed as a list, which has the map as its third item.
         if isinstance(parts, list):
             _mark, _tag, payload, *_ = parts
             parts = wire.split(payload)

@@ -1,5 +1,8 @@
 """Count the items of each `ForEach` that a run is executing.
 
+`ForEach` runs one branch for each item of a list. For a run that sends 500 mails, an operator wants to see that 320 are
+done, 2 have failed and 10 are running. The `Join` of the group, on which the parent branch is blocked, knows that.
+
 The counts are read from the replay when a view needs them. So they cost nothing per step, are stored nowhere, and are
 equal on all members that have applied the same events.
 """
@@ -38,6 +41,7 @@ def progress_of(replay: Scheduler | None) -> tuple[Progress, ...]:
     joins = deque([replay.root.blocked])
     while joins and len(found) < GROUPS_MAX:
         join = joins.popleft()
+        # Only the plan of a `ForEach` is `listed`. Other groups are just searched for one.
         if join.plan.listed:
             found.append(_count_items(join))
         joins += (each.blocked for each in join.branches.values() if isinstance(each.blocked, Join))
@@ -46,6 +50,7 @@ def progress_of(replay: Scheduler | None) -> tuple[Progress, ...]:
 
 def _count_items(join: Join) -> Progress:
     unsuccessful = len(join.outcomes) - join.done
+    # Fast path: if all ended items have succeeded, their outcomes need no scan.
     cancelled = (
         sum(each.status == CANCELLED for each in join.outcomes.values()) if unsuccessful else 0
     )

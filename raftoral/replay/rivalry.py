@@ -1,7 +1,22 @@
 """Finds the messages that could end a race before the branch of some wait does.
 
-A *contest* is a group that ends once some of its branches have succeeded, such as a race. The *rivals* of a wait are in
-the other branches of the contests around it. A message has rivals only as far out as its own branch can end.
+A claim races a manager's approval against the customer's withdrawal::
+
+    Race("claim", approved=Approval("pay", claim), withdrawn=remind_then_await_withdrawal())
+
+The customer withdraws at 9:00, while that branch is still sending its reminder. The manager approves at 9:01. The
+approval is the only message that a branch is waiting for, but it must not win. `raftoral.owner.barrier` delays it, and
+this module tells the barrier which messages to look for.
+
+- A *wait* is a pending effect of a branch. Its *inlet* is the way by which a message reaches it, such as the signal
+  ``withdraw``.
+- A *contest* is a group of branches that ends once some of them have succeeded, such as a race.
+- The *rivals* of a wait are in the other branches of the contests around it. A rival's inlet is *open* if the branch
+  waits there now. It is *ahead* if the branch is busy with a step, and its bytecode shows that it can end with a wait
+  there (`raftoral.replay.bytecode.lookahead`).
+
+A message for a branch that never ends, such as a listener's loop, wins nothing. So rivals are sought only in the
+contests that the message's own branch can end.
 """
 
 from __future__ import annotations
@@ -42,6 +57,7 @@ if TYPE_CHECKING:
 type MessageWait = SignalWait | UpdateWait | CallbackWait
 
 _WORK = (ComputeWait, AskWait, ChildWait, ValueWait, TokenWait)
+"""The waits at which a branch is busy with a step, rather than waiting for a message or a timer."""
 
 
 class Rivals(NamedTuple):
@@ -50,7 +66,7 @@ class Rivals(NamedTuple):
     open: set[Inlet]
     ahead: set[Inlet]
     is_subscribing: bool
-    """Whether one of them is in `Subscribe`, and so has yet to get its kept events."""
+    """Whether a rival is subscribing to a topic, and so has yet to get the events that were published earlier."""
 
 
 def inlet_of(wait: MessageWait) -> Inlet:
@@ -65,8 +81,12 @@ def inlet_of(wait: MessageWait) -> Inlet:
 def rival_branches(
     replay: Replay, path: str, ends: Callable[[Branch], bool] = lambda _branch: True
 ) -> Iterator[Branch]:
-    """Yield the other branches of each contest around a wait, up to the first own branch that it never ``ends``."""
+    """Yield the other branches of each contest around the wait at ``path``, innermost contest first.
+
+    The walk outwards stops at the first enclosing branch for which ``ends`` returns False.
+    """
     for waiting in replay.branches_at(path):
+        # A compensation runs in a branch of its own, and counts for the branch that has requested it.
         branch = waiting.caller or waiting
         while (join := branch.join) is not None and ends(branch):
             if _is_contest(join):
@@ -105,9 +125,11 @@ def is_busy(replay: Replay) -> bool:
 
 
 def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:
-    """Return the group with ``enough`` in which a callback's result ends a branch at once, and how many it still needs.
+    """Return the group whose callback results can be delivered together with this one, and how many it still needs.
 
-    So many of those results can be read together, since none opens a wait or cancels another.
+    Suppose that a group needs 50 of 100 approvals (``enough``). If each result ends its branch at once, and no branch
+    is left to start, then none of the first 50 opens a wait or cancels another before the last. So they can be
+    delivered together. Returns ``(None, 0)`` for any other callback.
     """
     branch, *others = replay.branches_at(wait.path)
     join = branch.join
@@ -117,7 +139,11 @@ def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:
 
 
 def why_too_early(replay: Replay, wait: CallbackWait) -> str:
-    """Return why a later message or timer could still win against a decision; empty if none could."""
+    """Return why an approval cannot take its decision yet, or "".
+
+    An approval in a race is open before its branch waits for it, while its notification is sent. A decision in that
+    time would be acknowledged, and a later message or timer could still win the race.
+    """
     if replay.callbacks.is_awaited(wait) or not any(rival_branches(replay, wait.path)):
         return ""
     if f"{without_decision(wait.path)}/{NOTIFY}" not in replay.waits:
@@ -146,7 +172,10 @@ def _ahead_of(branch: Branch) -> set[Inlet]:
 
 
 def _narrowed(inlet: Inlet, branch: Branch) -> Inlet:
-    """Keep a wait whose name is unknown from claiming the messages of the workflow's other waits."""
+    """Exclude from an inlet with an unknown name the names for which the workflow waits elsewhere.
+
+    Such an inlet, as of ``ReceiveSignal(claim.signal())``, would otherwise match every signal.
+    """
     if inlet.name or not inlet.is_prefix:
         return inlet
     others = awaited_names(branch.generator)

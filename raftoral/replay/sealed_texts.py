@@ -1,7 +1,8 @@
 """The encrypted form of a text that a state machine stores and passes on, such as the reason for a pause.
 
-An operator pauses a run "until Ann is out of hospital". The group copies that reason into the run's record, its history
-and its next generation, and has no key. So a *sealed text* is a string too, and fits wherever the plain one does.
+An operator pauses a run "until Ann is out of hospital". Its Raft group copies that reason into the run's record and
+history, and has no key. So the encrypted reason, a *sealed text*, is a string too, and fits wherever the plain one
+does. It is `PREFIX`, the digest in hex, a colon, and the ciphertext in base64.
 
 Its ciphertext holds a whole failure, ``[name, text, {}]``. So a group can end a run with it, as `terminate` does.
 """

@@ -1,6 +1,10 @@
-"""Names for the positions of a stored failure: ``[name, message, details, where, origin]``.
+"""Accessors for a stored failure, which is the list ``[name, message, details, where, origin]``.
 
-The last two are optional; see `raftoral.replay.history.Failure`.
+A history cannot hold an exception, so it has such a list::
+
+    ["CardDeclined", "no funds", {"code": 51}, "shop/pay.py:12 in charge", {"classes": [...], "traceback": "..."}]
+
+The last two items are optional. `raftoral.replay.errors.failures` converts exceptions to these lists, and back.
 """
 
 from __future__ import annotations
@@ -38,7 +42,10 @@ def failure_classes(failure: Any) -> list[str]:
 
 
 def as_refused_retry(failure: Any) -> list[Any]:
-    """Return a failure that says that a child was not retried."""
+    """Return a failure with a mark which says that a child has refused to be retried with its parent.
+
+    Without the mark, the parent's code would take the refusal for a new failure of the child.
+    """
     name, message, _, *rest = failure
     return [name, message, {**failure_details(failure), _REFUSED_RETRY: True}, *rest]
 

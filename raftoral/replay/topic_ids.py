@@ -1,7 +1,17 @@
-"""The names and ids that topics store. They are apart from the effects, which the checker of `.rwf` does not import.
+"""The names and ids that topics store.
 
-The topic ``moved`` is the workflow ``topic.moved``. Each key has one run of it, its *hub*, with an id such as
-``topic.moved:MSCU123``.
+A *topic* delivers events to runs by a business key. A carrier publishes that the container MSCU123 has moved, and each
+run that has subscribed to this key gets the event as a signal. Each key has one built-in run, its *hub*, which keeps
+the events and the subscribers:
+
+    the topic, and its signal                moved
+    the hubs' workflow                       topic.moved
+    the hub of one key                       topic.moved:MSCU123
+    an event's id in a subscriber's mailbox  topic:HUB:EVENT, with a digest of the hub and one of the event
+
+An *outbox* is a table in the application's database, through which a transaction can publish an event.
+
+These names are apart from the effects (`raftoral.replay.effects.topics`), which the checker of `.rwf` does not import.
 """
 
 from __future__ import annotations
@@ -17,11 +27,14 @@ from raftoral.errors import InvalidInput, UnknownDefinition
 PREFIX: Final = "topic."
 
 EVENT: Final = "event"
-"""The signal with start that publishes an event."""
+"""The signal that publishes an event to a hub, and starts the hub if it does not exist."""
 SUBSCRIBE, UNSUBSCRIBE = "subscribe", "unsubscribe"
 """The names of a subscriber's steps on a hub."""
 EXPIRE: Final = "expire"
-"""The name of a hub's own step. Its target is `PREFIX`, and ``keep`` follows the name, in milliseconds."""
+"""The name of the step by which a hub drops its old events. Its target is `PREFIX`.
+
+How long the topic keeps events (``keep``) follows the name, in milliseconds: ``expire 604800000``.
+"""
 MUST_READ: Final = " must_read"
 """Follows ``keep`` in that name, if the topic has this option."""
 
@@ -30,7 +43,7 @@ DELIVERED: Final = "topic:"
 
 EVENT_BYTES_MAX: Final = 256 * 1024
 KEY_LENGTH_MAX: Final = 128
-"""The id of a hub has the start and a digest of a key that is longer, once escaped."""
+"""If an escaped key is longer, the id of its hub has only the start of the key, and a digest."""
 PUBLISHED_KEY_LENGTH_MAX: Final = 4_096
 
 _NAME_LENGTH_MAX: Final = 60
@@ -80,6 +93,7 @@ def is_hub_id(run_id: str) -> bool:
     """Return whether an id has the form that is reserved for hubs."""
     if not run_id.startswith(PREFIX):
         return False
+    # A child's id has a slash, and a scheduled run's is `SCHEDULE@TIME`, whose time has colons too.
     is_child, is_scheduled = "/" in run_id, "@" in workflow_of(run_id)
     return ":" in run_id and not (is_child or is_scheduled)
 
@@ -110,7 +124,10 @@ def key_of(hub: str) -> str:
 
 
 def event_id(given: str) -> str:
-    """Return the stored form of a publisher's id. It is that of an outbox's row, so both paths share their ids."""
+    """Return the stored form of the id by which a publisher deduplicates an event.
+
+    An outbox's row has the same form, so an event counts once even if it is sent both directly and through an outbox.
+    """
     return sha256(given.encode()).hexdigest()[:32]
 
 

@@ -1,8 +1,15 @@
 """Describe what a run waits for in the terms of its source: ``signal decided (line 37), at most 2d``.
 
-A step's path shows the branches around it: ``race#0/after/sleep#0`` is a sleep in the arm ``after`` of the first
-unnamed race. Such a timer is reported as the timeout of the other arms, not as a step. A `Notation` formats values
-in the workflow's language.
+The engine's view is harder to read. A wait with a time limit can be a race, and so two pending steps:
+
+    race#0/decided/decided#0     a signal
+    race#0/after/sleep#0         a sleep of two days
+
+A step's path shows the branches (*arms*) around it: the second is a sleep in the arm ``after`` of the first unnamed
+race. Such a timer is reported as the timeout of the other arms, not as a step. Several arms are joined by "or".
+
+`awaited_of` reduces each pending step of a replay to what is displayed, and `waits_in_source` groups and words them. A
+`Notation` formats values in the workflow's language.
 """
 
 from __future__ import annotations
@@ -144,6 +151,7 @@ def _step_text(step: Awaited) -> str:
         return f"sleep{f' {text_of(span_of(step.span_ms))}' if step.span_ms else until}{line}"
     if step.path.startswith(UNDO):
         return f"compensation {step.name}{line}"
+    # An unnamed step has a number, as in `compute#0`. A name is shown only if it differs from that of the callee.
     is_named = step.kind in ("compute", "call") and "#" not in key
     if is_named and key != step.name.partition("(")[0]:
         return f"{step.kind} {key} = {step.name}{line}"
