@@ -162,7 +162,7 @@ def relies_on(effect: object, doubts: Iterable[Doubt], *, is_cleanup: bool) -> l
 class Termination(NamedTuple):
     """The end of a run by `terminate`, at the time ``at`` and after ``length`` events.
 
-    ``spared`` has the paths of the steps that are known to have had no attempt running.
+    ``spared`` has the paths of the steps whose fate is known, and which so do not count as cut off.
     """
 
     at: int

@@ -2,8 +2,8 @@
 
 The engine's view is harder to read. A wait with a time limit can be a race, and so two pending steps:
 
-    race#0/decided/decided#0     a signal
-    race#0/after/sleep#0         a sleep of two days
+    race#0/ARM/...           the signal `decided`
+    race#0/after/sleep#0     a sleep of two days
 
 A step's path shows the branches (*arms*) around it: the second is a sleep in the arm ``after`` of the first unnamed
 race. Such a timer is reported as the timeout of the other arms, not as a step. Several arms are joined by "or".
