@@ -1,19 +1,20 @@
 """Steps and messages that commit with an application's SQL; shared by `raftoral.django` and `raftoral.sqlalchemy`.
 
-| module | job |
-| --- | --- |
-| `database` | what a framework provides |
-| `locks`, `rows` | the SQL for a step's row, in each dialect |
-| `text` | columns whose character set cannot hold all text |
-| `calls` | decorating functions, and telling calls apart |
-| `steps` | an attempt or a probe of a step |
-| `keepalives` | noticing a dead server |
-| `outside_writes` | refusing a step's writes through other connections |
-| `worker` | background calls of a database, with a deadline |
-| `abandoned` | ending this process's transactions of abandoned attempts |
-| `outbox`, `relay` | starts and signals as rows, and their delivery |
-| `watermarks` | reporting how far an outbox is delivered |
-| `purging` | deleting the rows that are no longer needed |
+A *transactional step* commits its SQL together with one *row* that holds its result; start with `steps`. The *outbox*
+is a second table, in which the application commits starts and signals for a *relay* to deliver; start with `outbox`.
 
-docs/design/transactions.md has the reasons.
+| job | modules |
+| --- | --- |
+| access to a database | `database`, `background_calls`, `text`, `keepalives` |
+| a step commits once | `steps`, `calls`, `rows`, `locks`, `outside_writes`, `abandoned` |
+| the outbox | `outbox`, `relay`, `sending`, `row_updates`, `hints`, `refused_rows` |
+| timers and the outbox | `answers`, `watermarks`, `commit_dates` |
+| Django's tasks | `task_rows`, `task_relay` |
+| the database fails over | `standbys`, `primaries`, `standby_notes` |
+| the database has lost commits | `missing_rows`, `loss_report` |
+| the cluster was restored | `lost_runs`, `listing`, `purged_rows`, `audit` |
+| another cluster has the outbox | `claims`, `other_clusters` |
+| deleting old rows | `purging` |
+
+docs/design/transactions.md has the rules that span packages.
 """

@@ -1,9 +1,24 @@
 """Ends the transactions of this process that no step waits for any more.
 
-Python cannot stop a thread, so an attempt that has timed out or is cancelled keeps its locks, its connection and its
-place. A thread for each database watches the open transactions, and ends the session of such an attempt from another
-connection. An attempt that hangs on a frozen or a former primary has no session that could be ended, so it only
-loses its place.
+The activity `debit` locks an account, and then hangs in an HTTP call until its step times out. Python cannot stop a
+thread, so the attempt is *abandoned*, but keeps its locks, its connection and its *place*: its slot among the limited
+transactions of this process. Without this code, every later step on that account would wait, and the places would run
+out.
+
+A timeout on idle transactions would also end live steps that compute. So a thread for each database checks the open
+attempts (`raftoral.transactions.steps`) once a second:
+
+    the attempt                                        what follows
+    ------------------------------------------------   ---------------------------------------------------------
+    runs its activity, and its step has ended or       Its place is freed, and its session is ended from another
+    is cancelled                                       connection.
+    runs its activity, and is only abandoned           The same after `GRACE_S`. Until then it may still commit a
+                                                       result, which the step's next attempt finds.
+    hangs before it has locked its row, as on a        It only loses its place, since no session is known that
+    frozen server                                      could be ended.
+
+That is for threads. An async attempt is cancelled, and returns its connection by itself. If it has not after `GRACE_S`,
+it loses its place. A *probe* is a call that only reads a step's row, or records its failure there.
 """
 
 from __future__ import annotations
@@ -53,7 +68,7 @@ class Watched:
     lock: locks.Lock | None = None
     """The lock of the key, while its transaction holds it."""
     is_running: bool = False
-    """Whether it has claimed the row, and has not started to commit."""
+    """Whether it has inserted its row, and has not started to commit."""
     abandoned_at: float | None = None
     is_ended: bool = False
     is_hanging: bool = False
@@ -66,11 +81,12 @@ class Watched:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Mark the time between the claim and the commit."""
+        """Mark the time between the insert of the row and the commit."""
         self.is_running = True
         try:
             yield
         except Exception as error:
+            # The activity has only failed because we ended its session.
             if self.is_ended and self.is_unwanted:
                 raise Cancelled(ENDED_BEFORE_COMMIT) from error
             raise
@@ -126,7 +142,7 @@ def _watch(name: Hashable, database: Database) -> None:
                 if entry.lock is not None and entry.database.is_threaded:
                     caller = caller or BackgroundCaller(Source(database.clone))
                     if not runner.run(_end(caller, entry)):
-                        break  # No place is released while the others would wait as long.
+                        break  # The database does not respond. Waiting for each entry would delay the next check.
         if caller is not None:
             runner.run(caller.close())
 
@@ -142,6 +158,7 @@ def _next_check(name: Hashable) -> list[Watched]:
 
 
 def _is_due(entry: Watched) -> bool:
+    """Return whether an attempt must lose its place, and its session if it has one. See the module's table."""
     is_cancelled = entry.context.pulse.cancelled
     # A probe that no step waits for counts as abandoned from its start.
     if not (entry.is_running or is_cancelled):

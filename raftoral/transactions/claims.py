@@ -1,7 +1,16 @@
 """Keeps a cluster from delivering an outbox whose receipts name only other clusters.
 
-Such a cluster has probably lost its data, or was given another installation's database. It would take the rows of
-runs that it lacks. `raftoral.machines.cluster.outbox_claims` stores the verdict.
+The *outbox* is a table in which the application commits starts and signals. Each delivered row gets a *receipt*, which
+names the cluster. Suppose that a node loses its data folder, and starts as a new, empty cluster. It would take the
+pending signals of runs that it lacks, and refuse them. The same happens to a cluster that was given another
+installation's database.
+
+So a cluster has a *standing* for each outbox, which `raftoral.machines.cluster.outbox_claims` stores:
+
+    UNKNOWN   No receipt decides, and there has been nothing to deliver.
+    OWN       The cluster delivers it, whatever the receipts say later.
+    HELD      The receipts name only other clusters. Nothing is delivered until that changes, or an operator
+              runs `raftoral reopen`.
 """
 
 from __future__ import annotations
@@ -43,28 +52,33 @@ class OutboxClaim:
         """Return whether the outbox may be used. An unused one is claimed when it ``has_rows`` to deliver."""
         if self._standing == OWN or (self._standing == UNKNOWN and not has_rows):
             return True
+        # With `UNKNOWN`, this only reads the stored standing.
         standing = await self._tell(UNKNOWN)
         if standing == UNKNOWN or (standing == HELD and time.monotonic() >= self._scan_at):
             verdict = await self._read_receipts(caller)
+            # If no receipt decides, claim the outbox once it has rows to deliver, or if it was held until now.
             standing = await self._tell(verdict or (OWN if has_rows or standing else UNKNOWN))
             self._scan_at = time.monotonic() + SCAN_EVERY_S
         self._standing = standing
         return standing != HELD
 
     async def _tell(self, verdict: str) -> str:
+        """Report what this process has found, and return the standing that the cluster has stored."""
         database = self._source.database()
         table = ascii(f"{database.hint_address} {database.plain_name('outbox')}")
         label = database.label.encode("utf-8", "backslashreplace").decode()
         return await self._node.with_receipts(lambda each: each.claim_outbox(table, label, verdict))
 
     async def _read_receipts(self, caller: BackgroundCaller) -> str:
-        """Return what the table says."""
+        """Return the standing that follows from the receipts in the table."""
         found = {split_receiver(each)[0] for each, *_ in await caller.execute(outbox.receivers)}
         if not found:
             return UNKNOWN
         if await self._node.with_receipts(lambda each: each.cluster()) in found:
             return OWN
-        # An earlier restore of its backup may have replaced all receipts. It starts closed instead.
+        # An earlier restore of the same backup may have replaced all receipts with its own. So they prove nothing
+        # against a restored cluster, which starts closed instead.
         if await self._node.with_receipts(lambda each: each.restores()):
             return OWN
+        # The receipts of a cluster for development or tests keep no other cluster away.
         return UNKNOWN if all(each.startswith(SCRATCH_CLUSTER) for each in found) else HELD

@@ -1,7 +1,9 @@
 """Estimates when the rows of an outbox were committed, which a database does not tell.
 
-An event is written at 9:00:00, and its transaction commits at 9:00:05. A run that subscribes with ``since`` 9:00:02
-must get it. A poll that missed the row proves that it was committed later, so the last such poll dates it.
+The *outbox* is a table in which the application commits signals and events, and which a *relay* polls. An event is
+written at 9:00:00, and its transaction commits at 9:00:05. A run that subscribes with ``since`` 9:00:02 must get it,
+but the row only says 9:00:00. A poll at 9:00:04 that missed the row proves that it was committed later. So the last
+such poll dates it, and `raftoral.transactions.sending` sends that date.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ class CommitDates:
                 while True:
                     started_at = now()
                     self.note(entries := await caller.execute(outbox.pending, 0, DUE_MAX))
+                    # A full page may have left rows out, so it proves no absence.
                     if len(entries) < outbox.BATCH:
                         self._listed_at = started_at
                     await asyncio.sleep(BLOCKED_S)

@@ -1,7 +1,15 @@
 """Wakes a relay on the same machine when a row is written to its outbox, so that the row need not wait for a poll.
 
-A *hint* is an empty datagram to a socket that is named after the outbox. A relay polls regardless, so a lost hint costs
-only time. The socket is in Linux's abstract namespace: it needs no shared folder, and any local process can reach it.
+A web request commits a start to the *outbox*, a table that a node's *relay* polls every 250 ms. To save that wait, the
+request also sends a *hint*: an empty datagram to a socket that is named after the outbox. The relay polls regardless,
+so a lost hint costs only time. Polling more often would cost every idle node. ``NOTIFY`` would serialize the
+application's commits, and ``LISTEN`` does not work through PgBouncer's transaction mode.
+
+Django sends the hint at the commit. SQLAlchemy sends it at the insert, so the relay then polls after 2 ms, and at
+doubling intervals until it finds a row.
+
+The socket is in Linux's abstract namespace: it needs no shared folder, and any local process can reach it. So hints
+cause at most 20 polls a second that deliver nothing, after a burst of 10.
 """
 
 from __future__ import annotations
@@ -33,7 +41,11 @@ HINTS_READ_MAX: Final = 1_000
 
 
 def _is_supported(database: Database) -> bool:
-    """SQLite fails a reader's write after another connection's, so a prompt receipt would often fail the caller."""
+    """Return whether hints are used for a database.
+
+    They are not for SQLite, which fails a transaction that has read, and then writes after another connection has. The
+    relay's prompt update of the row would often do that to the caller.
+    """
     return sys.platform == "linux" and database.vendor != SQLITE
 
 
@@ -82,6 +94,7 @@ class Listener:
                 )
 
     async def _wait_for_turn(self) -> None:
+        """Wait until the limit on empty polls allows another one."""
         wait_s = self._spent_until - EMPTY_POLLS_BURST / EMPTY_POLLS_PER_S - self._loop.time()
         if wait_s > 0:
             await asyncio.sleep(wait_s)
@@ -97,6 +110,7 @@ class Listener:
         if self._database().hints_before_commit:
             self._commit_s = COMMIT_S
             await asyncio.sleep(COMMIT_S)
+        # One poll serves all hints that have arrived.
         with suppress(BlockingIOError):
             for _ in range(HINTS_READ_MAX):
                 listening.recv(1)

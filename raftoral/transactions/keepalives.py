@@ -1,6 +1,8 @@
 """Makes a step's connection notice within a minute that its server's machine is gone.
 
-The system's default takes over two hours. Unlike a timeout, a keepalive ends no step that is only slow.
+If that machine loses power, a statement in flight gets neither a response nor an error. The system's default TCP
+keepalive notices that after more than two hours. Ours takes 30 s of silence, and three probes 10 s apart. Unlike a
+timeout, a keepalive ends no step that is only slow.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""Lists the rows of a restored run and of its descendants, for `raftoral.runtime.transactions.restored_paths`."""
+"""Lists the rows that a restored run and its descendants have in the table of results.
+
+An order is restored from the backup of 09:00. At 09:30, the original (*lost*) cluster had committed its step `ship`.
+The restored run must not take another path, and commit `refund` too (`raftoral.runtime.transactions.restored_paths`).
+So it first learns which steps have a row: with a result, or with a *bar*, which records a failure.
+
+The engine has no connection of its own. It calls a transactional activity as a *probe*, which runs none of the
+activity's SQL, and returns one page of this list in the details of a failure.
+
+Rows are selected by run id, but an id can be used again. A row's key digests the run's *lineage*, which distinguishes
+those runs, and no column has that. So `to_page` computes each key again, and keeps the rows where it matches.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +30,7 @@ if TYPE_CHECKING:
 
 PAGE_ROWS: Final = 500
 PAGE_BYTES: Final = 64 * 1024
-"""A page ends once its names are this long, since it travels in a failure."""
+"""A page ends once its run ids and steps take this many bytes, since a failure's size is limited."""
 
 
 def table_id(database: Database) -> str:
@@ -35,6 +46,7 @@ def select(database: Database, run_id: str, query: ListQuery) -> Sequence[Sequen
         "OR run_id LIKE :run_id3 ESCAPE '!' OR run_id LIKE :run_id4 ESCAPE '!') "
         f"AND {{key}} > :key ORDER BY {{key}} {first_rows(database, PAGE_ROWS)}"
     )
+    # `query.keys` is the first generation to list. The id of a descendant starts with the run's id and a slash.
     plain, escaped = text.spellings(database, run_id)
     values = {"run_id1": plain, "run_id2": escaped, "generation": query.keys}
     values |= {"run_id3": _descendants_of(plain), "run_id4": _descendants_of(escaped)}
@@ -51,8 +63,9 @@ def to_page(
 ) -> Listing:
     """Return the page for the rows that `select` has found.
 
-    It lacks the rows whose keys cannot be computed again: those of other runs with the same id, and of named parts.
-    It also lacks the bars that a retry has lifted, since they do not show that the lost cluster got past their steps.
+    It lacks the rows whose keys cannot be computed again: those of other runs with the same id, and of transactions
+    inside `remember`. It also lacks the bars from before a retry of the run (``failed_in`` is the run's generation at
+    the failure), since they do not show that the lost cluster got past their steps.
     """
     info, size, key = results.info, 0, ""
     rows: list[ListedRow] = []
@@ -79,6 +92,8 @@ def to_page(
             continue
         if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
+            # Was the step stopped from outside? `ended` is [name, message, details]. A cancelled step may have ended
+            # with an error of its own, so the row has a flag for that.
             if tuple(ended[:2]) in STOPS:
                 stop = str(ended[0])
             else:

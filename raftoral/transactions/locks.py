@@ -1,8 +1,12 @@
-"""The lock that a transaction takes on the key of its step before it touches the row.
+"""The lock that a transaction takes on the key of its step before it touches the step's row.
 
-The row's primary key alone makes a step commit once. The lock adds what that cannot: a wait for it is bounded, and
-the database can name the session that holds it, so that an abandoned one can be ended. SQLite has a single writer and
-no sessions, and other databases get no lock.
+Each attempt of a transactional step inserts the same row, whose primary key alone makes the step commit once
+(`raftoral.transactions.steps`). But suppose that node 1 freezes after its insert, and node 2 takes the run over. The
+insert of node 2 would wait for that transaction, without knowing whose it is.
+
+So an attempt first takes a named lock: an advisory lock in PostgreSQL, and ``GET_LOCK`` in MySQL. A wait for it raises
+`Busy` after a second. The database can then name the session that has it (`holder`), and end that (`end_holder`).
+SQLite has a single writer and no sessions, and other databases get no lock.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ if TYPE_CHECKING:
 WAIT_S: Final = 1
 """How long one statement waits for the lock."""
 
+# The error codes of PostgreSQL and MySQL for a wait for a lock that has timed out.
 _TIMEOUTS: Final = ("55P03", 1205)
 
 # Locks belong to a database in PostgreSQL and to the server in MySQL, so their names include the table.
@@ -72,6 +77,7 @@ class Lock(NamedTuple):
 
 def parameters(database: Database, key: str) -> dict[str, Any]:
     """Return the parameters of the expressions that name the lock of a key."""
+    # 63 bits of the key, which fit into a positive `bigint`.
     return {"lock": int(key[:12] + key[-4:], 16) >> 1, "relation": database.table("results")}
 
 
@@ -94,6 +100,7 @@ def take(database: Database, key: str) -> Lock | None:
             return Lock(*database.execute(sql, **parameters(database, key)).rows[0][:2])
     if database.vendor == MYSQL:
         named = parameters(database, key)
+        # This lock belongs to the session, so the end of the transaction does not release it.
         database.afterwards(f"DO RELEASE_LOCK({_MYSQL_NAME})", **named)
         sql = f"SELECT {_MYSQL_NAME}, CONNECTION_ID(), GET_LOCK({_MYSQL_NAME}, {WAIT_S})"
         name, session, is_taken = database.execute(sql, **named).rows[0]
@@ -101,7 +108,7 @@ def take(database: Database, key: str) -> Lock | None:
             raise Busy
         return Lock(name, session)
     if database.vendor == SQLITE:
-        # A transaction that has read cannot wait for the right to write.
+        # Take the write lock now, by an update of no row. A transaction that has read cannot wait for it.
         database.execute("UPDATE {results} SET step = step WHERE 0 = 1")
     return None
 

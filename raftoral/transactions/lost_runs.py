@@ -1,10 +1,21 @@
-"""Keeps a run from repeating the SQL that a lost cluster committed under the same run id, but another lineage.
+"""Keeps a run from repeating the SQL that another run with its id has committed before a restore.
 
-A restored cluster does not know the runs that were started after its backup. Their only trace is their rows from the
-lost period. Each process reads the ids in those rows once, so that a run with another id searches no table.
+A restored cluster does not know the runs that the original, *lost* cluster has started in the *lost period*:
 
-A reason has room for only a few keys. So to confirm that a run is the same work, the operator changes the key of one
-row, and the run's next attempt changes all the others.
+    09:00   Backup.
+    09:30   A caller starts transfer-7. Its step `debit` commits, with a row in the table of results.
+    11:00   Restore. The cluster has no transfer-7.
+    11:05   The caller starts transfer-7 again.
+
+A row's key includes the run's *lineage*, here its start time. So the new `debit` has another key, finds no row, and
+would debit twice. Only an operator can tell whether this is the same work, or new work under an old id. So an attempt
+looks for rows of the lost period with its run's id, and if one has the same call, the run is *parked*: blocked with a
+reason that lists the choices. Each process reads the ids of that period once, so other runs search no table.
+
+If it is the same work, the lost rows must get this run's keys. A reason has no room for all those statements. So the
+operator gives one row an agreed key (`_same_work_key`), and the next attempt changes all keys (`take_rows`).
+
+A *part* is a transaction that an activity has named with `remember`. It has a key of its own.
 """
 
 from __future__ import annotations
@@ -38,7 +49,10 @@ class _LostRow(NamedTuple):
 
 
 class _Table(NamedTuple):
-    """The run ids that a table has from ``since`` to the end of the lost period, with their rows as last read."""
+    """The run ids that a table has from ``since`` to the end of the lost period.
+
+    ``runs`` has the rows of each id as they were last read, or None before that.
+    """
 
     since: int
     runs: dict[str, list[_LostRow] | None]
@@ -90,10 +104,13 @@ class LostRuns:
         )
 
     def _conflicts(self, row: _LostRow) -> bool:
+        """Return whether a lost row may be committed work that this step would repeat or contradict."""
         if not row.is_committed:
             return False
         if self._lost.is_repeated_start and row.generation >= self._context.generation:
-            return True  # Even with this run's key, it is unreached, and may be from another path.
+            # The lost run was this very run, so any of its rows counts, even one with this run's key. The run has
+            # not come to that row's step, and may be on another path.
+            return True
         return self._is_same_call(row) and not self._has_own_key(row, row.generation)
 
     def _is_same_call(self, row: _LostRow) -> bool:
@@ -157,6 +174,7 @@ class LostRuns:
             "`raftoral resume` this run. If it is new work, delete the rows with its `run_id` and a `created_at` from "
             f"{self._lost.since + 1} to {self._lost.until}"
         )
+        # Offer to take the rows over only if some of them need another key.
         rows = self._repeated_rows(rows)
         if self._key_changes(rows) and not self._is_confirmed(rows):
             others = (
@@ -218,6 +236,7 @@ class LostRuns:
         path, ours = self._context.path, self._context.generation
         changes: dict[str, _LostRow] = {}
         taken = {each.step for each in rows if self._has_own_key(each, ours)}
+        # Several rows may belong to one step. That of the same call gets the key.
         for each in sorted(
             rows, key=lambda row: (self._is_same_call(row), row.step == path), reverse=True
         ):

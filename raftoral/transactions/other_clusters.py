@@ -1,4 +1,13 @@
-"""Notices new receipts of other clusters in an outbox. Two clusters then deliver it, so that a row may reach both."""
+"""Notices that another cluster is delivering the same outbox, and warns of that.
+
+The *outbox* is a table in which the application commits starts and signals. Suppose that a second machine is set up
+without `join`, and so forms its own cluster on the same database. Each row may then reach either cluster or both: an
+order starts twice, or its signal goes to the cluster that lacks it.
+
+A delivered row gets a *receipt*, whose *receiver* names the cluster. Old receipts of other clusters are normal, as
+after a restore. So the *relay*, which delivers the rows, reads the newest receipts regularly, and only those that have
+appeared since its last reading count.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +38,7 @@ class OtherClusters:
         self.start_over("", 0)
 
     def start_over(self, cluster: str, restored_at: int) -> None:
-        """Forget all findings, because the relay has met its cluster. A worker can outlive one."""
+        """Forget all findings, because the relay has a new cluster. A relay in a worker can outlive one."""
         self._cluster, self._restored_at = cluster, restored_at
         self._latest: dict[int, str] | None = None
         """The receivers of the newest delivered rows at the last poll, by id."""
@@ -41,8 +50,9 @@ class OtherClusters:
         before, self._latest = self._latest, {id: receiver for id, receiver, _ in rows}
         if before is None:
             return False
+        # If the last reading was a full page, the rows below it were not seen, so their receipts may be old.
         oldest = min(before) if len(before) == outbox.BATCH else 0
-        # Even the cluster of the backup may still be running.
+        # The cluster from which a backup came counts too, if it has received a row since the restore.
         others = {
             split_receiver(receiver)[0]
             for id, receiver, at in rows

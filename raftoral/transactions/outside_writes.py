@@ -1,7 +1,11 @@
 """Refuses the writes that a transactional step makes through another connection than its own.
 
-No rollback undoes such a write, and a repeated attempt repeats it. Django and SQLAlchemy show `check` each statement
-of the process. A step is known by its context variables, so its tasks count too, and the threads that copy them.
+The activity `debit` updates a balance in its step's transaction, and inserts an audit entry through a second engine.
+Then it fails. No rollback undoes that entry, and the next attempt inserts another one.
+
+So Django and SQLAlchemy show `check` each statement of the process, and it recognizes a write by its text. A read-only
+transaction would be exact, but would change the application's connections, and SQLite has none. A step is known by its
+context variables, so its tasks count too, and the threads that copy them.
 
 Every process of a Django project imports this module, so the rest of Raftoral is imported only for a refusal.
 """
@@ -24,10 +28,12 @@ _HARMLESS_MODULES: Final = ("django.core.cache.backends.db", "logging")
 
 _COMMENT: Final = r"--[^\n]*|/\*.*?\*/"
 _FIRST_WORD: Final = re.compile(rf"(?:\s|{_COMMENT})*+(\w+)", re.DOTALL)
+# Comments, strings and quoted names, in which a keyword means nothing.
 _NO_SYNTAX: Final = re.compile(
     rf"""{_COMMENT}|'(?:[^'\\]|\\.)*+'|"[^"]*"|`[^`]*`|\$(\w*)\$.*?\$\1\$""", re.DOTALL
 )
 _WRITING_WORDS: Final = ("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE", "TRUNCATE")
+# A write inside a `WITH`, or after a semicolon.
 _INNER_WRITE: Final = re.compile(
     r"[();]\s*(?:(?:INSERT|MERGE|REPLACE)\s+(?:OR\s+\w+\s+)?INTO|DELETE\s+FROM|UPDATE\s[^;()]*\sSET)\b",
     re.IGNORECASE,

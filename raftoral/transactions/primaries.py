@@ -1,7 +1,14 @@
 """Notices that a connection leads to a server which is no longer the primary.
 
-After a switchover, a pool can keep connections to the former primary, since a name or a router moves only new ones.
-Only a refused write shows that a connection is read-only, because a pooler may send queries to a replica.
+After a switchover, a DNS name or a router moves only new connections, so the application's pool keeps some to the
+former primary. That server is now read-only. Steps would fail on those connections again and again, and a poll would
+succeed for ever without seeing a new row.
+
+So a connection that refuses a write is discarded. Only such a refusal shows that it is read-only, because a pooler may
+send queries to a replica. A poll writes nothing, so `may_be_former_primary` tries an update of no row for it.
+
+If a step fails on a new connection too, the address still leads to the old server. No connection is then discarded for
+2 s, and later for up to 8 s.
 """
 
 from __future__ import annotations
@@ -25,6 +32,7 @@ FIRST_DELAY_S, LONGEST_DELAY_S = 2.0, 8.0
 REFUSAL_EXPIRES_S: Final = 90.0
 """How long a refusal counts if no write follows. That outlasts the delay between two attempts of a step."""
 
+# The error codes for a write to a read-only server or transaction. "25006" is PostgreSQL's.
 MYSQL_READ_ONLY: Final = (1290, 1792, 1836)
 _READ_ONLY: Final = ("25006", *MYSQL_READ_ONLY)
 
@@ -41,6 +49,7 @@ class _Refusals:
     last_at: float = 0.0
     step_failed_at: float | None = None
     discard_at: float = 0.0
+    """From when on a read-only connection is discarded again."""
     delay_s: float = 0.0
 
 

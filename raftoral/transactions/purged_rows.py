@@ -1,8 +1,12 @@
-"""Tells a restored cluster up to when the lost one has purged the table of results.
+"""Records up to when the table of results was purged before a restore.
 
-A step without a row may then have been done. The marker of `raftoral.transactions.missing_rows` has the newest
-cut-off of any purge, but the restored cluster's own purges delete no row that it needs. So before those, it copies the
-lost cluster's cut-off into the marker's column ``arguments``.
+A cluster is restored from an old backup, in which transfer-7 has yet to debit. The original, *lost* cluster had
+completed that run, and has since purged its rows. The restored run finds no row for its debit, although that was done.
+So it must know the lost cluster's *cut-off*: the time up to which rows may have been deleted.
+
+The *marker*, a special row of the table (`raftoral.transactions.missing_rows`), has the newest cut-off of any purge.
+But the restored cluster's own purges raise that, although they delete no row that it needs. So the lost cluster's
+cut-off is first copied into the marker's column ``arguments``.
 """
 
 from __future__ import annotations
@@ -17,6 +21,7 @@ if TYPE_CHECKING:
 
 def lost_cut_off(database: Database, restored_at: int) -> int:
     """Return the newest cut-off of the purges from before the restore; 0 if none is recorded."""
+    # In the marker, `generation` is the time of the last purge, and `created_at` the newest cut-off.
     sql = "SELECT generation, created_at, arguments FROM {results} WHERE {key} = :key"
     for purged_at, cut_off, saved in database.execute(sql, key=MARKER).rows:
         return int(cut_off if purged_at <= restored_at else saved or 0)

@@ -1,5 +1,12 @@
 """Records what has become of the outbox's rows, for the relay of workflows and that of tasks.
 
+The *outbox* is the application's table of starts and signals, and a *relay* delivers them. It then marks each row as
+delivered, with a *receipt* (the cluster and the time), or stores its error. Up to 32 receipts share one statement,
+which is roughly:
+
+    UPDATE outbox SET state = 'delivered', delivered_at = CASE id WHEN 41 THEN ... WHEN 43 THEN ... END
+    WHERE id IN (41, 43) AND state <> 'delivered' AND request IN (...) AND target IN (...)
+
 Call these functions under `Database.autocommit`. A node that went silent inside a transaction would keep its row locks,
 and so stop the delivery on every node.
 """
@@ -62,6 +69,7 @@ def _batches(changes: Changes, size: int) -> Iterator[Changes]:
 def _update(database: Database, batch: Changes) -> None:
     at = now()
     rows = [{"updated_at": at, **values} for values in batch.values()]
+    # A change with an error is alone in its batch, so only the first row can have one.
     if text.unfit(database, "outbox", {"error": rows[0].get("error")}):
         rows[0]["error"] = text.in_ascii(rows[0]["error"])
     among, parameters = listed("id", [*batch])

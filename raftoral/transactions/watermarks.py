@@ -1,6 +1,9 @@
-"""Reports how far an outbox is delivered, for the nodes that lack it.
+"""Reports how far an outbox is delivered, for the nodes that cannot read it.
 
-`raftoral.runtime.transactions.remote_outboxes` has the case.
+The *outbox* is a table in which the application commits signals, and a *relay* delivers them in *passes*. Suppose that
+only workers can reach that database. A signal is committed at 11:59, and its timeout is due at 12:00 on a node, which
+cannot look for pending rows. So after a pass, the relay reports a *watermark*: the time until which it has delivered
+every signal. The timer fires once that has reached 12:00 (`raftoral.runtime.transactions.remote_outboxes`).
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
     from raftoral.transactions.database import Database
 
 EVERY_S: Final = 0.2
-"""A busy relay makes many more passes than this."""
+"""The shortest time between two reports. A busy relay makes passes far more often."""
 AFTER_ERROR_S: Final = 2.0
 
 
@@ -43,7 +46,8 @@ class Watermark:
         if time.monotonic() < self._next_at:
             return
         if done_until < started_at:
-            # A row that waits with an error holds up no timer on a node that has the outbox, and must not here either.
+            # Rows are left pending. But only signals hold up a timer, and none of a run whose row waits with an
+            # error. A node that has the outbox follows the same rule.
             first, has_all_runs = await self._caller.execute(outbox.first_signals, ())
             done_until = min([started_at, *first.values()]) if has_all_runs else done_until
         name, pause_s = name_of(self._source.database()), EVERY_S
