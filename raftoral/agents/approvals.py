@@ -1,4 +1,12 @@
-"""Parks a run whose approved tool call no longer fits its tool. Pydantic AI would tell only the model."""
+"""Parks a run whose approved tool call no longer fits its tool.
+
+A person approves the call ``refund(order=7)``. While it waited, a release has renamed that tool or its parameter.
+Pydantic AI would drop the call and tell only the model, so the approver would believe in a refund that never happens.
+Instead the run is *parked*: blocked until a release restores the tool, or it is cancelled.
+
+`Durable`'s hooks fill an `ApprovedCalls` during one run of the agent (a `Turn`), and check it after each node of the
+agent's graph.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +32,7 @@ class ApprovedCalls:
     def check(self, turn: Turn, request: str, node: object) -> None:
         """Park if a finished node of the agent's graph has dropped an approved call of the response to ``request``.
 
-        The turn itself parks for a call that has started.
+        A call that an earlier attempt has started is left to the turn, which parks with a reason of its own.
         """
         if not (isinstance(node, CallToolsNode) and node.tool_call_results):
             return
@@ -40,6 +48,7 @@ class ApprovedCalls:
                 )
 
     def _is_dropped(self, call: ToolCallPart, approval: ToolApproved) -> bool:
+        # The call was never validated. That is a loss only if its tool is gone.
         if call.tool_call_id not in self.fits:
             return call.tool_name not in self.offered
         # If the approval itself has supplied wrong arguments, no release can correct them.

@@ -1,8 +1,17 @@
 """Encodes the application's values as JSON text, from which equal objects of the same classes are restored.
 
-Scalars and lists are stored as JSON, and any other object as ``{"module:class": data}``. The data is Pydantic's
-JSON if that gives the same object back. It does not for a validator that multiplies, or for the name of a time zone.
-The data is then the stored form in Base64, and the name starts with `_PACKED`.
+An agent's output function returns an `Order`. A later attempt of the activity does not call the function again, but
+must give the application an equal `Order`, and not a dict. So scalars and lists are stored as JSON, and any other
+object with the name of its class:
+
+    {"shop:Order": {"cents": 500}}    Pydantic's JSON, if validating that gives the same object back
+    {"=shop:Order": "BASE64"}         otherwise the *stored form*, which `raftoral.convert` reads without validators
+
+Pydantic's JSON fails for a validator that multiplies, or for the name of a time zone. Runs without
+`Rules.keeps_agent_values`, from earlier releases, have only the first form.
+
+The text goes into a `ToolPart`, the stored outcome of a call. If a value cannot be stored, that has an *obstacle*
+instead: the reason, with which a later attempt that needs the value stops.
 """
 
 from __future__ import annotations
@@ -25,7 +34,7 @@ from raftoral.replay.activity.context import current
 from raftoral.values.limits import LARGE_BYTES_MAX, VALUE_BYTES_MAX
 
 _SPARE_BYTES: Final = 6 * 1024
-"""A part also holds usage and notes."""
+"""Room for what is stored beside the text, such as the usage."""
 _COLLECTIONS: Final = (tuple, set, frozenset)
 _PACKED: Final = "="
 
@@ -46,7 +55,7 @@ def encode_output(result: Any) -> ToolPart:
 
 
 def encode_if_json_changes(value: object) -> Any:
-    """Return what `decode_output` restores an object from, if that is its stored form; otherwise None."""
+    """Return the data for `decode_output` if Pydantic's JSON would change an object; otherwise None."""
     if not (current().rules.keeps_agent_values and _packed_unless_json_is_exact(value)):
         return None
     return json.loads(encode_output(value).text or "null")

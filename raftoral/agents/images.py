@@ -1,6 +1,8 @@
 """Undoes the narrowing of `BinaryContent` to `BinaryImage`, which Pydantic AI applies when it reads JSON.
 
-Messages declare `BinaryContent`, so a history that holds the subclass cannot be the result of an activity.
+A tool returns a PNG as a `BinaryContent`. Its result is stored as JSON, and read back as the subclass `BinaryImage`.
+The activity then returns the agent's messages. Those declare `BinaryContent`, so with the subclass in them they could
+not be stored as the activity's result.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ T = TypeVar("T")
 def widened(restored: T) -> T:
     """Make each image in a value that was just read from JSON a `BinaryContent`, and return the value."""
     context = attempt_context.get(None)
-    # The class is part of the digests by which the responses of an older run are found.
+    # A run of release 0.4 or earlier keeps the subclass: it is part of the digests by which its responses are found.
     if context is None or context.rules.number > RELEASE_0_4.number:
         _widen(restored)
     return restored

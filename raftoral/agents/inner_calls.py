@@ -1,9 +1,18 @@
 """Tracks the tool calls that are made while another call runs, but whose parts are not nested in that call's part.
 
-These *inner* calls come from ``ctx.tool_manager``, as in a script of `CodeMode`, or from a sub-agent of an output
-function or an operation. They keep their names, since idempotency keys contain them. The outer call stores a list
-of them, and its stored result stands for them. An entry is ``[full name of the part, tool, id of the call]``.
-If the inner call was itself stored, the entry ends with its `raftoral.agents.steering.Recording.position`.
+Each tool call of an agent is stored as a *part*, a named result that a later attempt of the activity reuses. Suppose
+that the tool ``run_code`` runs a script, which calls the tool ``refund`` through ``ctx.tool_manager``:
+
+    request-1-DIGEST/run_code-DIGEST   the outer call
+    request-1-DIGEST/refund-DIGEST     the *inner* call: beside it, and not inside it
+
+A later attempt reuses the result of ``run_code``, so it never comes to ``refund``. That would look like a started call
+that the agent has lost. So the outer call stores a list of its inner calls, and its stored result stands for them. The
+calls of a sub-agent in an output function or in a capability's operation are inner calls too. They cannot be given
+nested names, since idempotency keys contain the names.
+
+An *entry* of that list is ``[full name of the part, tool, id of the call]``. If the inner call's own stored result was
+reused, the entry ends with its `raftoral.agents.steering.Recording.position`.
 """
 
 from __future__ import annotations
@@ -20,6 +29,8 @@ if TYPE_CHECKING:
 
 
 class _Outer(NamedTuple):
+    """A running call: the `Memory` of its attempt, the full name of its part, and the entries of its inner calls."""
+
     memory: object
     part: str
     inner: list[list[Any]]
@@ -44,7 +55,7 @@ def enclosing() -> list[str]:
 
 
 def report(entry: list[Any]) -> None:
-    """Add a call to those in which the current code runs, up to the first whose part contains it."""
+    """Add a call's entry to the running calls, from the innermost outwards, until one has the call inside its part."""
     for outer in reversed(_running.get()):
         if outer.memory is not current().memory or is_inside(entry[0], [outer.part]):
             return

@@ -1,13 +1,17 @@
-"""Finds the arguments that JSON would change on their way to a tool's step, in runs without `Rules.keeps_agent_values`.
+"""Finds the arguments that JSON would change on their way from an agent's tool to a step of the workflow.
 
-A person approves an `Order` of 500 cents. Such a run records the call as JSON, which release 2.0 must be able to
-replay, and the step's function validates it again, to 50,000. So the agent parks before it records the call.
+A tool may defer its call, and the workflow then runs a function for it as a step (`raftoral.agents.running`). A person
+approves an `Order` whose validator has turned 5 euros into 500 cents. A run that started before the upgrade to 3.0 (one
+without `Rules.keeps_agent_values`) records the call as JSON, which release 2.0 must be able to replay. The step's
+function validates that again, to 50,000. So the run is *parked*, blocked until its code changes, before the call is
+recorded. Newer runs use `raftoral.agents.step_values` instead.
 
-The agent does not know the function. With an approval, the workflow tells it what that function does to the JSON.
-Otherwise the function is taken to declare the classes that the tool got.
+Each side knows only half:
 
-The workflow has only the JSON, so it sees what a validator changes, but not what a serializer has dropped. It checks
-that much once more before the step, which covers a call that release 2.0 has recorded.
+- The agent has the objects, but not the function. With an approval, the workflow sends it the `effect_of_reading`.
+  Otherwise the function is taken to declare the classes that the tool got (`is_changed`).
+- The workflow has the function, but only the JSON. So it sees what a validator changes, but not what a serializer has
+  dropped. It checks that much once more before the step, which covers a call that release 2.0 has recorded.
 """
 
 from __future__ import annotations
@@ -33,12 +37,13 @@ _SECRETS: Final = (Secret, SecretBytes, SecretStr)
 
 
 def as_text(value: object) -> str:
-    """Return the JSON that a question has for a value."""
+    """Return the JSON in which the agent sends a value to the workflow."""
     return to_json(value, bytes_mode="base64", serialize_unknown=True).decode()
 
 
 def read_json(function: Callable[..., Any], text: str) -> dict[str, Any]:
     """Return the arguments that a function gets for the JSON of a call."""
+    # The second item has the keyword arguments.
     return as_in_2_0(arguments_by_name)(function, (), json.loads(text), None)[1]
 
 
@@ -55,7 +60,7 @@ def effect_of_reading(function: Callable[..., Any], text: str) -> str:
 
 
 def refusal(tool: str) -> str:
-    """Return why a run parks before the step of a tool, and the ways on."""
+    """Return why a run parks before the step of a tool, and what an operator can do."""
     return (
         f"the step of the tool {tool} would get other values than the tool, since this run started "
         "before the upgrade to 3.0 was finished, and passes them as JSON. Change their types so that "
@@ -83,6 +88,7 @@ def _is_changed_by_own_class(value: Any) -> bool:
     if members_of(value) is None:
         return False
 
+    # Stands for a function that declares the value's own class.
     def step(value: Any) -> None: ...
 
     step.__annotations__ = {"value": type(value)}

@@ -1,4 +1,9 @@
-"""Reads and changes the members of dicts, lists, models and dataclasses, without their validators."""
+"""Reads and changes the members of dicts, lists, models and dataclasses, without their validators.
+
+A later attempt of an agent's activity restores values in place, such as the first ``uuid4()`` default in a tool's
+arguments. The value is already validated, and its owner may be frozen. `walk` finds each such value as a `Member`, and
+`Member.assign` replaces it.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ class Member(NamedTuple):
         """Replace the value in its owner, which may be frozen."""
         owner = self.owner
         if isinstance(owner, BaseModel):
+            # A model keeps its extra and its private fields in dicts of their own.
             dicts = owner.model_extra or {}, owner.__pydantic_private__ or {}
             owner = next((each for each in dicts if self.key in each), owner)
         if isinstance(owner, dict | list):

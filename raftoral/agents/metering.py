@@ -1,8 +1,11 @@
 """Measures the usage that one model request or tool call adds to an agent run.
 
-Parallel tools and the agents that they delegate to all update one `RunUsage` in place, so the difference between
-two readings cannot be attributed to one call. While a call is measured, the object's class is therefore swapped
-for a subclass that reports each increment to the current task's *meters*: one dict of counts per open `measure` block.
+A tool delegates to a sub-agent, which spends 3,000 tokens. A later attempt of the activity reuses the tool's stored
+result. Those tokens must count again, or the agent could exceed its `UsageLimits`. So they are stored with the result.
+
+Parallel tools and their sub-agents all update one `RunUsage` in place, so the difference between two readings cannot be
+attributed to one call. While a call is measured, the object's class is therefore swapped for a subclass that reports
+each increment to the current task's *meters*: one dict of counts per open `measure` block.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Distinguishes the application's packages from libraries, when both are installed in ``site-packages``."""
+"""Distinguishes the application's packages from libraries, when both are installed in ``site-packages``.
+
+`raftoral.agents.digests` reads all attributes of the application's objects, but only the public scalars of a library's,
+whose private state changes. After ``pip install .``, as in a container, the application lies among its libraries, and
+two of its objects that differ only in a private field would get one digest.
+
+So an installed package counts as the application's if it has the running activity, was installed from a directory,
+requires Raftoral, or belongs to no distribution.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +47,7 @@ def _is_application(folder: str, top: str) -> bool:
 
 def _provides(distribution: Distribution, top: str) -> bool:
     if record := distribution.read_text("RECORD"):
+        # Each line of RECORD starts with a path, followed by a comma.
         return any(f"\n{top}{end}" in f"\n{record}" for end in "/,")
     # The packages of Linux distributions list no files.
     names = distribution.read_text("top_level.txt") or distribution.name or ""

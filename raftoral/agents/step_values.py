@@ -1,8 +1,12 @@
 """Carries the arguments of a deferred call to the function of its step, and the step's result to the model.
 
+A tool of an agent may *defer* its call, and the workflow then runs a function for it as a step
+(`raftoral.agents.running`).
+
 A tool takes an `Order` whose validator turns 5 euros into 500 cents, and a person approves the 500. If the order
 travelled as JSON, the step would validate it again, and pay 50,000. Serializers would also mask or drop fields. So
-arguments travel in their stored form, from which objects are rebuilt without their validators.
+arguments travel in their *stored form*: plain data with *tags* that name the classes (`raftoral.values.tagged`), from
+which objects are rebuilt without their validators. A *record* is a model or a dataclass in that form.
 
 A function that declares another class gets the tool's values under the keys that the approver saw, such as aliases.
 That reading counts only if it changes no value, and drops none while another field takes its default.
@@ -46,7 +50,8 @@ _SETS: Final = ("$set", "$frozenset")
 def pack_arguments(args: Mapping[str, Any]) -> bytes:
     """Return the stored form of a call's arguments. Raises `InvalidInput` for one that has none.
 
-    If an approver sees any under other keys, those forms come first, in a field that no display shows.
+    An approver may see an argument under other keys, such as aliases. The result is then a record whose first field
+    has those forms by argument, and is hidden from displays.
     """
     stored = {name: EXACT_VALUES.encode(value, name) for name, value in args.items()}
     data = {name: _without_classes(each) for name, each in stored.items()}
@@ -64,11 +69,13 @@ def read_arguments(function: Callable[..., Any], packed: bytes) -> dict[str, Any
     """Return packed arguments as the types that a function declares. Raises `InvalidInput` if one does not fit."""
     unpacked = cast("dict[str, Any]", unpack_trusted(packed))
     stored = dict(unpacked)
+    # In a record, the first field has the forms that the approver saw; see `pack_arguments`.
     shown = stored.pop(next(iter(stored))) if _is_record(unpacked) else {}
     forms = {name: (each, shown.get(name, _without_classes(each))) for name, each in stored.items()}
     if not binds(function, (), stored):
         # A decorator supplies some, or the call will say what is wrong.
         return {name: EXACT_VALUES.read(shown.get(name, it), Any) for name, it in stored.items()}
+    # The second item has the keyword arguments.
     return map_arguments(function, (), forms, lambda each, name: _read(function, name, *each))[1]
 
 
@@ -120,13 +127,17 @@ def _with_shown_keys(data: Any, value: Any) -> Any:
         return data
     try:
         named, shown = (json.loads(dump(by_alias=each)) for each in (False, True))
-    except ValueError:  # It has no JSON, so nobody has seen other keys.
+    except ValueError:  # It has no JSON, so no approver has seen other keys.
         return data
     return _rekeyed(data, named, shown)
 
 
 def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
-    """``named`` and ``shown`` are the JSON without and with aliases. A serializer may have masked their values."""
+    """Return raw ``data`` under the keys that ``shown`` has.
+
+    ``named`` and ``shown`` are the same value's JSON without and with aliases, so their keys pair up by position. The
+    values come from ``data``, since a serializer may have masked the others.
+    """
     parts: Any
     if all(isinstance(each, dict) for each in (data, named, shown)) and len(named) == len(shown):
         if getattr(data, "extra", None) is not None:  # Its keys are no texts.
@@ -186,7 +197,10 @@ def _keeps(given: Any, got: Any) -> bool:
 
 
 def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
-    """A class may omit fields, or add some. If it does both, a default may stand in for a value that was given."""
+    """Return whether the fields ``got`` have the data of those ``given``.
+
+    A class may omit fields, or add some. If it does both, a default may stand in for a value that was given.
+    """
     if _is_record(got):  # A validation alias such as `orderId` is in no dump of the class.
         spelled = {_bare(key): key for key in got if key not in given}
         named = {k if k in got else spelled.get(_bare(k), k): item for k, item in given.items()}

@@ -1,5 +1,9 @@
 """Presents an activity to Pydantic AI as a durable engine, which stores only operations and waits.
 
+A *capability* is a plug-in of an agent. Suppose that one of them pays a model to summarize the conversation, in a
+``@durable_operation`` method. A later attempt of the activity runs all hooks again, and would pay again, for another
+summary. Pydantic AI lets only a durable engine store such results, so ``stored_capabilities=True`` adds one.
+
 A *durable engine* is the capability to which Pydantic AI dispatches the *operations* of the other capabilities (their
 ``@durable_operation`` methods, and calls of the workspace) and their waits for external events. Here a *run*, or
 *turn*, is one run of an agent, and a *part* is a stored intermediate result of the activity.

@@ -1,5 +1,9 @@
 """Stores the operations of one agent run, and forgets those that have led to its error.
 
+A capability, which is a plug-in of the agent, reads a budget in an operation, and then raises because that is used up.
+An operator raises the budget, and the step is attempted again. If the stored reading were reused, it would fail for
+ever. But a reading on which the agent has already acted must stay, or the attempt would take another course.
+
 An *operation* is a call of a capability's ``@durable_operation`` method or of the workspace, or a wait for an external
 event. Its result is stored as a *part*, an intermediate result of the activity that a later attempt reuses. Parts
 nest, and forgetting one makes the next attempt repeat its work. A *request* goes to the model, a *call* goes to a
@@ -58,6 +62,7 @@ class _Pending(NamedTuple):
     part: str
     scope: str
     capability: str | None
+    """The id of the capability whose operation it is; None for a wait."""
 
 
 class Operations:
@@ -148,6 +153,7 @@ class Operations:
         part, memory = scope.inside(name).part, scope.memory
         stored: Any = memory.peek(part)
         if stored is None:
+            # "inner" lists the tool calls that the operation makes itself (`raftoral.agents.inner_calls`).
             stored = {"inner": []}
             # A node that stops lets an operation finish, but not a wait, which may take days.
             with nullcontext() if capability is None else memory.in_progress(part):
@@ -170,7 +176,8 @@ class Operations:
         if isinstance(raiser, AbstractCapability):
             own = [each for each in self._pending if each.capability == raiser.id]
         kind = kind_of_error(error)
-        # A refusal that has passed through a library counts as lost, but this one is the capability's own.
+        # An error with a `retry_after` that has passed through a library has the kind `LOST`, like an outage. If the
+        # capability has raised it without an outage as its cause, it is the capability's own refusal.
         asks_for_retry = outcomes.asks_for_retry(error, "") and not outcomes.declared_outcome(error)
         is_refusal = own and asks_for_retry and not any(map(_is_outage, causes_of(error)[1:]))
         if isinstance(error, _OUTAGES) or (kind == ErrorKind.LOST and not is_refusal):

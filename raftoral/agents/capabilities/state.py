@@ -1,5 +1,8 @@
 """Records what a tool call and its hooks change in the state of an agent's capabilities, and restores it.
 
+A *capability* is a plug-in of an agent. Suppose that one allows three calls of ``search``, and counts them in a hook.
+The node dies after the third. Without this code, the next attempt would count from zero, and allow three more.
+
 A later attempt of the activity reuses the stored result of a call, and runs neither the tool nor the hooks around it.
 So `StateWatch` finds the call's changes, which are stored with its result, and `restore_state` repeats them. Hooks
 outside calls run again, and rebuild the rest. A *turn* is one run of the agent.

@@ -1,4 +1,6 @@
-"""*Keyed* turns, which the values that ``by`` names identify.
+"""Finds the stored work of an agent by an id that the user names: ``Durable(by="deps.ticket_id")``.
+
+One run of an agent is a *turn*, and these turns are *keyed* by that id. `turn` has the case that needs this.
 
 A response is *kept* once a tool call has started after it: in its turn, or in another after its turn ended. A later
 attempt reuses a kept response by its position, and any other only for an equal request.

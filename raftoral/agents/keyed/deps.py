@@ -1,8 +1,21 @@
-"""Stores and restores what a call changes in ``stored_deps``, and reports its other changes to ``deps``.
+"""Stores and restores what an agent's tool call changes in ``deps``, the object that the application gives its tools.
 
-A *change* is ``[JSON text, replaced]``: a field's new value, and the paths in it to which the call assigned another
-object. All other objects are restored in place, since the activity may hold them too. The text is empty if
-the change was refused: the call is then stored without it, and is not repeated unless the user says so.
+The tool ``search`` appends to ``deps.findings``, and the node dies. The activity's next attempt builds new deps, and
+reuses the tool's stored result without calling it. The findings would be empty. So with
+``stored_deps="deps.findings"``, `Deps.watch` finds the call's *changes*, which are stored with its result, and
+`Deps.restore` repeats them:
+
+    {"deps.findings": ['["late delivery"]', []]}      {path: [the field's new value as JSON text, replaced]}
+
+Objects are restored in place, since the activity may hold them too. ``replaced`` has the exceptions: the paths to which
+the call itself has assigned another object.
+
+The text is empty for a change that could not be stored, or that ``stored_deps`` does not list. The call itself is still
+stored, so that it is not repeated, and the attempt then fails. If the user has given any ``stored_deps``, a change of
+an unlisted field only draws a warning.
+
+A *turn* is one run of an agent (`raftoral.agents.keyed.turn`). To *park* is to block the workflow's run until its code
+is corrected.
 """
 
 from __future__ import annotations
@@ -36,11 +49,11 @@ if TYPE_CHECKING:
 _SCALARS: Final = (str, bytes, Number, date, time, timedelta, UUID, Enum, PurePath)
 
 _depth: ContextVar[int] = ContextVar("depth", default=0)
-"""How many keyed turns enclose the current code."""
+"""How many turns enclose the current code. That is more than one inside a sub-agent."""
 
 
 class Deps:
-    """The deps of one turn, of which ``paths`` are stored. If that is None, tools must not change them."""
+    """The deps of one turn. ``paths`` is ``stored_deps``; if that is None, tools must change no plain data in them."""
 
     def __init__(self, ctx: RunContext[Any], paths: tuple[str, ...] | None) -> None:
         self._ctx = ctx
@@ -55,13 +68,21 @@ class Deps:
 
     @contextmanager
     def owned(self, memory: Memory, turn_id: str) -> Iterator[None]:
-        """Refuse to share a field with a turn whose changes it would overwrite. A sub-agent may borrow it."""
+        """Reserve the stored fields for this turn while the block runs. Raises `UsageError` if another turn has one.
+
+        Each call stores a field's whole value. If the turns of tickets 7 and 8 appended to one list, restoring a call
+        of one would overwrite what the other has added. A sub-agent may use its parent's field, since it runs inside
+        one of the parent's calls.
+        """
         owners, depth, keys = memory.shared(AttemptTurns).owners, _depth.get(), set()
         for field in map(self._field, self._paths):
+            # A list or a dict is identified by itself, since two deps may share it. Any other value is identified by
+            # its owner and its name.
             is_mutable = type(field.value).__hash__ is None
             held, name = (field.value, "") if is_mutable else (field.owner, field.key)
             key = f"{depth} {id(held)} {name}"
             owner, _ = owners.setdefault(key, (turn_id, held))
+            # A turn at this depth is using the field now, or a top-level turn with another id has used it.
             if key in memory.running_names or (owner != turn_id and not depth):
                 raise UsageError(
                     f"two turns share the stored `{field.path}`: give each its own, and join them afterwards"
@@ -94,10 +115,12 @@ class Deps:
                 if self._is_declared:
                     warn_once(f"{_undeclared(path, actor)}, unless it is only a cache")
                     break
+                # A change without a text, for which `check_stored` raises.
                 found[path] = ["", []]
             for path, (old_text, old) in before.items():
                 encoded, new = encode_output(read_path(self._ctx, path)), self._containers(path)
                 text = "" if encoded.obstacle else encoded.text
+                # The containers that are other objects than before the call.
                 replaced = [each for each in new if old.get(each, new[each]) is not new[each]]
                 if replaced or text != old_text:
                     found[path] = [text, replaced]
@@ -110,6 +133,7 @@ class Deps:
         self.check_stored(changes, "a stored call")
         for path, (text, replaced) in changes.items():
             if not text:
+                # The user has listed the field since, but its value from that call is lost.
                 if any(_overlap(path, each) for each in self._paths):
                     park(
                         f"a finished call changed `{path}` before that could be stored. List its tool in "
@@ -134,7 +158,7 @@ class Deps:
                     f"{_undeclared(path, actor)}. If it is only a cache, write `stored_deps=[]`"
                 )
             if not text and path in self._paths:
-                self._encode(path)
+                self._encode(path)  # Raises if the value cannot be stored.
 
     def _field(self, path: str) -> Member:
         owner, _, name = path.rpartition(".")

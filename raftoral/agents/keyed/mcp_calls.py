@@ -4,9 +4,12 @@ The tool ``pay`` of an MCP server does its work, and its response comes too late
 it again, and the next attempt of an ``idempotent`` activity would repeat the call. But that declaration rests on the
 idempotency key, which an MCP server never gets.
 
-So such a call is repeated only after a verdict, unless its server marks the tool as read-only or idempotent. Each
-request has the mark ``~sent-N``. ``~closed-N`` follows once another request may: after an error that says what has
-happened, or when the step is held for it.
+So the step is *held*: it waits until an operator decides whether to call the tool again. That is needless if the server
+marks the tool as read-only or idempotent.
+
+Before request N of a call, the name ``~sent-N`` is stored in the run's history. ``~closed-N`` follows after an error,
+or when the step is held. An attempt that finds the first without the second knows that an earlier one died during that
+request.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ _CONNECTION_CLOSED: Final = -32000
 def is_unsafe(tool: ToolDefinition) -> bool:
     """Return whether a tool is one of an MCP server, which does not say that it may be called again."""
     metadata = tool.metadata or {}
+    # These keys show that the tool comes from an MCP server.
     if not {"meta", "annotations"} <= metadata.keys():
         return False
     hints = metadata["annotations"] or {}
