@@ -1,4 +1,8 @@
-"""Read and decode request bodies, which are JSON or in the binary format of `raftoral.codec`."""
+"""Read and decode request bodies, which are JSON or in the binary format of `raftoral.codec`.
+
+Parsing takes far more memory than the bytes do, so a few large requests could exhaust a node. Up to 1 MiB is read at
+once. A larger body first waits for one of a few slots, and its items are counted before it is parsed.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +81,7 @@ def check_json_items(data: bytes) -> bytes:
         return sum(map(text.count, (b",", b"[", b"{"))) > _JSON_ITEMS_MAX
 
     if len(data) > SMALL_BODY_BYTES_MAX and has_too_many(data):
+        # The first count has included the commas and brackets inside strings. Count again without those.
         outside_strings, strings = _STRING.subn(b"", data, count=2 * ARGUMENT_ITEMS_MAX)
         if strings == 2 * ARGUMENT_ITEMS_MAX or has_too_many(outside_strings):
             raise LimitExceeded(

@@ -95,6 +95,7 @@ class Console:
     def __init__(self, node: Served) -> None:
         self._node = node
         self._cache: dict[object, tuple[float, asyncio.Task[tuple[object, float]]]] = {}
+        """For each read: when it started, and the task that returns its result and its duration."""
         self._render: Any = None
 
     async def _load_renderer(self) -> Any:
@@ -187,6 +188,7 @@ class Console:
             or _is_stale(task, now - started, max_age_s)
         ):
             started, task = now, asyncio.create_task(self._timed_call(method, args, kwargs))
+            # Retrieve the error, so that asyncio does not log it if every viewer has left.
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
         assert task is not None
         if max_age_s:
@@ -194,6 +196,7 @@ class Console:
             if len(self._cache) > CACHE_SIZE:
                 del self._cache[next(iter(self._cache))]
         try:
+            # Other viewers may wait for a cached read, so one that leaves must not cancel it. [0] is the result.
             return caller.redacted((await (asyncio.shield(task) if max_age_s else task))[0])
         except RaftoralError as error:
             raise caller.redacted_error(error) from None
@@ -202,6 +205,7 @@ class Console:
         self, caller: access.Caller, method: Method, args: Any, kwargs: Any
     ) -> None:
         """Raise `Forbidden` unless the caller may make the request that one of the node's methods stands for."""
+        # `method` is the name of a method of the node, the class of an operation, or a function that takes the node.
         name = _OPERATIONS.get(method, method) if isinstance(method, str) else "history"
         if isinstance(method, type):
             await caller.require_for(method(*args, **kwargs), self._node._perform)  # noqa: SLF001
@@ -283,6 +287,7 @@ def _is_stale(
     """Return whether a cached read must be repeated. Slow reads are cached longer, to limit the load on the node."""
     if task is None or not task.done():
         return task is None
+    # The task's result is (value, duration in seconds).
     return (
         task.cancelled() or task.exception() is not None or age_s > max_age_s + 5 * task.result()[1]
     )

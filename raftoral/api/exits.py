@@ -1,8 +1,13 @@
 """Stop a node gracefully, however its server ends the web processes.
 
-- The processes of Celery's pool skip `atexit`, but send a signal of their own.
-- Hypercorn terminates all its processes as soon as one has exited. So one that only forwards calls waits for a
-  sibling whose node is stopping.
+A node needs time to stop, in which its activities finish and their results are stored. Two kinds of server would deny
+it that:
+
+- The processes of Celery's pool skip `atexit`, but send a signal of their own. `ExitHook` listens for both.
+- Hypercorn terminates all its processes as soon as one has exited. Of the processes that share a data folder, one runs
+  the node, and its *siblings* only forward calls to it (`raftoral.api.workers`). A sibling would exit at once, and so
+  get the node killed. So the node keeps a file locked while it stops (`announcing_stop`), and the siblings wait for
+  that (`wait_for_sibling`).
 
 This module imports no server. `raftoral.api.gunicorn` handles gunicorn's deadline.
 """
@@ -32,7 +37,7 @@ if TYPE_CHECKING:
 STOPPING: Final = "stopping"
 """A file in the data folder that a stopping node keeps locked. It holds the id of its parent process.
 
-The node keeps touching it while it stores outcomes after its grace.
+If the node is still storing results after its ``stop_grace``, it keeps touching the file, so that siblings wait longer.
 """
 
 POLL_INTERVAL_S: Final = 0.05
@@ -152,7 +157,10 @@ def _remove(path: Path) -> None:
 
 
 def _is_sibling_stopping(data: str) -> bool:
-    """Only a sibling counts: a process that an activity has started would wait for its own end."""
+    """Return whether a process with the same parent is stopping the node.
+
+    Only a sibling counts: a process that an activity has started would wait for its own end.
+    """
     with suppress(OSError), Path(data, STOPPING).open("rb") as file:
         if file.read() == b"%d" % os.getppid():
             try:
@@ -164,6 +172,7 @@ def _is_sibling_stopping(data: str) -> bool:
 
 async def wait_for_sibling(data: str, stop_grace_s: float) -> None:
     """If another child of this process's server is stopping the node of ``data``, wait until it has finished."""
+    # The sibling may not have begun its stop yet: it first finishes its requests, or gets the signal later.
     if (drain_s := server_drain_s()) is not None:
         start_s = drain_s + CLOSE_S
     else:
@@ -174,6 +183,7 @@ async def wait_for_sibling(data: str, stop_grace_s: float) -> None:
     while _is_sibling_stopping(data):
         touched_at = _touched_at(data)
         await _wait_while(lambda: _is_sibling_stopping(data), seconds)
+        # The node shows no progress, so stop waiting for it.
         if _touched_at(data) == touched_at:
             return
         seconds = storing.STALLED_S

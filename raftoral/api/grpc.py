@@ -197,6 +197,7 @@ class _Method:
 
         async def read() -> Request:
             seconds = context.time_remaining()
+            # Pass the call's deadline on, in the header that an HTTP client would send.
             has_deadline = seconds is not None and "policy" in fields
             header = {"raftoral-timeout-ms": int(min(seconds, 60) * 1000)} if has_deadline else {}
             return Request([*parts.values()], query, proto.parse_json_fields(fields), header)

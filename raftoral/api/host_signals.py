@@ -1,10 +1,12 @@
-"""Ends a node's start in an ASGI server's start-up hook when that server gets a stop signal.
+"""Lets SIGTERM and Ctrl-C end a node's start or stop, although the host's server has its own handlers for them.
 
-A further signal likewise cuts a stop that has no limit. Gunicorn repeats its signal, so there it does not.
+uvicorn starts a node in its start-up hook, and the node waits for a majority that is down. The user presses Ctrl-C.
+Such a server only notes the signal, and acts on it after the hook has returned, which may be never. So
+`cancelled_after_signal` puts a handler in front of the server's, and ends the start five seconds later. Likewise,
+`cut_by_signal` lets a further signal end a stop that has no time limit.
 
-Such a server only notes the signal, and acts on it after the hook has returned. A start that waits for a majority
-may never return. Gunicorn is left alone: it kills such a worker by itself, and it takes a failed start-up for a reason
-to end the whole server, even if the signal came from a reload.
+Gunicorn is left alone. It kills such a worker by itself, and it takes a failed start-up for a reason to end the whole
+server, even if the signal came from a reload. It also repeats its signal during a stop.
 """
 
 from __future__ import annotations

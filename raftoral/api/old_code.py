@@ -1,4 +1,12 @@
-"""Refuses to share a data folder whose node no edit or deploy restarts, since runs would execute its old code."""
+"""Refuses to share a data folder whose node no edit or deploy restarts, since runs would execute its old code.
+
+If a data folder already has a node, a second one only forwards its calls to that *holder* (`raftoral.api.workers`).
+That is right for the processes of one web server, and a trap in two cases:
+
+- A notebook runs its cell again after an edit. The new node would forward to the first, in the same process.
+- Flask's reloader imports the application, and so starts a node, before it starts the serving process. An edit restarts
+  only that child, which would forward to its parent.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +31,10 @@ _AS_CLIENT: Final = 'To call that node as it is, pass role="client"'
 
 
 def check_own_holder(data: str, held: Registry, new: Registry, *, dev: bool) -> None:
-    """Raise `UsageError` for a second node of this process, unless it has only the code of the first.
+    """Raise `UsageError` if a second node of this process has a function that the first one lacks.
 
-    With ``dev`` that is not enough, since later edits would not reach the first.
+    ``held`` is the first node's registry. With ``dev``, any second node is refused, since later edits would not reach
+    the first.
     """
     if dev or not _functions_of(new) <= _functions_of(held):
         raise UsageError(
@@ -59,7 +68,10 @@ def check_other_holder(data: str, process: str, *, dev: bool) -> None:
 
 
 def _parent_has(variable: str) -> bool:
-    """Return whether the parent is known to be a reloader's child too. This process is then a program of the app."""
+    """Return whether the parent process is known to have a reloader's variable too.
+
+    The parent is then the serving process, and this one is a program that it has started.
+    """
     with suppress(OSError):
         entries = Path(f"/proc/{os.getppid()}/environ").read_bytes().split(b"\0")
         return any(each.startswith(f"{variable}=".encode()) for each in entries)

@@ -46,7 +46,11 @@ _OMITTED: Final = {
     "Signal": ("start", "input", "version", "queue", "key", "priority", "labels"),
     "Update": ("wait", "start", "input", "version", "queue", "key", "priority", "labels"),
 }
-"""Fields that only another method has. An earlier release would ignore them and act, but lacks that method."""
+"""The fields that these methods leave to their variants above, such as ``dry_run`` to `RetryWithOptions`.
+
+protobuf ignores unknown fields, so a node of an earlier release would really retry the run. It lacks the variant, and
+so refuses that call.
+"""
 
 
 def path_fields(endpoint: Endpoint) -> dict[str, str]:
@@ -108,6 +112,7 @@ def _add_message(
                 field.type = _SCALARS[item["type"]]
             elif "enum" not in item:
                 field.name, item = key + JSON_SUFFIX, kind
+            # `item` differs from `kind` only for a list whose items protobuf can represent.
             field.label = Field.LABEL_OPTIONAL if item is kind else Field.LABEL_REPEATED
             if item is kind:  # Distinguish an unset field from zero.
                 field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)

@@ -1,8 +1,8 @@
 """Keeps a node's polls from failing a test whose database is SQLite in memory, which is Django's default.
 
 Connections to such a database share a cache. A statement that meets another connection's lock then fails at once,
-whatever the timeout. So the application's statements wait here while background work uses the database. Background
-work that meets the application's transaction fails, and is retried.
+whatever the timeout. So the application's statements wait here while the node's background work, such as a poll of
+the outbox, uses the database. Background work that meets the application's transaction fails, and is retried.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Refuses the calls that take effect at once, although they stand in a transaction that may roll back."""
+"""Refuses the calls that take effect at once, although they stand in a transaction that may roll back.
+
+    with transaction.atomic():
+        order = Order.objects.create(...)
+        node.start(checkout, order.pk)
+
+The run may look for the order before the commit, and it goes on after a rollback. So this start raises `UsageError`,
+which names `start_in_transaction`. That writes the start to the *outbox*, a table in the same transaction.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +59,7 @@ def check_work(work: Coroutine[Any, Any, Any]) -> None:
 def _changes_a_run(work: Coroutine[Any, Any, Any]) -> bool:
     """Return False for a dry run, and for the start of the node itself."""
     arguments = inspect.getcoroutinelocals(work)
+    # `node.start()` has `workflow=None`.
     return not arguments.get("dry_run") and arguments.get("workflow", "") is not None
 
 

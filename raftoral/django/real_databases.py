@@ -1,9 +1,12 @@
 """Keeps the background work of a test's node away from the project's real databases.
 
-Django's runner imports the test modules before it creates the test databases. A node that starts then, as through
-`wsgi.py`, would deliver the real outbox to its temporary cluster. The runner changes each database's name in the
-settings, so that name tells which one a connection would reach. Some tests run on the real database, such as those
-of a plain `unittest.TestCase`. Once one of them has written to its outbox, the node delivers that outbox.
+Django's runner imports the test modules before it creates the test databases. Suppose that one of them imports
+`wsgi.py`, which starts a node. That node would poll the real *outbox*, the table of committed starts and signals, and
+deliver real orders to its temporary cluster.
+
+So `avoid` notes the names of the real databases, and background work treats those as unreachable. The runner later
+changes each name in the settings, which ends that. Some tests do run on the real database, such as those of a plain
+`unittest.TestCase`. Once one of them has written to its outbox, the node delivers that outbox.
 """
 
 from __future__ import annotations

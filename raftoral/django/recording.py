@@ -1,4 +1,9 @@
-"""Validates run starts without a node, and records them for tests."""
+"""Validates run starts without a node, and records them for tests.
+
+Inside ``with record_starts() as starts:``, a view's starts go into that list, and no node is needed. They get the
+checks of a real start, so a wrong input still fails the test. `raftoral.django.starts` also validates here before a
+commit.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,7 @@ def validate_start(workflow: Any, input: Any, id: str | None, version: int | Non
     name = workflow if code is None else code.name
     raw_input = {} if input is None else input
     plain: Any = EXACT_VALUES.encode(raw_input) if code is None else caller_input(code, raw_input)
-    pack(plain, floats=True)
+    pack(plain, floats=True)  # Raises if the input cannot be stored.
     run_id = fit_id(f"{name}-{os.urandom(12).hex()}") if id is None else id
     return Start(
         name,

@@ -1,4 +1,8 @@
-"""The class that Django's ``TASKS`` setting names: its options, `enqueue` and `get_result`."""
+"""The class that Django's ``TASKS`` setting names: its options, `enqueue` and `get_result`.
+
+`enqueue` calls no node. It inserts a row into the *outbox*, a table in the project's database, so a task runs only if
+the caller's transaction commits. A node then starts a run for that row (`raftoral.django.task_runs`).
+"""
 
 from __future__ import annotations
 

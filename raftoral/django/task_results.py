@@ -1,4 +1,12 @@
-"""Reads the state of a task for `get_result`: from its row until that is delivered, and then from its run."""
+"""Reads the state of a Django task for `get_result`.
+
+`enqueue` writes a row into the *outbox*, a table in the project's database, and a node later starts a run for it. So
+the state is in one of three places:
+
+    the row is not delivered, and the task has not started   READY; no node is needed
+    the run's history has a recorded outcome                 SUCCESSFUL or FAILED, as that outcome says
+    otherwise                                                the run's error, or its open attempt and its heartbeat
+"""
 
 from __future__ import annotations
 
@@ -45,6 +53,7 @@ def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
         raise
     events = [*map(history.decode, stored.events)]
     call = _call_of(cast("history.RunStarted", events[0]).input)
+    # Any caller who may start runs could have started one of this workflow. That is no task.
     return (call, _outcome_of(view, events, stored.times)) if is_enqueued(run_id, call) else None
 
 
@@ -72,6 +81,7 @@ def _outcome_of(view: RunView, events: Sequence[history.Event], times: Sequence[
         return outcome | Outcome(finished_at=instant_of(view.ended_at or 0).isoformat())
     for attempt in view.attempts:
         last = cast("Outcome", attempt.heartbeat or {})
+        # The step waits for its turn, for its next attempt or for an operator, so the task is not running.
         if attempt.queue or attempt.waits_for or attempt.next_ms or view.status == "parked":
             return last | Outcome(status=READY)
         return last or running

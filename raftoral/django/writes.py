@@ -1,6 +1,12 @@
-"""Sees the statements of all of Django's connections: refuses those outside a step, and notes who has written.
+"""Sees the statements of all of Django's connections, for two checks.
 
-An *application's block* is an atomic block other than those in which a `TestCase` runs its tests.
+- A transactional step that writes through another connection is refused, since no rollback would undo that write
+  (`raftoral.transactions.outside_writes`).
+- ``node.cancel(...)`` is refused in a transaction that has written, since that may still roll back
+  (`raftoral.django.open_transactions`). Django does not record whether one has, so this module does.
+
+The record is an empty `on_commit` hook, which Django drops when the transaction ends or its savepoint is rolled back. A
+`TestCase` wraps each test in atomic blocks of its own, which do not count; any other is an *application's block*.
 """
 
 from __future__ import annotations
@@ -65,11 +71,12 @@ def has_written(connection: Any) -> bool:
     """Return whether the open application's block of a connection has changed rows."""
     if _is_in_test_case(connection):
         return _written_in_test.get(connection, "") in connection.savepoint_ids
+    # The second item of a pending hook is its function.
     return any(hook[1] is _written for hook in connection.run_on_commit)
 
 
 def _note_write(connection: Any) -> None:
-    # Django drops a hook when its transaction ends, or its savepoint is rolled back. But tests may count their hooks.
+    # Tests may count their hooks. So they get none, and the savepoint of the application's block is noted instead.
     if _is_in_test_case(connection):
         # The outermost block has no savepoint.
         of_tests = sum(each._from_testcase for each in connection.atomic_blocks)  # noqa: SLF001

@@ -1,5 +1,8 @@
 """Gives a connection an isolation level or autocommit, and keeps the application from inheriting either.
 
+A poll of the outbox switches a pooled connection to autocommit, and a step may switch one to ``SERIALIZABLE``. The
+application's next request gets the same connection, and must find it at its usual level.
+
 When a switched connection returns to its pool, SQLAlchemy resets it to the dialect's default: the level that it saw
 on the engine's first connection, before the application's listeners ran. So there are two kinds of engine:
 

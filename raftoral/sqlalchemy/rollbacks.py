@@ -170,7 +170,7 @@ def _roll_back(connection: sa.Connection) -> bool:
 def _has_continued(error: BaseException) -> bool:
     """Return whether an error, or one that led to it, shows that the activity went on without its transaction.
 
-    A retry may mend that.
+    That counts as a lost connection, since another attempt may succeed.
     """
     if isinstance(error, UsageError):
         return True

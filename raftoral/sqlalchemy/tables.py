@@ -4,7 +4,7 @@ The table of *results* has a row for each transactional step that has committed 
 *outbox* has a row for each start or signal that the application has sent in a transaction.
 
 `migrate` finds a table missing, old or current. An old one is from an earlier release: it lacks some columns of
-results, or on MySQL the character set for all of Unicode. It keeps working if it cannot be altered.
+results, or on MySQL the character set for all of Unicode. If it cannot be altered, `migrate` only logs a warning.
 """
 
 from __future__ import annotations

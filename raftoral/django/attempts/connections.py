@@ -1,4 +1,9 @@
-"""Checks the database connections before an attempt and closes them after it, as Django does for a request."""
+"""Checks the database connections before an attempt and closes them after it, as Django does for a request.
+
+Django keeps one connection for each thread, and closes the stale ones when a request starts or ends. An attempt of an
+activity is no request. Without this code, its thread would keep a connection for ever, even one that a restart of the
+database has broken.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +68,7 @@ def _limit_kept_connections() -> None:
     is_open = db is not None and any(
         each.connection is not None for each in db.connections.all(initialized_only=True)
     )
+    # `when_idle` registers the cleanup for the time when this thread has no more work.
     if not is_open or not threads.when_idle(_give_connections_back):
         return
     with _keeping_lock:

@@ -1,4 +1,9 @@
-"""Sets Django up in a helper process as it is in the node's."""
+"""Sets Django up in a helper process as it is in the node's.
+
+An activity with ``process=True`` runs in a new Python process, which reads the settings module again. But Django's test
+runner changes the names of the databases only in memory, so that activity would write to the real database during a
+test. So the node passes the current names, and the settings that a test has changed (`overrides`), in the environment.
+"""
 
 from __future__ import annotations
 

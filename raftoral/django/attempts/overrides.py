@@ -1,4 +1,8 @@
-"""Carries the settings of a Django test into helper processes, which would otherwise use the production settings."""
+"""Carries the settings of a Django test into helper processes, which would otherwise use the production settings.
+
+A test sets ``@override_settings(PAYMENT_URL=...)``, and starts a run whose activity has ``process=True``. That activity
+runs in a *helper process*, which imports the settings module again, and would call the real service.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ _UNSET: Final = object()
 def changed_settings() -> str:
     """Return the settings that the current test or its runner has changed, for `apply`; empty outside tests."""
     state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    # Django's `setup_test_environment` sets this attribute.
     if not hasattr(state, "saved_data"):
         return ""
     encoded, room = {}, SETTINGS_BYTES_MAX
@@ -39,6 +44,7 @@ def _changes() -> dict[str, Any]:
 
     current: Any = settings._wrapped  # noqa: SLF001 - the test's thread may replace it meanwhile
     project = current
+    # Each `override_settings` wraps the settings before it.
     while hasattr(project, "default_settings"):
         project = project.default_settings
     module = sys.modules.get(getattr(project, "SETTINGS_MODULE", ""))

@@ -1,7 +1,14 @@
-"""Gives an attempt, whose context is empty, what a management command finds after `django.setup()` and its checks.
+"""Gives an attempt of an activity what a management command finds after `django.setup()` and its checks.
 
-Django keeps the script prefix, the language, the time zone and the caches in context variables. Its system checks
-import the URLconf and the template tags, whose modules may connect signal receivers.
+An attempt starts with an empty context, and perhaps before the process has served any request. Three things would then
+differ from a view or a command:
+
+- Signal receivers in modules that only the URLconf or the template tags import would not be connected, so
+  ``order.save()`` would skip them. `import_project` imports those modules, as Django's system checks do.
+- Django keeps the script prefix, the language and the time zone in context variables. `record` notes what the project's
+  set-up has activated, and `Surroundings` activates that again.
+- The caches are in a context variable too, so each attempt would build new backends, with new connections.
+  `Surroundings` lends it an idle set instead.
 """
 
 from __future__ import annotations
@@ -28,8 +35,9 @@ _idle_caches: Final[deque[tuple[object, dict[str, Any]]]] = deque(maxlen=IDLE_CA
 """Each set by alias, with the settings that it was built from."""
 
 _activations: Final[list[Callable[[], None]]] = []
+"""The calls that activate what `record` has found."""
 _cache_options: Final[dict[str, dict[str, Any]]] = {}
-"""What `record` has found."""
+"""The public attributes of each cache backend, as `record` has found them."""
 
 _importing: Final = threading.RLock()
 is_imported = False
@@ -189,7 +197,8 @@ def _create_backends(caches: Any) -> dict[str, Any]:
 def _as_before(backend: Any, before: dict[str, Any]) -> Any:
     """Return a cache backend with its earlier attributes, and with the client that it has created meanwhile.
 
-    One that an attempt has changed is copied, since that code may keep using it.
+    The next attempt must not inherit what this one has set, such as a ``key_prefix``. A changed backend is copied,
+    since the code that has changed it may keep using it.
     """
     now = vars(backend)
     created = {

@@ -1,4 +1,7 @@
-"""Lets a step's row record its call and its failure, and creates the outbox. Release 0.4 works with the result."""
+"""Lets a step's row record its call and its failure, and creates the outbox, the table of starts and signals.
+
+The new columns may be NULL, so release 0.4 still works with the migrated table.
+"""
 
 from django.db import migrations, models
 

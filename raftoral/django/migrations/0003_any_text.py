@@ -1,4 +1,7 @@
-"""Lets both tables hold any text in MySQL and MariaDB. Release 0.5 works with the result."""
+"""Lets both tables hold any text in MySQL and MariaDB, where they had the database's default character set.
+
+That is often latin1, which cannot store every run id. Release 0.5 still works with the migrated tables.
+"""
 
 from functools import partial
 from typing import Any

@@ -1,1 +1,1 @@
-"""Migrations for the results table."""
+"""Migrations for the table of results and the outbox."""

@@ -1,7 +1,9 @@
-"""The stored form of one call of a task, and the proof that `enqueue` has made it.
+"""The stored form of one call of a Django task, and the proof that `enqueue` has made it.
 
-Tasks trust their arguments, but any caller who may start runs can choose a run's input. So a run's id is a digest of
-its call, and either a signature or the row in the outbox vouches for that id. Stored runs depend on all of this.
+A task is a run whose input names a function and its arguments. Tasks trust their arguments, but any caller who may
+start runs can choose a run's input, and could so call ``delete_user(1)``. So a run's id is a digest of its call, and
+`enqueue` signs that id with the project's secret key. If the key has changed since, the row that `enqueue` has written
+to the outbox table vouches for the id. Stored runs depend on all of this.
 """
 
 from __future__ import annotations
