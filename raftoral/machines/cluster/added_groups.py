@@ -1,4 +1,17 @@
-"""Group 0's record of the execution groups that were added after bootstrap; see `raftoral.runtime.cluster.growth`."""
+"""Records in group 0 the execution groups that were added after the cluster was created.
+
+Group 0 is the Raft group with the cluster's metadata, and the *execution groups* store the runs. A run's id hashes to a
+*slot*, and each slot belongs to one group. In a *growth*, the older groups give slots to new groups, and *seal* them:
+they create no more ids there. That must wait until every node knows the new groups, or a node would miss their runs.
+
+A cluster of three nodes that grows from 12 groups to 24 stores, in turn:
+
+    after `AddGroups`                   Record(counts=[24], is_sealed=False, aware=[])
+    after each node's `KnowsGroups`     Record(counts=[24], is_sealed=False, aware=[1, 2, 3])
+    after `Sealed`                      Record(counts=[24], is_sealed=True, aware=[])
+
+`raftoral.runtime.cluster.growth` proposes these commands.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +35,9 @@ class Record(NamedTuple):
 
     counts: Sequence[int] = ()
     is_sealed: bool = True
-    """Whether all groups take the new ids of their slots."""
+    """Whether the last growth has finished, so that the added groups get the new ids of their slots."""
     aware: Sequence[NodeId] = ()
-    """Until then, the nodes that have the last count on disk."""
+    """During a growth, the nodes that have stored the new number of groups on their disks."""
 
 
 def read(reader: Reader) -> Record:
@@ -34,7 +47,7 @@ def read(reader: Reader) -> Record:
 
 
 def first_members(reader: Reader, group: GroupId) -> list[NodeId]:
-    """Return the nodes that bootstrap an added group; none for a founding group."""
+    """Return the nodes that bootstrap an added group; none for a group that the cluster was created with."""
     data = reader.get(_FIRST_MEMBERS + group.to_bytes(4, "big"))
     return [] if data is None else [NodeId(each) for each in unpack_record(data)]
 

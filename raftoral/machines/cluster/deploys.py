@@ -1,4 +1,15 @@
-"""Applies the commands that deploy, amend and retire the versions of workflows, by the rules of `registry.catalog`."""
+"""Applies the commands that deploy, amend and retire the versions of workflows.
+
+These functions run in the state machine of group 0, the Raft group with the cluster's metadata. The rules are those of
+`raftoral.registry.catalog`. This module decodes each command, and returns its result for the proposer and its events
+for the node that applies it. A version reaches the catalog in one of two ways:
+
+- `deploy`: a node starts with version 2 of ``order`` in its code, while its peers still have version 1. Version 2 is
+  stored as a *draft*, on which no run starts until enough nodes have the code.
+- `deploy_all`: a user deploys several definitions at once, possibly for only a percentage of the new runs.
+
+A version's *standing* is its state (draft, active, retiring or removed), with that percentage and who has set it.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +38,10 @@ if TYPE_CHECKING:
 
 
 def accept_code(txn: Transaction, code: commands.AcceptCode) -> tuple[Result, Sequence[Event]]:
-    """Record that a node has accepted edited code, unless the node has left."""
+    """Record that a node may execute a Python workflow that was edited under live runs, unless it has left."""
     present = [each.id for each in management.nodes(txn)]
     if code.node in present:
+        # Ids only grow, so the highest one of today shows later which nodes have joined since.
         record = accepted.Accepted(code.is_forced, max(present), code.is_added)
         accepted.add(txn, code.name, code.digest, code.node, record)
         source = accepted.Source(code.since, code.version, code.source, code.helpers)
@@ -42,6 +54,7 @@ def amend(
 ) -> tuple[Result, Sequence[Event]]:
     """Replace a deployed version's code with the definition in ``data``, if its code hash is ``instead_of``."""
     definition = _definition(data)
+    # Whether the catalog keeps the replaced code. Entries of an earlier format must apply as they did then.
     keep = supports(management.cluster_format(txn), "revisions")
     changed, refusal = catalog.amend(txn, definition, instead_of, keep=keep)
     if refusal:

@@ -1,5 +1,9 @@
 """How far the clock of a development node has been advanced, stored in group 0.
 
+A developer whose workflow sleeps for a week does not want to wait for it, and advances the clock by seven days. The
+node adds the total of all advances to the wall clock (`raftoral.runtime.cluster.dev_clock`). The total is stored in
+group 0, the Raft group with the cluster's metadata, so that time does not jump back at a restart.
+
 Storage keys: ``A`` the total in milliseconds, ``A/<request>`` each advance, for deduplication.
 """
 
@@ -24,7 +28,7 @@ def offset(reader: Reader) -> int:
 
 
 def find(reader: Reader, request: str) -> tuple[int, str] | None:
-    """Return ``by`` and ``run`` of the `AdvanceClock` with this request id, if it was applied."""
+    """Return the milliseconds of the advance with this request id, and the run whose timer it aimed at; or None."""
     data = reader.get(_request_key(request))
     if data is None:
         return None

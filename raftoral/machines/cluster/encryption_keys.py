@@ -1,5 +1,9 @@
 """Track the active encryption keys in group 0, the cluster's management group. Only key ids are stored.
 
+An operator adds key B to the key file of node 1, while nodes 2 and 3 still have only key A. If node 1 encrypted with B
+at once, the others could not read those runs. So it keeps using A until all three have reported B.
+`raftoral.runtime.cluster.keys` sends the reports, and chooses the key.
+
 Each node reports the ids in its key file. A key becomes *active* when it is the newest one that all nodes with a
 key file have; a node that has not reported is assumed to lack it. Every key that was ever active stays recorded,
 even after a restore, since stored values may need it. The record is seeded with the first report of each node
@@ -74,9 +78,11 @@ def report(txn: Transaction, command: ReportKeys, nodes: Collection[NodeId]) -> 
         raise UsageError(f"no node {command.node} is in the cluster")
     if command.source not in (FILE, CUSTOM, NONE) or (command.ids and command.source != FILE):
         raise UsageError("only a node with a key file reports keys")
+    # Drop the reports of nodes that have left.
     for key in [key for key, _ in txn.scan(_REPORTS)]:
         if NodeId(int.from_bytes(key.removeprefix(_REPORTS), "big")) not in nodes:
             txn.delete(key)
+    # A node's first report, before all have reported: it may have encrypted with any of these keys already.
     if txn.get(_SEEDED) is None and txn.get(_report_key(command.node)) is None:
         _activate(txn, command.ids)
     txn.put(_report_key(command.node), pack_record([command.source, command.ids]))

@@ -1,6 +1,12 @@
 """The state machine of group 0: it applies each committed command, or passes it to the module of its subject.
 
-`apply` accepts any input: an invalid command produces a refusal. `management` describes the state.
+Group 0 is the Raft group that every node is a member of. It stores what rarely changes: the nodes, the members of the
+other groups, the deployed workflows and the API's tokens. `raftoral.machines.cluster.management` lists its keys, and
+`raftoral.machines.commands` describes each command.
+
+Every replica must reach the same state. So `apply` reads no clock, and accepts any input: an invalid command gets a
+refusal as its result. An exception would stop all nodes, at every restart. Beside the result, `apply` returns events,
+from which the node learns what has changed.
 """
 
 from __future__ import annotations
@@ -74,11 +80,13 @@ class Management:
                     added_groups.finish(txn, count)
                     return ok_result(), ()
                 case commands.Promoted(group, node_id):
+                    # The group's new member has caught up, so the group no longer counts as growing.
                     if management.incoming_node(txn, group) == node_id:
                         txn.delete(b"i/" + group.to_bytes(4, "big"))
                     return ok_result(), ()
                 case commands.SetTimeBack(to):
                     if by := group_time.set_back(txn, to):
+                        # Tokens expire by the real time, without the advances of a development clock.
                         tokens.set_back(txn, to - dev_clock.offset(txn), by)
                         catalog.set_back(txn, to, by)
                     return ok_result(by), ()
@@ -168,6 +176,7 @@ class Management:
                     tokens.add(txn, now - dev_clock.offset(txn), token)
                     return ok_result(), ()
                 case commands.UseCodec(mark):
+                    # The mark is a fingerprint of the encryption keys, and the first one that is stored stays.
                     if management.codec_mark(txn) not in (b"", mark):
                         why = "this cluster uses different encryption keys; start the node with its key file"
                         return refused_result("codec_failed", why), ()
@@ -201,6 +210,7 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
     name, count = form.cluster, form.groups
     formed = management.cluster(txn)
     if formed is not None:
+        # A node with ``--groups`` proposes this at every start, to check that option. It may predate a growth.
         if count in management.group_counts(txn):
             return ok_result(formed[0]), ()
         raise UsageError(
@@ -219,6 +229,7 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
 
 
 def _put_replicas(txn: Transaction, count: int) -> None:
+    """Store the number of voters of each execution group. The default is stored as no key."""
     management.check_replicas(count)
     if count != commands.REPLICAS:
         txn.put(REPLICAS, bytes([count]))
@@ -227,7 +238,7 @@ def _put_replicas(txn: Transaction, count: int) -> None:
 
 
 def _use_format(txn: Transaction, command: commands.UseFormat) -> tuple[Result, Sequence[Event]]:
-    """Raise the cluster's format, provided that every node has confirmed that it can read it."""
+    """Raise the cluster's format, which limits what nodes may write, if every node has confirmed that it reads it."""
     if command.format > NEWEST:
         raise ReleaseTooOld(f"a switch to the format of release {command.release}")
     if not {each.id for each in management.nodes(txn)} <= {*command.nodes}:

@@ -1,8 +1,17 @@
 """Reads the state of group 0: its nodes, groups and slots. `machine` changes that state, and emits the events here.
 
-Group 0 is the Raft group that manages the cluster; the *execution groups* 1..n store the runs. Run ids are hashed
-into *slots*, and each slot belongs to one execution group. A group's *target* members are those that group 0 has
-chosen for it; its *placement* is the membership that it last reported.
+Group 0 is the Raft group that manages the cluster; the *execution groups* 1..n store the runs. Run ids are hashed into
+*slots*, and each slot belongs to one execution group. Group 0 never sees the state of a run.
+
+Group 0 cannot change the members of another group, since each Raft group does that through its own log. So it stores
+two lists: the *target* members, which it has chosen, and the *placement*, which the group has last reported. A group is
+*stable* if they are equal. When group 7 moves a replica from node 3 to node 4:
+
+    after                                   target     placement     moved out
+    group 0 commits `MoveMember`            1, 2, 4    1, 2, 3       3
+    group 7 adds node 4                     1, 2, 4    1, 2, 3, 4    3
+    group 7 removes node 3                  1, 2, 4    1, 2, 4       3
+    node 3 deletes its data (`Closed`)      1, 2, 4    1, 2, 4
 
 Group 0 never sees the state of a run.
 
@@ -106,7 +115,7 @@ class Deployed:
 
 @dataclass(frozen=True, slots=True)
 class TopologyChanged:
-    """A node joined, changed its address or is leaving, or a group's target members or the offers changed."""
+    """A node joined, changed its address or is leaving, or a group's target members or the nodes' code changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,6 +355,7 @@ def reported_voters(reader: Reader, group: GroupId) -> list[NodeId]:
     reported = last_placement(reader, group)
     if reported is None:
         return members_of(reader, b"g/", group)
+    # A report does not say who votes. Leave out the in-memory learners, the seats and the former seats.
     learner_ids = [each.id for each in nodes(reader) if each.learns]
     learner_ids += [*members_of(reader, b"l/", group), *members_of(reader, b"w/", group)]
     return [each for each in reported.members if each not in learner_ids]
@@ -379,7 +389,7 @@ def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
 
 
 def is_placed(reader: Reader, node_id: NodeId) -> bool:
-    """Return whether the node is, or may be, a member of any execution group."""
+    """Return whether the node is, or may be, a member of any execution group. One without a report may have any."""
     return any(
         node_id in members
         or (reported := last_placement(reader, group)) is None
@@ -446,7 +456,7 @@ def fill_vacancies(
 
 
 def group_of_slot(reader: Reader, slot: int) -> GroupId:
-    """Return the founding group of ``slot``. `raftoral.machines.placement.chains` also has its later groups."""
+    """Return the group that had ``slot`` when the cluster was created; see `raftoral.machines.placement.chains`."""
     formed = cluster(reader)
     if formed is None:
         raise CorruptionError("group 0 has not formed a cluster")

@@ -1,5 +1,13 @@
 """Applies the commands that change which nodes are in the cluster, and in which groups.
 
+These functions run in the state machine of group 0, the Raft group with the cluster's metadata. They change only each
+group's *target* members. The group's leader then adds and removes members through its own log
+(`raftoral.runtime.cluster.members`), and reports them. A group is *stable* while its report equals its target.
+`raftoral.machines.cluster.management` lists the keys, such as ``g/`` for the target voters.
+
+Suppose that an operator removes node 3, which votes in groups 1 and 2. That takes several commits in each group, and
+any node may fail meanwhile, node 3 included. So no node keeps a plan in its memory: all progress is in group 0.
+
 A node leaves in three steps, so that any leader can continue the removal at any point:
 
 1. The node is marked as leaving (`RemoveNode`).
@@ -8,8 +16,8 @@ A node leaves in three steps, so that any leader can continue the removal at any
 
 A node can also be moved out of a single group for balance (`MoveMember`). Once the group has reported members
 without it, the node deletes its data and reports that (`Closed`). Until then it cannot rejoin the group. The same
-moves take the groups to a new number of replicas (`SetReplicas`), one member at a time. A node that gives up a seat
-leaves its group in the same way.
+moves take the groups to a new number of replicas (`SetReplicas`), one member at a time. A node that gives up a *seat*,
+a membership without a vote, leaves its group in the same way.
 """
 
 from __future__ import annotations
@@ -59,6 +67,7 @@ def add_groups(txn: Transaction, count: int) -> tuple[Result, Sequence[Event]]:
     voters = {group: filled[group] for group in added}
     _put_groups(txn, voters)
     added_groups.add(txn, voters)
+    # The in-memory nodes, which never vote, become learners in some of the new groups.
     for node_id in sorted({*management.staying_nodes(txn)}.difference(management.may_vote(txn))):
         _assign_learner_groups(txn, node_id, added)
     return ok_result(), (TopologyChanged(),)
@@ -87,6 +96,7 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
     used_ids = [*(each.id for each in present), *management.departed_nodes(txn)]
     new_id = NodeId(max(used_ids, default=0) + 1)
     remaining = management.staying_nodes(txn)
+    # A node that has lost its disk joins with a new id, and replaces the node that it was.
     former = management.node(txn, command.replaces) if command.replaces in remaining else None
     name = command.name or (former.name if former is not None else f"node-{new_id}")
     _check_name_is_free(txn, name, present, remaining, former)
@@ -170,6 +180,7 @@ def _assign_learner_groups(txn: Transaction, node_id: NodeId, among: Collection[
     It joins as many groups as it would if replicas were spread evenly over all nodes.
     """
     by_group = {group: management.learners(txn).get(group, []) for group in among}
+    # This division rounds up.
     share = -(-management.replicas(txn) * len(by_group) // len(management.staying_nodes(txn)))
     for group in sorted(by_group, key=lambda each: (len(by_group[each]), each))[:share]:
         txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*by_group[group], node_id]))
@@ -190,6 +201,7 @@ def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
     """Store target voters, and drop the seats and the moved-out and incoming entries that they make obsolete."""
     for group, members in targets.items():
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
+        # A target voter is no longer a learner, a former seat or a moved-out node.
         for prefix in (b"l/", b"w/", b"o/"):
             _drop_members(txn, prefix, group, members)
         if management.incoming_node(txn, group) not in (
@@ -201,7 +213,7 @@ def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
 
 
 def _add_member(txn: Transaction, prefix: bytes, group: GroupId, node_id: NodeId) -> None:
-    """Append a node to one group's entry of `_members`."""
+    """Append a node to the list that a group has under ``prefix``."""
     members = [*management.members_of(txn, prefix, group), node_id]
     txn.put(prefix + group.to_bytes(4, "big"), pack_record(members))
 
@@ -209,7 +221,7 @@ def _add_member(txn: Transaction, prefix: bytes, group: GroupId, node_id: NodeId
 def _drop_members(
     txn: Transaction, prefix: bytes, group: GroupId, dropped: Collection[NodeId]
 ) -> None:
-    """Remove nodes from one group's entry of `_members`, and delete the entry if it becomes empty."""
+    """Remove nodes from the list that a group has under ``prefix``, and delete the list if it becomes empty."""
     members = management.members_of(txn, prefix, group)
     if rest := [each for each in members if each not in dropped]:
         txn.put(prefix + group.to_bytes(4, "big"), pack_record(rest))
@@ -253,9 +265,11 @@ def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Se
         and move.into not in members
         and management.may_enter(txn, move.group, move.into)
     )
+    # A move to a node that was just moved out reverts that move, so it need not wait for the group.
     is_changing = move.group not in management.stable_groups(
         txn
     ) and move.into not in management.moved_out_nodes(txn, move.group)
+    # A move without ``out`` grows the group, and one without ``into`` shrinks it.
     may_leave = move.out in members if move.out else management.may_grow(txn, members)
     may_join = free if move.into else management.may_shrink(txn, members)
     if not may_leave or not may_join or is_changing:
@@ -263,8 +277,10 @@ def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Se
     after = [each for each in (*members, move.into) if each not in (move.out, NO_NODE)]
     _put_groups(txn, {move.group: after})
     if move.out:
+        # It counts as moved out until it has deleted its data.
         _add_member(txn, b"o/", move.group, move.out)
     else:
+        # The group counts as growing until this node votes (`Promoted`).
         txn.put(b"i/" + move.group.to_bytes(4, "big"), pack_record([move.into]))
     return ok_result(), (TopologyChanged(),)
 
@@ -324,6 +340,7 @@ def remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result,
     if command.node in management.leaving_nodes(txn):
         _set_grace(txn, command)
         return ok_result("leaving"), ()
+    # Without a node that may vote, no group could commit again.
     if management.may_vote(txn) == [command.node]:
         last = "that stays" if management.staying_nodes(txn) == [command.node] else "that votes"
         raise UsageError(
@@ -331,6 +348,7 @@ def remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result,
             "discard the cluster, stop the node and delete its data folder"
         )
     after = management.voters_after_removal(txn, command.node, command.living)
+    # The voters of group 0 are not stored, but derived from the nodes.
     del after[MANAGEMENT]
     _put_groups(txn, after)
     _mark_as_leaving(txn, command.node)

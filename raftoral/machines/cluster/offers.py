@@ -1,7 +1,13 @@
-"""The offers of nodes and workers, stored in group 0; see `raftoral.registry.offers`.
+"""Stores in group 0 which activities each node has, and which the workers have.
 
-Storage keys: ``offers/node/<id>`` all that a node registers, ``offers/worker/<activity>`` the workers' offers of an
-activity, one for each signature, newest first. To `apply`, an offer is opaque.
+Node 1 owns a run whose next step calls `render`, and lacks that activity. To find a process that has it, node 1 reads
+its copy of group 0, the Raft group with the cluster's metadata. An *offer* is the record that a process has an activity
+(`raftoral.registry.offers`). The functions that write here treat it as opaque bytes.
+
+    offers/node/<id>            [the node's offers, the names of its Python workflows]
+    offers/worker/<activity>    [[signature, offer], ...], newest first
+
+Workers are not recorded one by one. An activity has one offer for each signature that workers have had for it.
 """
 
 from __future__ import annotations
@@ -73,6 +79,7 @@ def add_for_workers(txn: Transaction, command: AddOffers) -> None:
         command.names, command.signatures, command.offers, strict=True
     ):
         stored = txn.get(key := WORKERS + name.encode())
+        # Each stored item is [signature, offer].
         others = [
             each for each in (unpack_record(stored) if stored else ()) if each[0] != signature
         ]

@@ -1,9 +1,15 @@
-"""Which outboxes of the application this cluster delivers, stored in group 0.
+"""Stores in group 0 which of the application's outboxes this cluster may deliver.
 
-An outbox is *held* if its receipts name only other clusters, until an operator reopens this one. It is *own* once the
-cluster has delivered from it, and stays so whatever its receipts say later. `raftoral.transactions.claims` decides.
+An *outbox* is a table in the application's database, whose rows are starts and signals for the cluster. A *relay*
+delivers them, and writes a *receipt* into each row, which names the cluster that got it.
 
-Storage key: ``outbox/<digest>`` the label of a held outbox's database, or empty for an own one. It survives a restore.
+Suppose that a new cluster is given the database of another installation. It would take rows that are meant for runs
+which it lacks. So an outbox whose receipts name only other clusters is *held*: it is not delivered until an operator
+reopens this cluster. An outbox is *own* once the cluster has delivered from it, whatever its receipts say later.
+`raftoral.transactions.claims` reads the receipts, and proposes the result.
+
+The key ``outbox/<digest>`` has the label of a held outbox's database, and is empty for an own one. It survives a
+restore.
 """
 
 from __future__ import annotations

@@ -1,7 +1,13 @@
-"""The outboxes that some process delivers, stored in group 0; see `raftoral.runtime.transactions.remote_outboxes`.
+"""Stores in group 0, the Raft group with the cluster's metadata, which outboxes some process delivers.
 
-Storage key: ``relays`` a list of pairs: an outbox's name, and whether a worker has delivered it. It is one key, since
-an owner reads it for each timer that fires.
+An *outbox* is a table in the application's database, from which a *relay* delivers signals. A signal is written there
+at 11:59, while the workers that run the relay are being deployed. At 12:00 the run's timer is due, and must not win. So
+the run's owner has to know that the outbox exists, even while no relay is running. This module keeps that list, and
+`raftoral.runtime.transactions.remote_outboxes` does the waiting.
+
+The key ``relays`` has pairs: an outbox's name, and whether a worker has ever delivered it. An outbox that only nodes
+have delivered is forgotten once no node has it. All pairs share one key, since an owner reads them for each timer that
+fires.
 """
 
 from __future__ import annotations

@@ -1,5 +1,10 @@
 """Plan replica moves that spread the groups evenly over nodes and zones, and seats for the remaining nodes.
 
+Three nodes have 12 groups, so each has 12 replicas. A fourth node joins, and has none: the groups are full. The planner
+moves 9 replicas to it, one `MoveMember` at a time, until each node has 9. In a cluster of 40 nodes, the 36 replicas do
+not reach every node. Each of the other four gets a *seat*: it joins one group without a vote, and can so own runs
+without changing a quorum. A node's *share* is the fraction of all new runs that it owns (`shares`).
+
 The functions are pure. The leader of group 0, which manages the cluster, calls `next_move` and proposes the move
 that it returns. A group is *stable* if it has the members that were planned for it. Invariants:
 
@@ -55,6 +60,7 @@ def next_move(
     if leaving := management.leaving_nodes(reader):
         return Plan(None, f"nothing moves while node {leaving[0]} leaves")
     targets = management.groups(reader)
+    # A group that is growing by a live node counts as changing until that node has caught up.
     stable = [
         group_id
         for group_id in management.stable_groups(reader)
@@ -68,6 +74,7 @@ def next_move(
         return Plan(None, f"{_subject('group', changing)} changing; others wait for them")
     load = replica_counts(reader, responsive)
     finder = _MoveFinder(reader, {group: targets[group] for group in stable}, load, up)
+    # In order of urgency: the first kind of move that is possible wins.
     plan = (
         finder.resize()
         or finder.replace_unresponsive()
@@ -242,6 +249,7 @@ class _MoveFinder:
         """Return a move that replaces a node that has not responded for a long time."""
         for group, members in self._groups.items():
             for out in members:
+                # `_load` has only the nodes that have responded recently.
                 if out not in self._load and (move := self.replacement(group, out)):
                     why = f"node {out} is in group {group} and has not responded for a long time"
                     return Plan(move, why)
@@ -278,6 +286,7 @@ class _MoveFinder:
         """
         load = self._load
         crowding = {group: self._crowding(members) for group, members in self._groups.items()}
+        # Pairs of (node, group): the fullest node first, then the most crowded group.
         replicas = sorted(
             ((out, group) for group, members in self._groups.items() for out in members),
             key=lambda each: (-load[each[0]], -crowding[each[1]], -each[0]),
@@ -300,9 +309,11 @@ class _MoveFinder:
         `_unevenness`, so they come to an end.
         """
         load, targets = self._load, management.groups(self._reader)
+        # Wait until all groups are stable, and every node has a replica.
         if len(self._groups) < len(targets) or not all(load.values()):
             return None
         totals = shares.by_node(shares.planned(self._reader))
+        # A node with exactly an even share has the ratio 1.
         ratios = {node: share * len(totals) for node, share in totals.items() if node in load}
         worst = max(ratios, key=lambda node: abs(ratios[node] - 1), default=NO_NODE)
         if not worst or abs(ratios[worst] - 1) <= SHARE_TOLERANCE:
@@ -322,6 +333,7 @@ class _MoveFinder:
         return Plan(best, why)
 
     def _crowding(self, members: Collection[NodeId]) -> int:
+        """Return how many replicas the members of a group have in all."""
         return sum(self._load[node] for node in members)
 
     def _candidates(self, group: GroupId) -> list[NodeId]:
@@ -387,6 +399,7 @@ class _SeatFinder:
         return self._add(waiting) if waiting else self._drop_uneven()
 
     def _drop_needless(self) -> Plan | None:
+        """Return the end of a seat whose node is long silent, or is in another group too."""
         counts = Counter(node for _, node in self._seats)
         for group, node in self._seats:
             if group not in self._stable:
@@ -401,6 +414,7 @@ class _SeatFinder:
         """Return a seat in the smallest stable group. Nodes that a smaller, changing group needs wait for it."""
         sizes, reason = dict(self._sizes), f"{_subject('node', waiting)} in no group"
         waits = f"{reason}, and {'waits' if len(waiting) == 1 else 'wait'}"
+        # Once the changing groups are stable, a node with several replicas can give one away.
         may_get_replica = len(self._stable) < len(sizes) and max(self._load.values()) > 1
         if may_get_replica or not 0 < len(sizes) < len(self._load):
             return Plan(None, f"{waits} for a replica")
@@ -412,6 +426,7 @@ class _SeatFinder:
             free = [node for node in waiting if node not in moved_out]
             if free and group in self._stable:
                 return Plan(Seat(group, free[0], True), "it is in no group")
+            # No waiting node can enter that group yet. Count one for it, and see whether the next may go elsewhere.
             sizes[group] += 1
         return Plan(None, f"{waits} for a group that is changing")
 

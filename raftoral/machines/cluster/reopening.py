@@ -1,7 +1,12 @@
 """Whether a restored or recovered cluster is still *closed*, stored in group 0.
 
-A closed cluster repeats nothing by itself, and takes changes only from an operator, who can so send the lost requests
-again before anything overtakes them. It is reopened once, and only another restore closes it again.
+A customer withdraws an order at 11:00, and its timer is due at 12:00. At 13:00 the cluster is restored from a backup of
+10:00, which lacks that signal. If the cluster simply continued, the overdue timer would win. Only the operator knows
+which requests were lost, and when all of them have been sent again.
+
+So the cluster starts closed: it repeats nothing by itself, and takes changes only from an operator, who finally reopens
+it. Only another restore closes it again. This module stores that state in group 0, the Raft group with the cluster's
+metadata, and `raftoral.runtime.control.gate` refuses the applications' changes.
 
 Storage key: ``O`` the time of the reopening, or 0 until then. A cluster that a release before 2.0 has restored lacks
 the key, like one that was never restored.
@@ -41,4 +46,5 @@ def close(txn: Transaction) -> None:
 def reopen(txn: Transaction, now: int) -> None:
     """Open the cluster, if it is closed."""
     if read(txn).is_closed:
+        # The time 0 would mean that it is still closed.
         txn.put(_KEY, keyspace.u64(max(now, 1)))

@@ -32,6 +32,7 @@ DECISIONS: Final = b"schedules/decided/"
 REMOVED: Final = ""
 """The digest that stands for no schedule."""
 _UNKNOWN: Final = "?"
+"""A digest that equals no vote, so that the next majority makes a new decision."""
 
 
 class Vote(NamedTuple):
@@ -98,10 +99,12 @@ def decide(txn: Transaction) -> None:
         old = decided.get(schedule, Decision())
         ballots = Counter(_ballots(schedule, old.workflow, declared, workflows))
         winner, count = max(ballots.items(), key=lambda each: each[1], default=(None, 0))
+        # Without a majority, the old decision stays.
         if winner is not None and 2 * count <= ballots.total():
             continue
         if winner is None and not has_application:
             continue  # No release has removed it: the nodes were only started without their code.
+        # If no node has a vote, all of them have lost the schedule together with its workflow.
         winner = winner or Vote(old.workflow, REMOVED)
         if winner.digest != old.digest:
             at = max(old.at + 1, group_time.log_time(txn))
@@ -126,6 +129,6 @@ def _ballots(
 
 
 def reset(txn: Transaction) -> None:
-    """Have each schedule decided anew after a restore, whose groups may be older or newer than this one."""
+    """Have each schedule decided again after a restore, since its group may be older or newer than group 0."""
     for schedule, old in decisions(txn).items():
         txn.put(DECISIONS + schedule.encode(), pack_record(old._replace(digest=_UNKNOWN)))

@@ -1,5 +1,10 @@
 """Divide each group's new runs among its members, so that all nodes own about equally many.
 
+A run's *owner* is the member of its Raft group that executes it. Usually that is the group's leader, whose proposals
+have the shortest path. But with 12 groups and 24 nodes, half of the nodes would then be idle. Dividing each group's
+runs equally among its members is not enough either: 12 nodes have two of the 36 replicas, and would own twice as many
+runs as the others.
+
 A member's *share* is the fraction of a group's new runs that it owns. A node that is in several groups gets a smaller
 share of each. Shares only guide the owner that a start proposes, so nodes need not agree on them.
 
@@ -40,6 +45,7 @@ def fit(members: Mapping[GroupId, Collection[NodeId]]) -> Shares:
     for _ in range(FITTING_ROUNDS):
         for group, nodes in members.items():
             shares[group] = normalized({node: weights[node] for node in nodes})
+        # A node whose total is too large loses weight in all its groups, and one whose total is too small gains.
         weights = {node: weights[node] / total for node, total in by_node(shares).items()}
     return shares
 

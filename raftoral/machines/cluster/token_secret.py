@@ -1,6 +1,11 @@
-"""The secret from which a cluster derives the tokens of callbacks (`raftoral.owner.tokens`), stored in group 0.
+"""Stores the secret from which a cluster derives the tokens of callbacks.
 
-Storage key: ``secret`` the secret and when it was stored. It never changes, and survives a restore.
+A *callback* is a step that is completed by the holder of its token, such as an approver who was mailed a link. If the
+cluster is restored from an older backup, the run asks again, and a random token would make that link dead. So a token
+is a digest of its run, step and request, keyed with this secret (`raftoral.owner.tokens`).
+
+The key ``secret`` of group 0, the Raft group with the cluster's metadata, has the secret and the time at which it was
+stored. It never changes, and survives a restore.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """API tokens and revoked certificates, stored in group 0 (the cluster's management group).
 
+The cluster stores only a token's SHA-256, so neither a disk nor a backup reveals the token. The first 12 digits are its
+public id. `raftoral.runtime.cluster.access` checks requests against these records.
+
 Storage keys: ``t/<id>`` tokens, ``v/<serial>`` revoked certificates.
 """
 
@@ -88,7 +91,10 @@ def revoke(txn: Transaction, command: Revoke) -> None:
 
 
 def set_back(txn: Transaction, now: int, by: int) -> None:
-    """Move the tokens that were created after ``now`` back by ``by`` milliseconds. The others have the right dates."""
+    """Correct the tokens that were created while the clock was ahead, when an operator sets it back to ``now``.
+
+    Those that were created after ``now`` move back by ``by`` milliseconds. The others have the right dates.
+    """
     for token in [each for each in tokens(txn) if each.created_at > now]:
         _put(
             txn, token._replace(created_at=token.created_at - by, expires_at=token.expires_at - by)

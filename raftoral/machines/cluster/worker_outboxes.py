@@ -1,7 +1,13 @@
-"""The outboxes that workers deliver, stored in group 0; see `raftoral.runtime.transactions.redelivery`.
+"""Stores in group 0 which outboxes are delivered by workers, so that a restored cluster waits for them.
 
-Storage key: ``offers/outbox/<digest>`` the id of the last cluster that has had its first pass over an outbox. It
-survives a restore, which changes the cluster's id.
+An *outbox* is a table in the application's database, whose rows are starts and signals for the cluster. A signal is
+delivered from it at 11:00, before its run's timer of 12:00. Then the cluster is restored from a backup of 10:00. The
+overdue timer must wait until that row has been delivered again. But if only workers reach the database, a node would
+not even know that the outbox exists.
+
+So the key ``offers/outbox/<digest of the database's label>`` has the id of the last cluster that no longer waits for
+the outbox. A restore keeps the key, and gives the cluster a new id. While the two ids differ, the timers of restored
+runs wait (`raftoral.runtime.transactions.redelivery`).
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """The rule of placement for every group: a majority of its voters remains after the loss of any one zone.
 
+A *zone* is a set of nodes that may fail together, such as a rack. A Raft group with voters in the zones a, a and b
+survives the loss of any one node, but not that of zone a. So a zone may have only one of three voters, or two of five.
+
 The functions take the zone of each node. Nodes without a zone have the empty one, and so count as one zone.
 """
 
@@ -32,6 +35,7 @@ def capacity(nodes: Iterable[str], size: int) -> int:
 def spread(voters: Collection[str], size: int) -> int:
     """Score the voters of a group: one for each zone, and one for each voter within the limit for ``size``.
 
+    For a ``size`` of 3, the zones a, a, b score 2 + 2, and a, b, c score 3 + 3.
     No move raises one part and lowers the other. With a ``size`` of 0, only the zones count.
     """
     return len({*voters}) + capacity(voters, size)
