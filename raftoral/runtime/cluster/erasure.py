@@ -1,5 +1,8 @@
 """Erases the values of the groups that this node has left from its files.
 
+Group 7 moves from this node to another. A week later, an operator deletes a customer's run in that group, and compacts
+the cluster. The customer's data must not survive in this node's old files.
+
 Deleting a group only hides its keys, and no later deletion of a run reaches a former member. The store records
 which groups are due, so a restart finishes an erasure that was interrupted.
 """

@@ -1,7 +1,12 @@
-"""Runs an application's codec through the guard, so that one that computes or blocks cannot stall the node.
+"""Limits the time for which an application's codec may block the node's loop.
 
-A codec's coroutines belong to the node's loop, so an aborted call is not repeated in a thread. It raises
-`CodecFailed`, and is retried like any other failure of the codec.
+A *codec* encrypts and decrypts the values of runs. Suppose that its ``async def encode`` calls a key service with a
+blocking client. It runs on the loop that also sends Raft's heartbeats, so the node would seem dead and lose its runs.
+
+So the codec runs under the same *guard* as workflow code (`raftoral.runtime.execution.replays.guard`). The guard aborts
+code that holds the loop for too long, and after a long call makes the next one wait for its *turn*, so that the loop
+does other work. A codec's coroutines belong to the node's loop, so an aborted call is not repeated in a thread. It
+raises `CodecFailed`, and is retried like any other failure of the codec.
 """
 
 from __future__ import annotations
@@ -27,10 +32,15 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 KEY: Final = (CODEC, "", 0)
+"""The account to which the guard charges the codec's time. It has no workflow and no version."""
 
 
 class GuardedSealer(Sealer):
-    """The `Sealer` for an application's codec. It waits for the codec's turn, which a digest cannot do itself."""
+    """Encrypts values with an application's codec, and notes the codec's failures in ``record`` for `doctor`.
+
+    Sealing starts with the codec's `digest`, which is synchronous and so cannot wait for its turn. Therefore these
+    methods wait first.
+    """
 
     def __init__(
         self, codec: Codec, plain_cells: Collection[str], guard: Guard, record: TaskRecord
@@ -69,9 +79,8 @@ class _GuardedCodec:
 
     def _run(self, function: Callable[[], T]) -> T:
         watchdog = self._guard.watchdog
-        if (
-            not watchdog.may_enter()
-        ):  # An activity's thread calls it, or code that is watched already.
+        # An activity's thread calls it, or code that is watched already.
+        if not watchdog.may_enter():
             return function()
         try:
             return self._guard.run(KEY, function, is_final=True)

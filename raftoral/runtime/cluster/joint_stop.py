@@ -1,8 +1,9 @@
 """Keeps a stopping voter in its groups while a stopping peer needs their majority.
 
 `docker compose stop` signals all nodes at once. The idle ones would end first, and a node that still waits for a charge
-could store neither its parts nor its result, nor renew its permit. So a node that has finished its own work stays until
-such peers have finished theirs.
+would have no majority left. It could store neither the charge's progress nor its result, nor renew its place in a
+queue. So a node that has finished its own work stays until such peers have finished theirs.
+`raftoral.runtime.cluster.stopping` has the rest of a stop.
 
 It does not stay for a peer that is not stopping, since that one would start more work.
 """
@@ -34,7 +35,7 @@ ASK_EVERY_S: Final = 0.1
 
 
 class JointStop:
-    """Both sides of the question which groups a stopping node still needs. Call all methods on the node's loop."""
+    """Asks stopping peers which groups they still need, and responds to them. Call all methods on the node's loop."""
 
     def __init__(
         self,
@@ -55,7 +56,10 @@ class JointStop:
         ]
 
     async def stay(self, wait: StopWait, grace_ends: float) -> None:
-        """Return once no stopping peer needs this node. A limited ``wait`` ends soon after its grace period."""
+        """Return once no stopping peer needs this node.
+
+        If this node's stop has a time limit, return `STALLED_S` after ``grace_ends`` at the latest.
+        """
         if not (peers := await self._needy_peers()):
             return
         log.warning(

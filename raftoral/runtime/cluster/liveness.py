@@ -1,8 +1,12 @@
 """Failure detection: distinguish dead peers from busy ones.
 
+Node 2 is charging a card, and falls silent for three seconds because a library holds the GIL. By default, its groups
+start to elect other leaders after half a second. But if they also gave its runs away, another node would charge again.
+
 A short silence triggers an election, because a needless election is cheap. A *takeover* moves a peer's workflow runs
 to other nodes, which repeats activities and fails `at_most_once` steps. So it needs stronger evidence: a refused
-connection, or a much longer silence.
+connection, which shows that the process has exited, or a silence of ``takeover_after``, by default ten seconds.
+`raftoral.runtime.cluster.manager` proposes the takeover.
 """
 
 from __future__ import annotations
@@ -43,6 +47,7 @@ class Liveness:
         peers = {*members, *self._silent_s} - {self._node}
         if not any(map(self.responds, peers)) and [*voters] != [self._node]:
             elapsed = 0.0
+        # A long gap between two calls means that this node was paused, so it counts for one election timeout at most.
         before, elapsed = self._silent_s, min(elapsed, self._election_s)
         self._silent_s = {
             node: min(before.get(node, 0.0) + elapsed, self._host.heard(node))
@@ -58,7 +63,10 @@ class Liveness:
         return node == self._node or self._host.heard(node) <= self._election_s
 
     def is_dead(self, node: NodeId, *, may_be_starting: bool = False) -> bool:
-        """Return whether a node is considered dead, so that its runs may be taken over."""
+        """Return whether a node is considered dead, so that its runs may be taken over.
+
+        If it ``may_be_starting``, a refused connection is not enough, since it may not have opened its port yet.
+        """
         if self.responds(node):
             return False
         silent_s = self._silent_s.setdefault(node, 0.0)

@@ -1,8 +1,12 @@
 """Tells a requested stop of a node from one that an activity has caused by ending the application's event loop.
 
+An activity starts a task in which a library calls ``sys.exit()``. That ends the application's loop, and so stops the
+node. A requested stop is not counted against the runs that it interrupts. If this stop counted as one, the step could
+end one process after another. So it counts as a crash, and a run that keeps losing its owner is parked for an operator.
+
 asyncio lets `SystemExit` and `KeyboardInterrupt` of any task or callback end the loop. Its runner then cancels the
 other tasks and runs the loop once more, while that exception is still being handled. To the task that stops the
-node, this looks like any other cancellation.
+node, this looks like any other cancellation. So it inspects that exception, and the context of the task that raised it.
 """
 
 from __future__ import annotations
@@ -32,6 +36,7 @@ async def handled_outside_loop() -> BaseException | None:
 async def crash_of_loop(handled_at_start: BaseException | None) -> BaseException | None:
     """Return the exception with which a task or a callback of an activity has ended the running loop, if any."""
     error = await handled_outside_loop()
+    # An application may run its whole loop inside an `except` block. That exception has ended nothing.
     if error is None or error is handled_at_start or isinstance(error, asyncio.CancelledError):
         return None
     # The handler of a signal runs inside whatever code it interrupts.
@@ -51,6 +56,7 @@ def _is_from_activity(error: BaseException) -> bool:
 
 
 def _is_from_signal(error: BaseException) -> bool:
+    """Return whether the handler of a stop signal has raised ``error``, as after Ctrl-C."""
     handlers = {_code_of(signal.getsignal(signal.Signals[name])) for name in _STOP_SIGNALS}
     if any(frame.f_code in handlers for frame, _ in walk_tb(error.__traceback__)):
         return True

@@ -1,5 +1,8 @@
 """Map node ids to names, for a transport that checks certificates.
 
+A certificate names a node, such as ``n1``. It cannot contain the node's id, which is assigned only when the node joins.
+So when a peer says that it is node 4, the transport asks here for the name of node 4, and compares the two.
+
 The names are in group 0 (`MANAGEMENT`), the Raft group with the cluster's metadata. The local replica is
 authoritative, but not always sufficient. A new member has no replica yet. A node that was down for a long time may
 be dialled by a leader that joined since, and only that leader's appends could update the replica. So for ids that

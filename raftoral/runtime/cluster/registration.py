@@ -51,6 +51,7 @@ async def register_node(host: Host, me: Identity, config: NodeConfig, groups: in
             await propose(FormCluster(me.cluster, groups, NEWEST, config.replicas or REPLICAS))
         await propose(_add_founder(me, config))
     if config.groups is not None:
+        # This changes nothing, but is refused if the cluster has never had that number of groups.
         await propose(FormCluster(me.cluster, config.groups))
     else:
         await retry_unavailable(partial(host.read_barrier, MANAGEMENT, timeout=timeout_s))

@@ -1,5 +1,8 @@
 """Check that the cluster can spare a node, and request its removal.
 
+A group has the voters 1, 2 and 3, and node 2 is down. If an operator removed node 3 and no other node could replace it,
+the group would need both 1 and 2, and could commit nothing, not even a correction.
+
 The leaders of the groups carry out the removal asynchronously (see `raftoral.runtime.cluster.members`). A request
 is refused, with advice, if it would leave a group without a responding majority. It is also refused if a group
 has no such majority now, since the group needs one to remove the node.

@@ -1,7 +1,11 @@
 """Keep querying the seeds, the ``--join`` addresses, while a node runs.
 
-That finds peers that have all moved, and seeds that are in another cluster. The check at startup misses the latter if
-they do not respond, as when one backup is restored on both sides of a partition.
+Each restore creates a new cluster. If one backup is restored on two machines, both clusters execute the same runs, and
+neither dials the other as a peer. Only their common ``--join`` list connects them. A starting node cannot wait for all
+its seeds, since a platform may start the next node only when this one is ready.
+
+So the queries continue. They find seeds in another cluster that did not respond at the start, for example across a
+partition. They also find peers whose addresses have all changed.
 
 A restored or recovered node that no other has joined then stops. Any other node only reports an error, since a stray
 process at a seed's address must not stop an established cluster.

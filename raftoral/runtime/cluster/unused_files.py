@@ -1,5 +1,7 @@
 """Deletes the files of large values that this node no longer stores; see `raftoral.storage.large.disk`.
 
+A large value is stored in a file of its own beside the database, and a purge removes only the keys that refer to it.
+
 Retention may free gigabytes in one batch, and unlinking them would outlast an election timeout. So a thread does it.
 """
 
