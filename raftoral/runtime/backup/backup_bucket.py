@@ -1,7 +1,12 @@
-"""Regular backups below a bucket's prefix.
+"""Writes regular backups to an S3-compatible bucket.
 
-An object appears whole or not at all, and cannot be renamed, so a backup has its final name before its check. An upload
-is invisible until it ends, so two nodes may back up at once.
+The base class, `BackupSeries`, names the backups and deletes old ones. For each backup,
+`raftoral.runtime.backup.regular` calls `start`, then `write` for each chunk, then `finish`, and in any case `discard`.
+
+In a folder, a backup gets its final name only after it has been read back and checked. An object cannot be renamed, so
+here it has that name before its check. Until the check has passed, this process lists it in ``_unchecked``, so that it
+does not count as a backup. An object appears whole or not at all, and an upload is invisible until it ends, so two
+nodes may back up at once.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Regular backups in a folder. A file ends in ``.partial`` until it has been checked."""
+"""Writes regular backups to a folder, which several nodes may share.
+
+The base class, `BackupSeries`, names the backups and deletes old ones. For each backup,
+`raftoral.runtime.backup.regular` calls `start`, then `write` for each chunk, then `finish`, and in any case `discard`.
+
+A crash or a full disk must not leave half a file that looks like the newest backup. So a file ends in ``.partial``
+until it has been synced, read back and checked. A growing partial file also shows the other nodes that a backup is
+being written.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +67,8 @@ class BackupFolder(BackupSeries):
                 self._delete_now(each)
         backups = sizes_of(self._files())
         *older, last = [*backups.values()] or [0]
+        # The new backup will be about as large as the last. If it would not fit even without all older ones, fail
+        # before deleting any. The last one always stays.
         self._check_room(last - sum(older))
         for each in [*backups][:-1]:
             if self._room() < 2 * last:

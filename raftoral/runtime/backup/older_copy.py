@@ -1,7 +1,15 @@
 """Keeps a node from starting on an older copy of its folder, beside a backup or an outbox that shows later work.
 
-The proof is a log entry that the backup has and the folder lacks. Finding it means reading the backup, so the folder
-names the last one that it is known to cover. That name only saves the reading, and may be missing or outdated.
+A single node's machine is reset to Monday's snapshot on Wednesday. The folder is intact, so the node would continue
+Monday's runs, and repeat Tuesday's payments. It has no peer that could notice. But two things outside the folder may
+show it:
+
+- A backup that this node wrote on Tuesday has a log entry that the folder lacks (`refuse_older_copy`).
+- The application's *outbox*, its table of starts and signals, has a *receipt* in each delivered row, with the time of a
+  log entry. The folder's logs end before that time (`refuse_by_receipts`).
+
+Reading a whole backup at each start would be slow, so the folder names the last backup that it is known to cover. That
+name only saves the reading, and may be missing or outdated.
 """
 
 from __future__ import annotations
@@ -43,6 +51,7 @@ async def refuse_older_copy(store: NodeStore, data: str, series: BackupSeries) -
         try:
             async with asyncio.timeout(LISTING_S):
                 backup = await thread.call(series.newest_with_own_id)
+            # Names start with their time, so they sort by age.
             if backup is None or backup.name <= _covered_name(data):
                 return
             headers = await thread.call(_group_headers, backup, thread.note_progress)

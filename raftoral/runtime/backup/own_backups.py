@@ -1,6 +1,11 @@
 """Tells the backups of this process from those of a copy of its node, such as a cloned machine.
 
-A copy has the same ids, so only the time in a backup's name differs. This module uses no clock, disk or network.
+A machine is cloned, and both copies run as node 1 of the same cluster, with the same place for backups. Each would take
+the other's backups for its own, and a restore might get the state of either. No stored id can tell them apart, since
+the clone has all of them. Only a process knows which names it has written itself, and those differ by their times.
+
+So a backup with this node's id is a copy's if its time is after this process's start, and this process did not choose
+that time. `raftoral.runtime.backup.regular` then warns. This module uses no clock, disk or network.
 """
 
 from __future__ import annotations
@@ -18,7 +23,7 @@ class OwnBackups:
 
     def __init__(self, started_at: float) -> None:
         self._own_until = started_at
-        """All up to this time are its own. An upload of its last process may appear after any listing."""
+        """Backups up to this time count as its own, even if they appear late, as its last process's upload may."""
         self._times: set[float] = set()
         self._has_listed = False
 
@@ -39,7 +44,7 @@ class OwnBackups:
         others = sorted(at for at in listed if at > self._own_until and at not in self._times)
         if self._has_listed:
             return others
-        # The clock of an earlier process may have been ahead.
+        # What the first listing has counts as its own, since the clock of an earlier process may have been ahead.
         self._times.update(others)
         self._has_listed = True
         return []

@@ -1,5 +1,11 @@
 """Finds the damaged runs in a single node's copy of a group, and drops them for `raftoral.runtime.backup.recovery`.
 
+A disk has corrupted the history of an order that completed last month, and a single node has no other replica.
+Restoring a backup would lose all later work, for the sake of a run that is over. The node cannot skip the damage by
+itself, since a state machine must never skip what other replicas would apply. So `raftoral recover` hides the keys of
+such a run, and builds a new store from the rest. A run that has not ended is never dropped, nor one that its parent or
+schedule could start again.
+
 The store is only read. Every key outside the dropped runs must be readable, so nothing else can go missing.
 """
 
@@ -47,14 +53,17 @@ class Salvage:
         if self._is_readable(b""):
             return
         self.has_damage = True
+        # The prefix of the keys that a deletion has not finished removing, if there is one.
         unfinished = self.state.get(keyspace.PARTIAL_DELETE)
         if unfinished is not None and not self._is_readable(unfinished):
             self._stored.hide(unfinished)  # No reader sees these keys any more.
+        # The index of all runs has each id at the end of a key.
         id_offset = len(keyspace.list_key(keyspace.EVERYTHING, 0, ""))
         listed = self.state.scan(keyspace.LISTS + keyspace.EVERYTHING)
         for run_id in [RunId(key[id_offset:].decode()) for key, _ in listed]:
             if not self._is_readable(keyspace.run_prefix(run_id)):
                 self.damaged.append(self._drop(run_id))
+        # This raises if damage is left: in a run that could not be dropped, or outside all runs.
         self._read(b"")
 
     def _drop(self, run_id: RunId) -> DamagedRun:

@@ -1,6 +1,8 @@
 """Finds out whose backups a folder or a bucket's prefix has.
 
-The name of a regular backup has its cluster and its time. Of any other file, only the header tells.
+An operator who has lost a cluster needs its newest backup. But the place may also have those of earlier clusters, files
+that were named by hand, and files of other programs. The name of a regular backup, ``auto-TIME-NODE.CLUSTER.backup``,
+has its cluster and its time. Any other file has to be opened for its header.
 """
 
 from __future__ import annotations
@@ -63,6 +65,7 @@ class Survey:
 
         def taken_at(file: Place) -> float:
             at = origins[file].at
+            # A time in the future comes from a wrong clock, so use that of the file.
             return at if 0 < at < time.time() + FUTURE_S else self.files[file].st_mtime
 
         newest: dict[str, Place] = {}

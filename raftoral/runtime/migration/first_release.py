@@ -128,6 +128,7 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
         size = 0
         for key, value in convert(old.machine):
             new.machine.put(key, value)
+            # Each converted run has one such key.
             progress.runs += key.startswith(keyspace.MIGRATED)
             size += len(value)
             if size >= BATCH_BYTES or len(new.machine.writes) >= BATCH_KEYS:
