@@ -1,7 +1,14 @@
-"""Makes the passes of an application's `raftoral.Alerts` on a node; see `raftoral.runtime.monitoring.alerts`.
+"""Looks for causes of alerts every few seconds, on one node of the cluster.
+
+An application declares ``Alerts(page)``, and 1,000 payouts then wait for an operator because a bank is down. In each
+*pass*, a node lists such causes, compares them with the open alerts, and signals the differences. Each open alert is a
+run of a built-in workflow, which calls ``page``. `raftoral.runtime.monitoring.alerts` has that comparison and that
+workflow.
 
 Of the nodes that have a declaration, the one with the lowest id makes its passes. The others ask each time whether it
-still does, so a node that is dead, stuck or cut off delays an alert by one pass.
+still does, so a node that is dead, stuck or cut off delays an alert only briefly.
+
+If a release removes the declaration, its open alerts are *orphans*: no node has their code, so they are terminated.
 """
 
 from __future__ import annotations
@@ -47,7 +54,7 @@ OVERDUE_S: Final = 2 * EVERY_S
 """A node that has finished no pass for this long lets another one make them."""
 
 ORPHANED_S: Final = 10.0
-"""How long no node must have a declaration before its alerts end. A new node deploys it before it records it."""
+"""How long orphans are left alone. A starting node deploys a declaration before it records that it has the code."""
 
 EXAMPLES: Final = 5
 
@@ -114,6 +121,7 @@ class AlertPasses:
         while True:
             await asyncio.sleep(EVERY_S)
             try:
+                # The gate is closed after a restore, until an operator reopens the cluster.
                 if self._services.gate.is_open and not await self._is_watched(alerts.name):
                     await record.watch(self._pass(watch), PASS_TIMEOUT_S)
                     self._passed_at[alerts.name] = asyncio.get_running_loop().time()
@@ -142,14 +150,14 @@ class AlertPasses:
             watch.on_sent(alert, now)
 
         work = [*map(report, watch.reports(view, statuses, now))]
-        # A restore parks a run whose timer is overdue, and nobody would be told of that.
+        # A restore parks an alert's run if its timer is overdue, and no other alert would report that.
         work += [self._resume(each) for each, status in statuses.items() if status == runs.PARKED]
         for outcome in await asyncio.gather(*work, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
 
     async def _attention(self, watch: Watch) -> AttentionView:
-        """Return the causes of `attention`, and as further ones what it lists apart from them."""
+        """Return the causes that `raftoral attention` lists, with activities that lack a worker and damaged runs."""
         view = await self._services.counts.attention(watch.selection)
         others = [
             CauseView(NO_WORKER, "", 0, activity, "", steps, [], 0, "")

@@ -1,9 +1,10 @@
 """`Alerts`: tells a person when something needs attention, once for each cause.
 
-A bank is down, and 1,000 payouts are held. They wait for a person, whom nobody has called. A hook for each run would
-call 1,000 times, and would be lost with its node. So this compares states instead. Each open alert is a run of a
-built-in workflow, whose id is a digest of its cause. One node compares the causes with those runs, and sends each run a
-*report* (`Watch`). The run decides whether that is worth a page, and reminds by its own timer.
+A bank is down, and 1,000 payouts are *held*: they wait for an operator, who does not know that yet. A hook for each run
+would call 1,000 times, and would be lost with its node. So this compares states instead. A *cause* is a reason that
+runs share, such as one error at one step. Each open alert is a run of a built-in workflow, whose id is a digest of its
+cause. One node compares the causes with those runs, and sends each run a *report* (`Watch`). The run decides whether
+that is worth a page, and reminds by its own timer.
 
 The runs are the only state that counts. So a report may be repeated or come from two nodes, and a page survives crashes
 as any step does. `raftoral.runtime.monitoring.alert_passes` does this on a node, and `World` in a test.
@@ -239,6 +240,7 @@ class Watch:
             each for each in open_ids if each not in present and not self._may_be_cut(view, each)
         ]
         self._gone_since = {each: self._gone_since.get(each, now) for each in gone}
+        # A "cleared" report has 0 runs, so the last condition keeps it from being sent twice.
         cleared = [
             Alert(each, "cleared")
             for each, since in self._gone_since.items()
@@ -255,6 +257,7 @@ class Watch:
         return (since + CLEAR_AFTER_MS for since in self._gone_since.values())
 
     def _is_news(self, alert: Alert, now: int) -> bool:
+        """Return whether a cause is new, has grown by a quarter, or has changed and was last reported long ago."""
         runs, at = self._sent.get(alert.id, (0, 0))
         return 4 * alert.runs >= 5 * runs or (alert.runs != runs and now - at >= REFRESH_MS)
 
@@ -267,6 +270,7 @@ class Watch:
         return view.more and sum(each.kind == kind for each in view.causes) >= CAUSES_MAX
 
     def _patience(self, view: AttentionView, alert_id: str) -> int:
+        """Return for how many milliseconds a cause must be gone before its alert is cleared."""
         return (
             TAKEOVER_MS if view.silent and self._kind_of(alert_id) in _OF_OWNERS else CLEAR_AFTER_MS
         )

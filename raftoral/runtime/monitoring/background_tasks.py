@@ -1,6 +1,12 @@
 """Judges the nodes' background tasks for `raftoral doctor` and `raftoral attention`.
 
-Each node reports those that fail or lag among its `Symptoms`.
+Suppose that a bucket's keys expire, and every backup of node 2 fails. No caller gets an error, and the operator may run
+`doctor` at node 1. So each node records how its tasks fare (`raftoral.runtime.base.background`), and sends the troubled
+ones to its peers, as part of its `Symptoms`. `troubled_rows` chooses them at the sender, and `task_warnings` words them
+at any node.
+
+A task *lags* if it works, but is far behind. Only the delivery of an *outbox*, the application's table of starts and
+signals, reports a lag.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The warnings about certificates that only their own node can give."""
+"""The warnings about certificates that only their own node can give.
+
+Nodes report the expiry of their peer certificates to each other, so `raftoral doctor` warns of that at any node. They
+do not report a separate certificate of the HTTP API, nor that a renewal has put unusable files in place. The node keeps
+its old certificate then, so the error would otherwise show only at its next restart.
+"""
 
 from __future__ import annotations
 

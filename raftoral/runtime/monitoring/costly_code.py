@@ -1,6 +1,12 @@
 """Names the workflow code that takes the nodes' time or memory, for `raftoral doctor` and `raftoral attention`.
 
-Each node reports its own among its `Symptoms`. The reports have versions and source lines, but no values.
+Version 3 of ``report`` sorts a huge list in its workflow code. That code shares a thread with Raft, so the node
+*aborts* a call that takes too long. An operator sees only slow runs, and needs to know which line to correct. Likewise,
+a workflow that keeps large variables while it waits fills the node's memory budget, and pushes other runs out of the
+cache.
+
+Each node sends its worst cases to its peers, as part of its `Symptoms`, so that any node can name them. The reports
+have versions and source lines, but no values.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Reports the damage that a node has seen in its store, until the damaged data or the whole store is gone.
 
+A read of one old history fails its checksum. The storage layer notes that in `seen_damage`, by the folder's path. From
+then on, the node purges and deletes no runs, and `raftoral doctor` shows an error.
+
 Most reads that fail do not stop the node, and a start verifies only the logs. So a file beside the database keeps the
 finding across restarts, and the node reads its whole store again to learn when it no longer holds.
 """
@@ -64,6 +67,7 @@ class Damage:
             self._write_note()
             if self._path in seen_damage and (started_at := clock()) >= read_at:
                 with suppress(RaftoralError, OSError):
+                    # The lines after this one are reached only if the whole store is readable again.
                     await self._read_store()
                     self._note.unlink(missing_ok=True)
                     del seen_damage[self._path]

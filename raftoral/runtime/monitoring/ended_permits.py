@@ -1,4 +1,10 @@
-"""The note about permits that ended attempts still hold, because their threads cannot be stopped."""
+"""The note about permits that ended attempts still hold, because their threads cannot be stopped.
+
+A queue allows two calls of a bank at a time, and each running attempt has one of its two *permits*. A synchronous
+attempt times out, but its thread hangs in the call. It keeps its permit, since the limit would otherwise be exceeded.
+The queue now seems full, although no run shows an attempt there. So each node reports such permits among its
+`Symptoms`, and `raftoral doctor` explains them.
+"""
 
 from __future__ import annotations
 

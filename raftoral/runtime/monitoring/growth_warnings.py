@@ -1,4 +1,9 @@
-"""Says when to add execution groups, and what a growth is waiting for."""
+"""Says when to add execution groups, and what a growth is waiting for.
+
+An *execution group* is a Raft group that stores a share of the runs. A cluster can outgrow its groups in two ways: by
+too many nodes for each group, or by too many live runs in one. `raftoral doctor` then advises a *growth*, the addition
+of groups (`raftoral.runtime.cluster.growth`). A growth needs every node, so one that is down blocks it.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,7 @@ def growth_warnings(
 ) -> Iterator[WarningView]:
     """Report the growth in progress or, if there is none, the reasons for one."""
     if not (progress := growth.progress(topology)):
+        # Group 0 has the cluster's metadata, and no runs.
         yield from _advice(nodes, [each for each in groups if each.id])
         return
     unaware = {each.id for each in growth.unaware_nodes(topology)}
@@ -46,6 +52,7 @@ def _advice(nodes: Sequence[NodeView], groups: Sequence[GroupView]) -> Iterator[
     count, staying = len(groups), sum(not each.leaving for each in nodes)
     if not 0 < count < GROUPS_MAX:
         return
+    # At least double the groups. The division rounds up.
     advised = min(GROUPS_MAX, max(2 * count, -(-staying // NODES_PER_GROUP_ADVISED)))
     hint = f"`raftoral groups --grow-to {advised}` adds groups for new runs; groups never merge"
     if staying > NODES_PER_GROUP_MAX * count:

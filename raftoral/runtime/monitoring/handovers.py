@@ -1,6 +1,8 @@
 """Reports the runs whose activities delay a replica move or a node removal.
 
 A node that is leaving a Raft group takes no new work in it, but first finishes the activities that it is running.
+So the removal of node 3 can seem stuck for as long as one export takes. The cluster's status then says, for example,
+"node 3 is waiting for the activities of run export-7".
 """
 
 from __future__ import annotations

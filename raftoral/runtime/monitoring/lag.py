@@ -1,4 +1,12 @@
-"""Finds the members that respond to their leader but do not catch up, and so could not stand in for another."""
+"""Finds the members that respond to their leader but do not catch up, and so could not stand in for another.
+
+Node 3 responds to every heartbeat, but its link is too slow for the group's writes. It counts as alive, so an operator
+believes that node 2 can be restarted. Then the group cannot commit until node 3 has caught up.
+
+A distance in entries would not show this, since a healthy member of a busy group is always a little behind. So the
+leader compares what each member has now with what was committed `LAG_S` ago. `raftoral doctor` warns if a group has no
+spare voter without the lagging ones.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +46,7 @@ class LagWatch:
                 key = view.group, view.term, node
                 commits = self._commits[key] = before.get(key) or deque(maxlen=self._checks)
                 commits.append(view.commit)
+                # ``match`` is the member's last entry, and ``commits[0]`` the commit index of at least `LAG_S` ago.
                 if len(commits) == self._checks and view.match[node] < commits[0]:
                     lagging.append([view.group, node])
         return sorted(lagging)

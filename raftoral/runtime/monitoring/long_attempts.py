@@ -1,4 +1,9 @@
-"""The note about attempts that may hang: they have run for long, and no limit would end them."""
+"""The note about attempts that may hang: they have run for long, and no limit would end them.
+
+An activity reads from a socket whose peer has vanished, and its step has no timeout. Nothing fails, so the run would
+look busy forever. Each node therefore reports such attempts of its runs among its `Symptoms`, and `raftoral doctor`
+names the oldest.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,10 @@ LONG_S: Final = 3_600
 
 
 def long_attempt_row(attempts: Iterable[Attempt], now: float) -> list[Any]:
-    """Return the number of such attempts, and the run and the activity of the oldest; or nothing."""
+    """Return ``[count, run of the oldest, its activity]`` for the attempts that may hang; ``[]`` if there is none.
+
+    Those have shown no sign of life for `LONG_S`, and have neither a timeout (``within``) nor a required heartbeat.
+    """
     found = [
         (each.begun_at, each.context.run_id, each.effect.call.activity)
         for each in attempts

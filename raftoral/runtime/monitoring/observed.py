@@ -1,4 +1,8 @@
-"""Protocols for the parts of a running engine that status and metrics read."""
+"""Protocols for the parts of a running engine that status and metrics read.
+
+The engine is the object that holds all components of a node. It imports the monitoring modules, so they cannot import
+it. They take an `Observed` instead, which also lists all that they may depend on.
+"""
 
 # ruff: noqa: D102
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""The health checks about storage-only nodes, and about nodes that should be one."""
+"""The health checks about storage-only nodes, and about nodes that should be one.
+
+A *storage-only* node stores and votes, but has no application, and executes no runs. It gives two application nodes
+their third vote. `raftoral doctor` warns of two errors in such a set-up:
+
+- A group has only one application node. If that node fails, the group may keep its majority, but its runs stop.
+- A node has no application, but lacks ``--storage-only``. It may then own and start runs with its own settings.
+
+``meant`` are a group's intended voters.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +50,8 @@ def role_warnings(
             "`raftoral nodes remove`",
         )
     bare = {node for node, each in offers.items() if not (each.workflows or each.activities)}
+    # If no node has an application, that is no oversight: such nodes can own `.rwf` runs whose activities are on
+    # workers.
     for node in nodes if len(bare) < len(offers) else ():
         if node.id in bare and node.alive and not node.storage_only:
             yield WarningView(

@@ -1,4 +1,9 @@
-"""The peer methods through which `status` and `workers` collect what each node knows."""
+"""The peer methods through which `status` and `workers` collect what each node knows.
+
+Only a group's leader knows how far its members lag, and only a run's owner knows its steps on workers. So the node that
+gets `raftoral status` or `raftoral workers` calls its peers. Each attribute here is such a call: ``lag.on_all()``, for
+example, runs `serve_lag` on every node (`raftoral.runtime.base.peer_methods`).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class StatusMethods:
-    """Registers them for one node."""
+    """Registers the handlers on one node, and holds the objects through which it calls them on others."""
 
     def __init__(self, engine: Observed) -> None:
         async def show_groups(groups: int | list[int]) -> Value:

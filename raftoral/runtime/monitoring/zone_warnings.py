@@ -1,4 +1,9 @@
-"""Warns if the loss of one zone would stop a group; see `raftoral.machines.cluster.zones`."""
+"""Warns if the loss of one zone would stop a group; see `raftoral.machines.cluster.zones`.
+
+A *zone* is a set of nodes that may fail together, such as a rack. With nodes in the zones a, a and b, the loss of zone
+a leaves no majority, and only another node helps (``zones_too_small``). With nodes in a, a, b and c, a group on the
+first three has the same weakness, but the cluster moves a voter by itself (``zone_critical``).
+"""
 
 from __future__ import annotations
 
