@@ -1,4 +1,12 @@
-"""Tells the URL of backups from a path. An unusable URL keeps only its scheme, since the rest may contain keys."""
+"""Tells the URL of backups from a path, since one setting takes either.
+
+    s3://shop/backups          the prefix ``backups`` in the bucket ``shop``
+    /mnt/backups               a path
+    s3://KEY:SECRET@shop/x     an unusable URL, which is shown as ``s3://...``
+    gs://shop/backups          an unusable URL, and not a folder named ``gs:``
+
+An unusable URL keeps only its scheme, since the rest may contain keys, and errors and logs show it.
+"""
 
 from __future__ import annotations
 

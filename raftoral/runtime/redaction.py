@@ -1,5 +1,8 @@
 """Redacts results for callers without the scope ``values``: names, paths, states and times stay, run data goes.
 
+A dashboard's token may see that ``order-1`` has failed at the step ``charge``, but not the order's input, nor an
+error's message that quotes a card number. So the server passes each result for that token through `redact`.
+
 A field is hidden unless it is marked public (`raftoral.interface.secrecy`). A message that mixes names with data, such
 as a run's ``reason``, is secret too. `rebuild_messages` rebuilds it from the redacted view, so it cannot contain data.
 
@@ -124,6 +127,7 @@ def rebuild_messages(view: Any) -> Any:
 
 @rebuild_messages.register
 def _rebuild_run(view: RunView) -> RunView:
+    """Rebuild why a live run waits: for an owner, in a queue, for its turn to continue, or for its pending steps."""
     if view.ended:
         return view
     reason = NOBODY_YET if view.unassigned else view.queue and f"{queued_runs.REASON}{view.queue}"

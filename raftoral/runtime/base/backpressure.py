@@ -1,7 +1,10 @@
 """Admission control: limits the number of concurrent requests on a node's loop.
 
-That loop also sends heartbeats and settles steps, so a burst of requests must wait outside it, on the caller's
-side. A request's timeout starts only when it is admitted. Callers may be on any thread and loop.
+An application starts 100,000 runs at once. If all those calls entered the node's loop, the last ones would time out,
+and Raft's heartbeats would wait behind them.
+
+So a burst of requests waits outside that loop, on the caller's side. A request's timeout starts only when it is
+admitted. Callers may be on any thread and loop.
 
 A *lane* is a class of requests (`WORK`, `CONTROL`, `READ` or `LARGE`) with its own concurrency limit and waiting line.
 """

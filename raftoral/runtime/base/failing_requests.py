@@ -1,4 +1,9 @@
-"""Tracks the requests of one node to its groups that keep failing, so that `raftoral doctor` can report them."""
+"""Tracks the requests of one node to its groups that keep failing, so that `raftoral doctor` can report them.
+
+Over a lossy link, a group can have a leader and seem healthy, while every write times out. One failure means little,
+since any election causes some. So a failure is reported only as part of a *streak*: failures of one kind in one group,
+without a success, for at least `REPORT_AFTER_S`.
+"""
 
 from __future__ import annotations
 

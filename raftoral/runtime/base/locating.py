@@ -1,7 +1,13 @@
-"""Finds the group of an id whose slot has passed to an added group (`raftoral.machines.records.heirs`).
+"""Finds the group of a run's id, in a cluster that has added groups.
 
-The id is in the first group of its slot's *chain* that it has not left. "Left" is final, so any replica may say it,
-and it is cached. "Stays" needs a read barrier, and is kept only for the rest of one request (`Locator.run`).
+An id hashes to a *slot*, and each slot belongs to one Raft group. Suppose that group 3 has passed a slot to the added
+group 15. No run moves, so ``order-1``, which started earlier, *stays* in group 3. Any id that group 3 does not have has
+*left* it, and belongs to group 15 (`raftoral.machines.records.heirs`). The hash alone thus no longer gives the group,
+and a read in the wrong one would report an existing run as missing.
+
+A slot's *chain* lists the groups that have had it, here (3, 15). An id is in the first of them that it has not left.
+"Left" is final, so any replica may say it, and it is cached. "Stays" ends when the run's id is purged. So it needs a
+read barrier, and is kept only for the rest of one request (`Locator.run`).
 
 Invariant: a location was true at some moment during the request. If the id leaves afterwards, no run had it at that
 moment, so "not found" is still a correct result. The group refuses to create it, and the request starts again.
@@ -30,7 +36,7 @@ T = TypeVar("T")
 CACHED_IDS_MAX: Final = 10_000
 IDS_PER_CALL: Final = 200
 ATTEMPTS_MAX: Final = 10
-"""How often a request is started. Each further attempt takes another seal or purge at that very moment."""
+"""How often a request is started. It needs another attempt only if a growth or a purge moves an id just then."""
 
 
 class Unlocated(Exception):
@@ -124,6 +130,8 @@ class Locator:
                     return await work()
                 except Unlocated as needed:
                     run_ids = needed.run_ids
+                # The work needs the groups of these ids. If it names none, a group has refused it, so a location that
+                # it used is outdated.
                 if run_ids:
                     await self.locate(run_ids)
                 else:
@@ -147,6 +155,8 @@ class Locator:
             return {each: self._routing.founding_group(each) for each in run_ids}
         found = {each: self.remaining(each)[0] for each in run_ids}
         pending = [*found]
+        # Each round asks the current group of each id, and moves those that have left one step along their chains. The
+        # last group of a chain need not be asked.
         while pending:
             asked = defaultdict[GroupId, list[str]](list)
             for run_id in pending:

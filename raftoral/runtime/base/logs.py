@@ -1,4 +1,8 @@
-"""Formats log records as JSON, and escapes control characters from application values for any handler."""
+"""Formats log records as JSON, and escapes control characters from application values for any handler.
+
+A value may contain escape sequences, which would act on the terminal that shows the log (`escape_record`). In an
+encrypted cluster, an error tracker must also not get the values in the frames of a logged exception (`WithoutFrames`).
+"""
 
 from __future__ import annotations
 

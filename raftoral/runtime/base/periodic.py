@@ -42,6 +42,7 @@ class PeriodicJobs:
         try:
             for job in self._jobs:
                 if job.due_at <= now:
+                    # Without the tolerance, a tick that comes a little early would delay the job by a whole tick.
                     job.due_at = now + job.interval_s - self._tolerance_s
                     job.work()
         except Exception as error:

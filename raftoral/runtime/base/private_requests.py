@@ -3,9 +3,13 @@
 An operator cancels a run "because Ann has died". That reason is encrypted like a value, as a sealed text
 (`raftoral.replay.sealed_texts`).
 
-A caller may repeat a request after its run has become encrypted. The group then holds a digest of the plain request,
-and gets one that is keyed, so it refuses the id as reused. Only a node can tell that both are the same. It asks a
-member, since the plain digest would let a reader of the log test guesses.
+A Raft group recognizes a repeated request by its id and a digest of its content. Suppose that the cancellation is first
+sent in plain text, its response is lost, and the run is encrypted before the caller repeats it. The group has the
+digest of the plain request, and now gets a keyed one. So it refuses the id as reused, with `RunConflict`.
+
+Only a node with the key can tell that both are the same. It computes the plain digest, and asks a member of the group
+for the result that is stored under it. That is a call, and no command, since a plain digest in the log would let a
+reader test guesses. The later methods do the same for starts, updates, callbacks and approvals.
 """
 
 from __future__ import annotations
@@ -50,7 +54,10 @@ class PrivateRequests:
     async def propose_for_run(
         self, command: RunRequest, by: str, is_plain: Callable[[RunId], Awaitable[bool]]
     ) -> Result:
-        """Propose a request, with its reason encrypted unless its run ``is_plain``."""
+        """Propose a request, with its reason encrypted unless its run ``is_plain``.
+
+        If the encrypted request conflicts with an earlier one, return the result that its plain form has got, if any.
+        """
         routing, run_id = self._routing, command.run_id
         stored = await self.sealed_for_run(command, is_plain)
         try:

@@ -1,5 +1,8 @@
 """How long the stop of a node or worker waits for the attempts in flight.
 
+A node gets ``SIGTERM`` while one activity renders a thumbnail, and another charges a card. The first can simply be
+repeated on another node. If the second is cut off, only a person can find out whether the card was charged.
+
 Every attempt has a grace period. Unless the user has stated that period, the stop then waits without a limit for the
 attempts that are not safe to repeat: an interruption would leave them for an operator to resolve.
 """
@@ -38,7 +41,7 @@ class StopWait:
         return cls(None if stated is None else stated.total_seconds(), dev=config.dev)
 
     def cut(self) -> None:
-        """End the wait with the grace period. Any thread may call this."""
+        """Limit the stop to its grace period after all. Any thread may call this."""
         self.is_unlimited = False
 
     async def for_grace(
@@ -59,6 +62,7 @@ class StopWait:
         self, is_done: Callable[[], bool], has_unrepeatable: Callable[[], object], seconds: float
     ) -> None:
         def poll() -> bool:
+            # Show other processes that this stop is still alive, although it may outlast its grace period.
             if self._has_waited:
                 for listener in [*storing.listeners]:
                     listener()

@@ -1,6 +1,11 @@
 """Continues a stop after its grace period, for as long as finished outcomes are being stored.
 
-The grace limits running code. What that code has finished would be repeated if the process dropped it.
+A stopping node gives its activities a *grace period*, by default 8 s. A charge returns after 7.9 s, and its result
+still has to be committed. If the process exited on time, the charge would count as interrupted although it has
+finished.
+
+So the grace period limits only running code. The stop then continues while outcomes are being stored, and gives up only
+if that makes no progress for `STALLED_S`, as when a group has lost its majority.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ listeners: Final[list[Callable[[], None]]] = []
 
 
 class Storing:
-    """Watches the outcomes of a stopping owner or taker, and postpones `hard_exit`. Create it on their loop."""
+    """Watches the outcomes of a stopping node or worker, and postpones `hard_exit`. Create it on their loop."""
 
     def __init__(
         self,
@@ -56,6 +61,7 @@ class Storing:
     def _is_active(self) -> bool:
         """Return whether there are outcomes to store, and that has not stalled."""
         now, pending, pieces = self._loop.time(), {*self._unstored()}, self._stored_pieces()
+        # The time without progress starts again if nothing was pending, or if an outcome or a piece of one was stored.
         if not self._pending or self._pending - pending or pieces != self._pieces:
             self._progress_at = now
         self._pending, self._pieces = pending, pieces

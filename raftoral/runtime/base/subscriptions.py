@@ -1,7 +1,20 @@
 """Lets callers wait for changes to a run, whether or not this node has a replica of its group.
 
-A *topic* is one aspect of one run. A notification only says that the topic has changed. Each waiter then checks
-the state itself, so a spurious notification costs just one extra check.
+A client waits at node 4 for the result of ``order-1``, whose Raft group is on nodes 1 to 3. Polling would be slow or
+wasteful, so node 4 subscribes at a member:
+
+    node 4                                         node 1
+    checks the run: it has not ended
+    topics.open(group, "order-1", STATE)     ->    notes the subscriber
+    checks again, since the run may have
+    ended before the subscription
+                                             <-    topics.changed, once it has applied the run's end
+    checks again, and returns the result
+
+If node 4 has a replica, it is woken when it applies the change itself.
+
+Here a *topic* is one aspect of one run, and has nothing to do with `raftoral.Topic`. A notification only says that the
+topic has changed. Each waiter then checks the state itself, so a spurious notification costs just one extra check.
 
 Invariants:
 
@@ -161,7 +174,10 @@ class Subscriptions:
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def _check_stays(self, topic: Topic, confirm: Confirm) -> None:
-        """Raise `UnknownRun` if a topic's id has left its group, which would then never report another change."""
+        """Raise `UnknownRun` if a topic's id belongs to an added group by now.
+
+        That happens once the old group has purged the run. That group would never report another change.
+        """
         locator, (group, run_id, _) = self._routing.locator, topic
         if locator.chain(run_id)[-1] != group and await locator.left(group, [run_id], confirm):
             raise UnknownRun(

@@ -1,5 +1,8 @@
 """Runs the idempotent tasks of a node's periodic work, at most one instance of each at a time.
 
+A tick finds that a dead node still owns runs, and proposes a takeover. The next tick may find the same before that has
+been committed, and must not propose it again. So each task has a name, and a second start under that name does nothing.
+
 Only running tasks are tracked. A failed task leaves no state, so a later tick starts it again if it is still needed.
 """
 
