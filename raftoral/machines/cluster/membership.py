@@ -116,7 +116,7 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
         ),
     )
     if former is not None:
-        _take_seats_of(txn, former.id, new_id)
+        _replace_in_groups(txn, former.id, new_id)
     if is_learner:
         _assign_learner_groups(txn, new_id, management.groups(txn))
     else:
@@ -149,7 +149,7 @@ def _check_name_is_free(
         )
 
 
-def _take_seats_of(txn: Transaction, former: NodeId, new: NodeId) -> None:
+def _replace_in_groups(txn: Transaction, former: NodeId, new: NodeId) -> None:
     """Let a new node replace a former one in all its groups."""
     _mark_as_leaving(txn, former)
     groups = {
