@@ -1,18 +1,25 @@
 """The advice about nodes, groups and workers reaches its goal."""
 
+import asyncio
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from raftoral import BlockingNode, Registry
+from raftoral import BlockingNode, Node, Registry
 from raftoral.client.stopped_folders import how_to_start
 from raftoral.client.wire import DEFAULT_URL, parse_address
 from raftoral.formats import NEWEST, upgrade_required_message
+from raftoral.raft.log import OlderCopy
+from raftoral.registry.apps import load_workflows
+from raftoral.runtime.cluster.disk_rollback import record_disagreement
+from raftoral.storage.opening import FolderStore
 from tests.advice import stuck
 from tests.advice.following import cli, follow, follow_in_process, refusal, stopping
 from tests.cli.advice import ROOT
 from tests.golden import folders
-from tests.waiting import until
+from tests.harness.bench.processes import free_port
+from tests.waiting import until, until_async
 
 pytestmark = pytest.mark.release
 
@@ -34,6 +41,17 @@ def three(start):
     others = [start(name, name=name, join=[first.nodes()[0].address]) for name in ("n2", "n3")]
     until(lambda: all(len(each.members) == 3 for each in first.status().groups))
     return first, *others
+
+
+async def phase(part, **options):
+    """Return why a node's start waits, once that has a text."""
+    node = Node(**options)
+    starting = asyncio.create_task(node.start())
+    await until_async(lambda: node._engine and part in node._engine.phase)
+    said = node._engine.phase
+    await node.stop()
+    await asyncio.gather(starting, return_exceptions=True)
+    return said
 
 
 def test_settings_that_only_a_command_can_change(start):
@@ -200,3 +218,125 @@ def test_a_new_project_is_started(folder, monkeypatch):
         assert "active" in cli("versions --node d")
     with follow_in_process(cli("--help"), "cli/root.py: dev", "--http 127.0.0.1:0 --data d"):
         assert "active" in cli("versions --node d")
+
+
+def test_each_way_on_from_a_damaged_folder(start, monkeypatch):
+    """The other nodes, their folders, and a backup each have the run."""
+    first, second, third = three(start)
+    monkeypatch.setenv("RAFTORAL_NODE", "n1")
+    first.start(stuck.signalled, id="kept")
+    cli("backup last.backup")
+    third.stop()
+    Path("n3/synced").write_bytes(b"damaged")
+    refused = refusal(start, "n3", name="n3")
+    assert "leader" in follow(refused, "storage/records.py: status", "--node n1", code=None)
+    second.stop()
+    first.stop()
+    follow(refused, "storage/records.py: recover", "--data n1 --also n2 --force-new-cluster")
+    follow(refused, "storage/records.py: restore", "last.backup --data new")
+    assert [start(each).show("kept").name for each in ("n1", "new")] == ["signalled"] * 2
+
+
+def test_each_way_on_from_an_older_copy_of_a_folder(start):
+    """The other nodes have a leader, and all folders together give a new cluster."""
+    first, second, third = three(start)
+    first.start(stuck.signalled, id="kept")
+    third.stop()
+    with closing(FolderStore(Path("n3"))) as store:
+        said = str(record_disagreement(store, OlderCopy("it is an older copy")))
+    assert "leader" in follow(
+        said, "runtime/cluster/disk_rollback.py: status", "--node n1", code=None
+    )
+    second.stop()
+    first.stop()
+    follow(
+        said,
+        "runtime/cluster/disk_rollback.py: recover --data VALUE",
+        "--also n1 --also n2 --force-new-cluster",
+    )
+    assert start("n3").show("kept").name == "signalled"
+
+
+def test_a_node_that_cannot_join_is_led_to_a_new_cluster(start):
+    """The cluster has lost its majority."""
+    first, *others = three(start)
+    first.start(stuck.signalled, id="kept")
+    cli("backup last.backup")
+    address = first.nodes()[0].address
+    for each in others:
+        each.stop()
+    said = asyncio.run(phase("cannot add", data="n4", listen="127.0.0.1:0", join=[address]))
+    first.stop()
+    follow(said, "runtime/cluster/joining.py: recover", "--data n1 --force-new-cluster")
+    follow(said, "runtime/cluster/joining.py: restore", "last.backup --data new")
+    assert [start(each).show("kept").name for each in ("n1", "new")] == ["signalled"] * 2
+
+
+def test_a_node_leaves_by_the_command(start):
+    """Another process cannot make it leave by a call."""
+    first = start("n1", name="n1")
+    start("n2", name="n2", join=[first.nodes()[0].address], stop_grace=0)
+    with BlockingNode(Registry.of(stuck), data="n2", role="client") as client:
+        refused = refusal(client.leave)
+    follow(refused, "api/workers.py: nodes leave")
+    until(lambda: [each.name for each in first.nodes()] == ["n1"])
+
+
+def test_a_node_without_a_disk_replaces_a_removed_one(start, monkeypatch):
+    """It has the same name."""
+    first, _, third = three(start)
+    third.stop()
+    join = {"name": "n3", "join": [first.nodes()[0].address]}
+    refused = refusal(start, ":memory:", **join)
+    monkeypatch.setenv("RAFTORAL_NODE", "n1")
+    follow(refused, "machines/cluster/membership.py: nodes remove VALUE")
+    start(":memory:", **join)
+    assert [each.id for each in first.nodes()] == [1, 2, 4]
+
+
+@pytest.mark.processes
+def test_a_clock_is_advanced_on_a_node_of_its_own(start):
+    """The development node has got a peer."""
+    first = start("n1", dev=True)
+    start("n2", join=[first.nodes()[0].address])
+    refused = cli("advance-clock 1d --node n1", 2)
+    with follow_in_process(
+        refused, "machines/cluster/dev_clock.py: dev", "--http 127.0.0.1:0 --data own"
+    ):
+        cli("advance-clock 1d --node own")
+
+
+@pytest.mark.processes
+def test_the_demo_is_run(folder):
+    """The help recommends it."""
+    assert "0 lost, 0 settled twice" in follow(cli("--help"), "cli/root.py: demo", "--runs 12")
+
+
+@pytest.mark.processes
+def test_a_remote_activity_gets_a_worker(start):
+    """Its run is parked until then."""
+    Path("far.py").write_text(
+        "from raftoral import Compute, activity, durable\n@activity('far', remote=True)\ndef far() -> int:\n"
+        "    return 3\n@durable\ndef w():\n    return (yield from Compute('far', far))\n"
+    )
+    node = start(registry=Registry(workflows=load_workflows("far.py")))
+    node.start("w", id="w")
+    reason = until(lambda: node.show("w").reason)
+    with follow_in_process(reason, "registry/offers.py: worker", "--app far.py"):
+        until(lambda: node.show("w").result == 3)
+
+
+def test_a_node_that_waits_for_others_is_restored(start):
+    """They have lost their disks, and there are backups."""
+    Path("backups").mkdir()
+    with stopping(start("lost")) as node:
+        node.start(stuck.signalled, id="kept")
+        cli("backup backups/last.backup")
+    own, other = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    said = asyncio.run(
+        phase("are backups", data="new", listen=own, join=[own, other], expect=2, backups="backups")
+    )
+    follow(
+        said, "runtime/cluster/joining.py: restore BACKUPS --data DIR", BACKUPS="backups", DIR="new"
+    )
+    assert start("new").show("kept").name == "signalled"

@@ -1,12 +1,24 @@
 """The advice that an operator meets on a running node reaches its goal."""
 
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import httpx
 import pytest
 
-from raftoral import Client, Registry, Schedule
+from raftoral import (
+    Client,
+    Compute,
+    ReceiveSignal,
+    Registry,
+    Saga,
+    Schedule,
+    Subscribe,
+    Topic,
+    activity,
+    durable,
+)
 from raftoral.console import actions
 from raftoral.interface.run_handle import why_stopped
 from raftoral.storage.disk_space import free_space_advice
@@ -15,6 +27,31 @@ from tests.advice.following import cli, follow, refusal, stopping
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
+
+PAID = Topic("advice.paid", int)
+
+
+@durable
+def subscriber():
+    """Wait for an event."""
+    yield from Subscribe(PAID, "k")
+    return (yield from ReceiveSignal(PAID))
+
+
+@activity("advice.book")
+def book() -> None:
+    """Succeed."""
+
+
+def _booking():
+    yield from Compute("book", book).compensate(stuck.connect)
+    yield from ReceiveSignal("go")
+
+
+@durable
+def booked():
+    """Have a compensation that keeps failing."""
+    yield from Saga(_booking())
 
 
 def stop(node, workflow, run_id):
@@ -304,3 +341,84 @@ def test_an_existing_project_gets_files_to_copy(folder):
     Path("pyproject.toml").touch()
     follow(cli("init .", 2), "cli/develop/init.py: init", "new")
     assert Path("new/pyproject.toml").read_text()
+
+
+def test_advice_for_a_named_node_gets_its_option(start, monkeypatch):
+    """The output itself stays as it is, and advice that needs no option gets no note."""
+    node = start()
+    stop(node, stuck.held, "h")
+    plain = cli("show h")
+    assert "note:" not in plain + cli("show h --node 'my data'")
+    monkeypatch.setenv("RAFTORAL_NODE", "elsewhere")
+    for line in ("show h --json", "list --limit 1", "workers --help"):
+        assert "note:" not in cli(f"{line} --node 'my data'")
+    refused = cli("retry h --node='my data'", 4)
+    option = re.search(r"note: .*`(.*)`.*\n\Z", refused)[1]
+    shown = follow(refused, "cli/runs/lifecycle.py: show VALUE", option)
+    assert plain.partition("\nnext")[2] in shown
+    stuck.mended.add("h")
+    cli(f"{re.search('`raftoral (resolve .*? --again)`', shown)[1]} {option}")
+    assert node.wait("h", 60).result == 3
+
+
+def test_the_log_leads_to_the_verdicts_on_a_held_step(start, caplog):
+    """Its last line has only the verb."""
+    stop(start(), stuck.held, "h")
+    until(lambda: "is held after" in caplog.text)
+    assert "--again" in follow(caplog.text, "machines/settling.py: show", "h")
+
+
+def test_an_event_is_published_by_the_command_of_its_button(start):
+    """The topic keeps it."""
+    node = start(registry=Registry.of(subscriber, PAID))
+    node.start(subscriber, id="r")
+    command = button([actions.publish("advice.paid", {})], "Publish")
+    follow(command, "console/actions.py: publish VALUE KEY --payload JSON", KEY="k", JSON=3)
+    assert node.wait("r", 60).result == 3
+
+
+def test_the_console_names_the_command_for_the_steps_that_it_omits(start):
+    """Nothing is retried."""
+    node = start()
+    view = replace(stop(node, stuck.failed, "f f"), retry_step_count=99)
+    [retry] = [each for each in actions.recovery_actions(view) if each.steps]
+    assert "price" in follow(
+        retry.steps[-1].replace("see ", "see `") + "`", "console/actions.py: retry VALUE --dry-run"
+    )
+    assert node.show("f f").status == "failed"
+
+
+def test_a_compensation_is_skipped_by_the_command_of_its_button(start):
+    """The cancellation then ends."""
+    node = start(registry=Registry.of(booked))
+    wait(node, booked, "b")
+    until(lambda: "go" in node.show("b").waiting_for)
+    node.cancel("b")
+    until(lambda: any(each.path == "undo/book" for each in node.show("b").standing))
+    follow(
+        button(actions.of_run(node.show("b")), "Skip"),
+        "console/actions.py: skip VALUE VALUE --reason VALUE",
+    )
+    assert node.wait("b", 60).status == "cancelled"
+
+
+def test_a_result_for_a_run_without_code_leads_to_its_cause(start):
+    """So does a decision."""
+    with stopping(start()) as node:
+        stop(node, stuck.held, "h h")
+        wait(node, stuck.approved, "a a")
+        [approval] = until(node.approvals)
+    node = start(registry=Registry.of(stuck.parked), allow_incompatible_runs=True)
+    until(lambda: not any(each.owner for each in node.list()))
+    refused = cli("resolve 'h h' price --result 3", 2)
+    assert "Python workflow" in follow(refused, "runtime/control/verdicts.py: show VALUE")
+    refused = cli(f"decide '{approval.id}' --payload 3", 2)
+    assert "Python workflow" in follow(refused, "runtime/control/approvals.py: show VALUE")
+
+
+def test_a_check_leads_to_the_lint(folder):
+    """It finds the file in the current folder."""
+    Path("only.py").write_text(
+        "from raftoral import Sleep, durable\n@durable\ndef w():\n    yield from Sleep('1s')\n    print(1)\n"
+    )
+    assert "only.py" in follow(cli("check only.py"), "cli/develop/check.py: lint", code=None)

@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 
 from raftoral import Compute, ReceiveSignal, Registry, activity, durable
+from raftoral.storage import rebuilding
+from raftoral.storage.opening import FolderStore
 from tests.advice.following import cli, follow, refusal, stopping
 from tests.waiting import until
 
@@ -113,3 +115,49 @@ def test_an_overdue_timer_fires_at_the_reopening(start):
     until(lambda: node.show("n").park_code == "restored_timer")
     follow(cli("show n"), "interface/explanations.py: reopen")
     assert node.wait("n", 60).result == 3
+
+
+def test_a_closed_cluster_is_reopened_for_a_run(start):
+    """Before that, a step cannot be skipped in advance."""
+    node, _ = restored(start, "a", "b")
+    parked(node, "a")
+    follow(node.show("a").reason, "machines/runs/restored_runs.py: reopen")
+    until(lambda: node.show("a").park_code == "restored_repeat")
+    refused = cli("skip a other", 2)
+    assert "skip a charge" in follow(refused, "machines/runs/lifecycle.py: show", "a")
+
+
+def test_an_overdue_timer_fires_on_the_code_that_it_was_due_on(start):
+    """The lost migration and rollback come first."""
+    with stopping(start("lost", dev=True)) as node:
+        node.deploy(NAP)
+        node.start("nap", id="n")
+        until(lambda: node.show("n").events == 2)
+        for version in (2, 3):
+            node.deploy(
+                NAP.replace("version 1", f"version {version}").replace(
+                    "return 3", f"return {version}0"
+                )
+            )
+        cli("backup last.backup")
+    cli("restore last.backup --data new")
+    node = start("new", dev=True)
+    cli("advance-clock 2h")
+    until(lambda: node.show("n").park_code == "restored_timer")
+    shown = cli("show n")
+    follow(shown, "interface/explanations.py: versions activate", "nap@2")
+    follow(shown, "interface/explanations.py: migrate", "nap --from 1 --to 2")
+    until(lambda: (view := node.show("n")).version == 2 and view.park_code == "restored_timer")
+    follow(shown, "interface/explanations.py: bulk resume")
+    assert node.wait("n", 60).result == 20
+
+
+def test_an_interrupted_restore_is_repeated(start):
+    """Its draft is discarded."""
+    with stopping(start("lost", Registry.of(order))) as node:
+        node.start(order, id="kept")
+        cli("backup last.backup")
+    Path("new").mkdir()
+    FolderStore(rebuilding.new_draft(Path("new"))).close()
+    follow(refusal(start, "new"), "storage/folder.py: restore", "last.backup --data new")
+    assert start("new", Registry.of(order)).show("kept").name == "order"

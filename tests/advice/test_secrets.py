@@ -118,3 +118,9 @@ def test_a_node_starts_with_what_was_created(start):
         cli("deploy w.rwf --node c")
         cli("run w --id r --wait --node c")
     assert start("c", groups=None).show("r").result == "encrypted"
+
+
+def test_a_node_on_the_network_is_led_to_certificates(start):
+    """The help has the commands that create them."""
+    said = follow(cli("config --listen 192.0.2.1:7400", 2), "runtime/config.py: certs", code=None)
+    assert all(each in said for each in ("init", "issue"))

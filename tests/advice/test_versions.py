@@ -1,11 +1,14 @@
 """The advice about deploying, amending, migrating and retrying reaches its goal."""
 
+import re
 from pathlib import Path
 
 import pytest
 
 from raftoral.console import actions
-from raftoral.registry.apps import load_app
+from raftoral.registry.apps import load_app, load_file
+from raftoral.runtime.definitions.checking.admission import LISTED_RUNS_MAX
+from raftoral_repl.opening import run_of_test
 from tests.advice.following import cli, follow, refusal, stopping
 from tests.waiting import until
 
@@ -278,3 +281,152 @@ def test_a_rollback_of_python_code_is_completed(start):
     follow(reason, "registry/loader.py: migrate VALUE --from VALUE --to VALUE")
     node.signal("r", "go", 3)
     assert node.wait("r", 60).result == 3
+
+
+def test_a_deploy_without_the_code_of_live_runs_moves_them(start):
+    """The node still has both versions."""
+    with stopping(start(registry=release(1, 1))) as node:
+        node.start("flow", id="r")
+    node = start(registry=release(2, 1))
+    steps(1)
+    warned = cli("deploy steps_1.py:registry --dry-run", None)
+    follow(warned, "cli/deploy/plan.py: migrate VALUE --from VALUE --to VALUE", VERSION=2)
+    assert node.show("r").version == 2
+
+
+def test_a_run_that_a_schedule_waits_for_is_migrated(start):
+    """A fork cannot replace it."""
+    node = start(dev=True)
+    deploy(1)
+    cli("schedules put s claim --when @daily --input '[10]'")
+    cli("advance-clock 1d")
+    [run] = until(node.list)
+    deploy(2)
+    refused = cli(f"fork {run.id} --at 1 --replace --version 2", 2)
+    follow(refused, "runtime/control/retry/refusals.py: migrate", "claim --from 1 --to 2")
+    assert node.show(run.id).version == 2
+
+
+def test_the_debugger_leads_to_a_run_and_to_a_deploy(start):
+    """A file has no test, and a script may not deploy."""
+    node = start()
+    deploy(1)
+    ended(node, "a")
+    write(1, "n + 41")
+    said = refusal(run_of_test, "my claim.rwf")
+    assert "42" in follow(
+        said, "repl/raftoral_repl/opening.py: repl RUN --on VALUE", RUN="a", stdin="continue\n"
+    )
+    write(2)
+    Path("script").write_text("deploy\n")
+    follow(
+        cli(f"debug {FILE} --script script", None),
+        "repl/raftoral_repl/commands/draft.py: deploy",
+        FILE,
+    )
+    assert ended(node, "b").version == 2
+
+
+STEPS = """
+from raftoral import Compute, ReceiveSignal, Registry, activity, durable
+@activity("advice.double")
+def double(n: int) -> int:
+    return 2 * n
+@durable
+def steps():
+    yield from Compute("first", double, {})
+    yield from ReceiveSignal("go")
+registry = Registry.of(steps)
+"""
+
+
+def steps(argument):
+    """Return the registry of a workflow whose first step has this argument."""
+    Path(f"steps_{argument}.py").write_text(STEPS.format(argument))
+    return load_app(f"steps_{argument}.py:registry")
+
+
+@pytest.mark.release
+def test_a_refused_release_leads_to_its_reasons(start, monkeypatch):
+    """The refusal omits encrypted values and some runs."""
+    cli("keys create keys")
+    ids = [f"r{number}" for number in range(LISTED_RUNS_MAX + 1)]
+    with stopping(start(registry=steps(1), encryption="keys")) as node:
+        for each in ids:
+            node.start("steps", id=each)
+        until(lambda: all(each.events == 2 for each in node.list()))
+    refused, files = (
+        refusal(start, registry=steps(7), encryption="keys"),
+        "steps_7.py:registry saved",
+    )
+    monkeypatch.setenv(re.search(r"RAFTORAL_\w+", refused)[0], "keys")
+    with stopping(start(registry=steps(1), encryption="keys")):
+        said = follow(
+            refused,
+            "runtime/definitions/checking/admission.py: replay-check --fetch",
+            files,
+            code=1,
+        )
+        assert "`first` is called with different arguments" in said
+        said = follow(
+            refused, "runtime/definitions/checking/reports.py: replay-check --fetch", files, code=1
+        )
+        assert all(f"run {each} " in said for each in ids)
+
+
+def test_a_run_that_diverges_is_replayed_from_its_export(start):
+    """Its code reads a list, which has changed by the restart."""
+    Path("listed.py").write_text(STEPS.format("LIST[0]") + "LIST = [1]\n")
+    module = load_file(Path("listed.py"))
+    with stopping(start(registry=module.registry)) as node:
+        node.start("steps", id="r")
+        until(lambda: node.show("r").events == 2)
+    module.LIST[0] = 7
+    node = start(registry=module.registry)
+    node.signal("r", "go")
+    reason = until(lambda: node.show("r").reason)
+    steps(7)
+    follow(reason, "runtime/execution/replays/replay_errors.py: history VALUE --export run.rhx")
+    app = "--app steps_7.py:registry"
+    assert "double(7)" in follow(
+        reason, "runtime/execution/replays/replay_errors.py: replay run.rhx", app, code=1
+    )
+
+
+def test_a_queue_of_a_deployed_file_gets_limits(start):
+    """The warning of its deploy names the command."""
+    node = start()
+    Path("q.rwf").write_text(
+        "workflow part version 1 () -> int { return 3 }\n"
+        'workflow all version 1 () -> int {\n  call n = part() limit "slow"\n  return n\n}\n'
+    )
+    follow(cli("deploy q.rwf"), "registry/queue_names.py: queues set", "slow --concurrency 1")
+    assert node.run("all", timeout=60) == 3
+
+
+def test_another_version_gets_the_correction_of_a_shared_file(start):
+    """It is amended from its stored source."""
+    node = start()
+    text = 'import "lib.rwf" as lib\nworkflow {} version 1 () -> int {{ return lib.rate() }}\n'
+    Path("lib.rwf").write_text("fn rate() -> int { return 1 }\n")
+    for each in "ab":
+        Path(f"{each}.rwf").write_text(text.format(each))
+    cli("deploy a.rwf b.rwf")
+    Path("lib.rwf").write_text("fn rate() -> int { return 3 }\n")
+    Path("stored.rwf").write_text(
+        follow(cli("amend a.rwf"), "cli/deploy/amend.py: versions show VALUE")
+    )
+    cli("amend stored.rwf")
+    assert node.run("b", timeout=60) == 3
+
+
+def test_the_errors_of_an_imported_workflow_are_shown(folder):
+    """A test of another file runs it."""
+    Path("lib.rwf").write_text("workflow gate version 1 () -> int { return typo }\n")
+    Path("w.rwf").write_text(
+        'import "lib.rwf" as lib\nworkflow w version 1 () { call n = lib.gate() }\n'
+        'test "t" for w {\n  mock lib.gate real\n}\n'
+    )
+    assert "typo" in follow(
+        cli("check w.rwf", 1), "lang/check/real_children.py: check VALUE", code=1
+    )

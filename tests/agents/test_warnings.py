@@ -7,10 +7,21 @@ import asyncio
 import pytest
 from pydantic_ai import Agent, ModelRetry, UnexpectedModelBehavior
 
-from raftoral import Compute, RunHeld, UsageError, activity, current_attempt, durable, remember
+from raftoral import (
+    BlockingNode,
+    Compute,
+    Registry,
+    RunHeld,
+    UsageError,
+    activity,
+    current_attempt,
+    durable,
+    remember,
+)
 from raftoral.advice import slips
 from raftoral.agents import Durable
 from raftoral.testing import run
+from tests.advice.following import follow
 from tests.agents.playing import Scripted, attempt_with, output_of
 
 
@@ -112,3 +123,29 @@ def test_an_unusable_response_explains_the_hold(caplog):
     assert "step ask is held" in message
     assert "ask --again`" in message
     assert "list ToolRetriesExceeded itself in `raises`" in message
+
+
+@pytest.mark.long
+def test_the_command_in_that_warning_continues_the_run(caplog):
+    """The next attempt gets a usable response."""
+
+    async def refuse():
+        if current_attempt().attempt == 1:
+            raise ModelRetry("no")
+
+    model = Scripted(["refuse"], ["refuse"], "done")
+    agent = Agent(model, name="desk", tools=[refuse], capabilities=[Durable(by="prompt")])
+
+    @activity("ask", idempotent=True)
+    async def ask() -> str:
+        return (await agent.run("hi")).output
+
+    @durable
+    def ticket():
+        return (yield from Compute("ask", ask))
+
+    with BlockingNode(Registry.of(ticket), data=":memory:", listen="127.0.0.1:0", groups=1) as node:
+        with pytest.raises(RunHeld):
+            node.run(ticket, id="r", timeout=20)
+        follow(caplog.text, "agents/__init__.py: resolve %(run)s %(step)s --again", node=node)
+        assert node.wait("r", 20).result == "done"

@@ -20,6 +20,7 @@ from raftoral.api.server import open_listener
 from raftoral.cli import main, root
 from raftoral.interface.views import GroupView, NodeView, WarningView
 from raftoral.runtime.history.rhx import read_rhx
+from tests.advice.following import follow
 from tests.cli.commands import Served, raftoral, served
 from tests.harness.bench.processes import free_port
 
@@ -401,9 +402,8 @@ def test_a_removal_is_waited_for_unless_told_otherwise(
     assert "raftoral nodes` shows the progress" in capsys.readouterr().out
     served.node.looks = 1_000
     assert main(["nodes", "remove", "2", "--timeout", "0"]) == 1
-    assert "has not left within 0 s and is still leaving" in capsys.readouterr().err
-    assert main(["nodes"]) == 0
-    assert "up, leaving" in capsys.readouterr().out
+    assert "has not left within 0 s and is still leaving" in (said := capsys.readouterr().err)
+    assert "up, leaving" in follow(said, "cli/cluster/nodes.py: nodes --node VALUE")
 
 
 @pytest.mark.sampled

@@ -5,6 +5,7 @@ import pytest
 from raftoral import BlockingNode
 from raftoral.cli import main
 from raftoral.registry.apps import load_app
+from tests.advice.following import cli, follow
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -62,6 +63,11 @@ def test_a_release_meets_an_objection(request, tmp_path, capsys, plan, change, e
             status = main([*command, *url])
             printed = "".join(capsys.readouterr())
             assert (status, objection in printed) == (bool(objection), True), printed
+        if objection:
+            checked = cli(f"replay-check {new} {tmp_path / 'saved'} --fetch --node {url[1]}", 1)
+            follow(
+                checked, "cli/deploy/release_check.py: deploy --breaking", f"{new} --node {url[1]}"
+            )
         assert main(["deploy", str(new), "--breaking", *url]) == 0
     with BlockingNode(load_app(str(new)), **options) as node:
         assert not node.show("r").ended

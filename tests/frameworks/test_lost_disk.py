@@ -28,6 +28,7 @@ from raftoral.machines.deduplication import reused_id_message
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
 from raftoral.transactions import audit, relay
+from tests.advice.following import follow
 from tests.frameworks.contract import follow_advice
 from tests.frameworks.restores import ended, parked, post, shop
 from tests.harness.restores.site import skipping_clock
@@ -207,6 +208,10 @@ def test_doctor_names_the_lost_runs(shop, has_outbox, tmp_path, capsys):
         assert "note: the restore lost 2 runs" in capsys.readouterr().out
         node.start(member, "lost-1", id="lost-1")
         until(lambda: notes(node, "lost_runs")[0].text.endswith(": lost-2"))
+        until(lambda: node.show("lost-1").status == "parked")
+        assert "table of results" in follow(
+            note.hint, "transactions/audit.py: show", "lost-1", node=node
+        )
 
 
 @pytest.mark.in_ci("postgres")
@@ -239,12 +244,14 @@ def test_doctor_prints_the_command_that_resends_refused_rows(shop, monkeypatch):
         until(lambda: any("(signal of b)" in each.text for each in notes(node, "refused_rows")))
         resendable, other = notes(node, "refused_rows")
         assert other.text.endswith("with UnknownRun: 1 (signal of a)")
-        words = resendable.hint.split("`")[1].split()[1:]
-        command(*words, "--yes", "--app", "members:registry")
+        resent = follow(
+            resendable.hint, "transactions/audit.py: resend --since VALUE", "--app members:registry"
+        )
         assert shop.states() == ["refused", *["delivered"] * 5]
         assert [node.wait(id).result for id in "ab"] == ["left", "left"]
         assert {each.id for each in node.list()} == {*"abc"}
         until(lambda: notes(node, "refused_rows") == [other])
+        assert other.text in follow(resent, "cli/cluster/resend.py: doctor", node=node, code=None)
 
 
 def refuse_as_release_0_8(shop, run_id):

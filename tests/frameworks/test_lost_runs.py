@@ -22,6 +22,7 @@ from raftoral import (
     remember,
 )
 from raftoral.transactions.lost_runs import LostRuns
+from tests.advice.following import follow
 from tests.frameworks.contract import follow_advice
 from tests.frameworks.restores import approval, ended, entry, once, parked, saga, shop  # noqa: F401
 from tests.restoring import restore_open
@@ -213,7 +214,7 @@ def test_a_run_that_is_given_its_rows_parks_on_another_path(app):
     with after_losing(app, lambda node: node.run(steps, "ab", id="a")) as node:
         node.start(steps, "ac", id="a")
         follow_advice(app.query, parked(node, "a"))
-        node.resume("a")
+        follow(node.show("a").reason, "transactions/lost_runs.py: resume", "a", node=node)
         until(lambda: "(step `c`) may repeat SQL" in node.show("a").reason)
     assert app.entries() == ["a", "b"]
 

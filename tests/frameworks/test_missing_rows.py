@@ -133,7 +133,7 @@ def test_no_step_builds_on_a_lost_debit(bank, watches):
 @on_each_database
 def test_exactly_the_damaged_runs_are_named(bank, caplog):
     """The log and the warning have live and ended runs, with their steps. A plain step then parks too."""
-    with bank.running() as node:
+    with bank.running():
         bank.debit("kept")
         bank.debit("half")
         restore = bank.dump()
@@ -149,9 +149,17 @@ def test_exactly_the_damaged_runs_are_named(bank, caplog):
         assert re.search("run half: .* from event 3 on: credit", caplog.text)
         assert bank.decide("live").status == "parked"
         assert bank.decide("kept").status == "completed"
-        node.delete("half")
+        hint = warning.hint
+        assert "half" in follow(hint, "transactions/loss_report.py: attention", bank.option)
+        assert "credit" in follow(
+            hint, "transactions/loss_report.py: history RUN", bank.option, RUN="half"
+        )
+        assert "INSERT" in follow(
+            hint, "transactions/loss_report.py: show RUN", bank.option, RUN="half"
+        )
+        follow(hint, "transactions/loss_report.py: delete", f"half {bank.option}")
         until(lambda: bank.named() == {"live"})
-    with bank.running() as node:  # The node adopts the parked run before it has scanned.
+    with bank.running():  # The node adopts the parked run before it has scanned.
         until(lambda: bank.named() == {"live"})
         assert bank.settled("live").status == "parked"
     assert bank.wired == []
@@ -201,11 +209,17 @@ def test_a_restore_of_the_cluster_repeats_the_lost_steps(bank, compare, tmp_path
         bank.decide("a")
         (tmp_path / "newer").write_bytes(b"".join(node.backup()))
     restore()
-    for name in ("newer", "older"):
-        restore_open(tmp_path / name, tmp_path / f"of-{name}")
+    restore_open(tmp_path / "newer", tmp_path / "of-newer")
     with bank.running("of-newer"):
         until(lambda: bank.named() == {"a"})
-    with bank.running("of-older"):
+        (warning,) = bank.warnings()
+    follow(
+        warning.hint,
+        "transactions/loss_report.py: restore",
+        f"{tmp_path}/older --data {tmp_path}/of-older",
+    )
+    with bank.running("of-older") as node:
+        until(node.reopen)
         assert bank.decide("a").status == "completed"
         compare()
         assert not bank.warnings()

@@ -15,6 +15,7 @@ from raftoral.runtime import engine
 from raftoral.runtime.transactions import outbox_questions, redelivery
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import audit, other_clusters, outbox, relay
+from tests.advice.following import follow
 from tests.frameworks import deadlines
 from tests.frameworks.deadlines import ask, frozen_timers, nap, node_of, wait
 from tests.frameworks.urls import new_url
@@ -262,10 +263,18 @@ def test_the_limit_of_an_approval_or_a_callback_waits_for_the_outbox(shop, tmp_p
         for run_id in (*kinds, *others):
             node.start(ask, run_id if run_id in kinds else "approval", id=run_id)
         until(lambda: all(is_parked(node, each) for each in (*kinds, *others)))
-        with pytest.raises(Unavailable, match="an outbox or a topic may have an earlier message"):
+        with pytest.raises(
+            Unavailable, match="an outbox or a topic may have an earlier message"
+        ) as refused:
             node.decide(node.show("decided").approvals[0].id, Decision(True))
+        report = follow(
+            str(refused.value), "runtime/control/approvals.py: doctor", node=node, code=None
+        )
+        assert "not being delivered" in follow(
+            report, "runtime/monitoring/health.py: list --status parked", node=node
+        )
         node.signal("direct", "go", "direct")
-        node.resume("resumed")
+        follow(node.show("resumed").reason, "owner/outbox_timers.py: resume", "resumed", node=node)
         until(lambda: all(node.show(each).ended for each in others[1:3]))
         shop.is_cut_off = False
         until(lambda: all(node.show(each).ended for each in (*kinds, *others)))
@@ -457,3 +466,17 @@ def test_doctor_fails_while_another_cluster_delivers(shop, tmp_path, monkeypatch
         monkeypatch.setattr(other_clusters, "ARRIVING_S", 0)
         until(lambda: not warnings(one, "shared_outbox"))
         assert cli.main(doctor, ends_process=False) == 0
+
+
+def test_a_restore_ends_the_hold_on_an_outbox(shop, tmp_path):
+    """The restored cluster has the runs of the lost one."""
+    with node_of([shop.sql], data=tmp_path / "lost") as node:
+        shop.start("a")
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    with node_of([shop.sql], data=tmp_path / "empty") as node:
+        (warning,) = until(lambda: warnings(node, "outbox_held"))
+    follow(
+        warning.hint, "runtime/control/gate.py: restore", f"{tmp_path}/backup --data {tmp_path}/new"
+    )
+    with node_of([shop.sql], data=tmp_path / "new") as node:
+        assert (node.show("a").id, warnings(node, "outbox_held")) == ("a", [])

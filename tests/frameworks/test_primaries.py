@@ -31,6 +31,7 @@ from raftoral.transactions import (
 )
 from raftoral.transactions.database import Duplicate
 from raftoral.transactions.rows import Row
+from tests.advice.following import follow
 from tests.frameworks.standbys import (  # noqa: F401
     pair,
     postgres_pair,
@@ -329,7 +330,7 @@ def test_a_run_parks_only_if_its_attempts_keep_missing_a_row(shop, monkeypatch, 
         if status == "parked":
             assert "lacks the row of an earlier step" in view.reason
             left = iter(())
-            node.resume("a")
+            follow(view.reason, "replay/transactional.py: resume", "a", node=node)
             until(lambda: node.show("a").status == "completed")
     assert sorted(shop.query("select entry from ledger")) == ["a", "b"]
 

@@ -10,6 +10,7 @@ from raftoral import InvalidInput, Node, Race, ReceiveSignal, Registry, Sleep, W
 from raftoral.machines.cluster import outbox_relays
 from raftoral.runtime.transactions import outbox_questions
 from raftoral.sqlalchemy import Transactions
+from tests.advice.following import follow_on
 from tests.frameworks import teller
 from tests.waiting import until_async
 
@@ -108,7 +109,9 @@ def test_the_log_says_how_to_forget_the_outbox_of_retired_workers(tmp_path, monk
             name = shlex.split(caplog.text.split("`raftoral workers forget")[1].split("`")[0])[0]
             with pytest.raises(InvalidInput, match=name):
                 await node.forget_activity("outbox:typo")
-            await node.forget_activity(name)
+            await follow_on(
+                caplog.text, "runtime/transactions/remote_outboxes.py: workers forget %s", node=node
+            )
             return await winner(node, "r")
 
     assert asyncio.run(main()) == "other"

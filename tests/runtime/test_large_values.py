@@ -33,6 +33,7 @@ from raftoral.machines import keyspace
 from raftoral.replay.rules import RELEASE_0_7
 from raftoral.runtime.control.starts import Starts
 from raftoral.values.limits import LARGE_BYTES_MAX, LARGE_ITEMS_MAX
+from tests.advice.following import follow_on
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -263,7 +264,13 @@ async def test_again_makes_room_for_more_parts():
         run = await node.start(desk, 20, 2 * MB, id="r")
         view = await held(node, "r")
         assert "`raftoral resolve RUN STEP --again` doubles" in view.standing[0].message
-        await node.resolve("r", "research", "again")
+        await follow_on(
+            view.standing[0].message,
+            "owner/capacity.py: resolve RUN STEP --again",
+            node=node,
+            RUN="r",
+            STEP="research",
+        )
         assert await run.result() == 20
         assert set(PAID.values()) == {1}
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import ssl
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 import pytest
 
 from raftoral.errors import NotTrusted
-from raftoral.security.tls import Channel, NotTls, Tls, refuse_tls
+from raftoral.security.tls import Channel, NotTls, Tls, TlsFiles, refuse_tls
+from tests.advice.following import follow
 from tests.security.authorities import LONG_AGO, NOW, Authority
 
 if TYPE_CHECKING:
@@ -154,3 +155,21 @@ def test_damaged_records_end_the_connection(certificates: Certificates) -> None:
     sealed[50] ^= 1
     with pytest.raises(NotTrusted, match="TLS failed: "):
         listener.receive(bytes(sealed))
+
+
+@pytest.mark.long
+def test_the_advised_certificate_is_trusted(tmp_path: Path) -> None:
+    """The dialler had none, or an expired one."""
+    ours = Authority.create(tmp_path)
+    listener, folder = ours.tls("n1"), f"--dir {ours.folder}"
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(ours.folder / "ca.crt")
+    _, said = talk(Channel(context, "n1.node.raftoral", "another"), listener.accept())
+    follow(said, "security/tls.py: certs issue", f"n2 {folder}")
+    _, said = talk(ours.tls("n3", at=LONG_AGO).dial_node("n1"), listener.accept())
+    follow(said, "security/tls.py: certs issue NAME --force", folder, NAME="n3")
+    for name in ("n2", "n3"):
+        assert talk(
+            Tls(TlsFiles.of_folder(ours.folder / name), datetime.now(UTC)).dial_node("n1"),
+            listener.accept(),
+        ) == ("", "")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.interface.views import WarningView
@@ -40,8 +41,8 @@ def long_attempt_notes(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningV
                 "note",
                 f"an attempt of {activity} in run {run} has run for over an hour without a timeout or a "
                 f"heartbeat{others}",
-                "`raftoral show RUN` shows the step. If it hangs, restart the process that executes it. "
-                "Give the step a `timeout`, so that such an attempt ends by itself",
+                f"`raftoral show {shlex.quote(run)}` shows the step. If it hangs, restart the process that "
+                "executes it. Give the step a `timeout`, so that such an attempt ends by itself",
                 node=node,
                 run=run,
             )

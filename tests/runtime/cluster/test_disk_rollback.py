@@ -18,6 +18,7 @@ from raftoral.raft.messages import ConfState
 from raftoral.runtime.cluster.disk_rollback import check_store, record_disagreement
 from raftoral.storage.base import Identity
 from raftoral.storage.opening import FolderStore
+from tests.advice.following import cli_on, follow_on
 from tests.harness.bench.processes import free_port
 from tests.runtime.family import child, registry
 from tests.waiting import until_async
@@ -166,6 +167,13 @@ def test_a_member_with_another_state_is_an_error_that_every_node_shows() -> None
                 errors = [each.text for each in found if each.code == "state_differs"]
                 assert len(errors) == damaged, errors
                 assert all(f"the state of node {odd.id} at entry" in error for error in errors)
+        kept = {each.id for each in nodes if each is not odd}
+        await follow_on(
+            await cli_on(leading, "doctor", None),
+            "runtime/monitoring/replica_check.py: nodes remove VALUE",
+            node=leading,
+        )
+        assert {each.id for each in await leading.nodes()} == kept
         for node in nodes:
             await node.stop()
 

@@ -13,6 +13,7 @@ from raftoral import (
     durable,
     errors,
 )
+from tests.advice.following import follow_on
 from tests.runtime.cluster.group_times import ATTEMPTS, codes, flaky, limited, slow, waits
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
@@ -224,5 +225,25 @@ def test_waits_that_start_right_after_a_suspend_last_their_whole_time():
             (token,) = await node.tokens()
             assert token.expires_at > node.clock.wall()
             assert (await node.show("ended")).status == "completed"
+
+    run(main())
+
+
+@pytest.mark.long
+def test_the_log_leads_to_setting_the_time_back(caplog):
+    """By way of `doctor`."""
+
+    async def main():
+        async with node_that_was_ahead(YEAR) as node:
+            node.clock.ahead_ms = 3 * YEAR
+            node.engine.host.peer_clocks.update_median()
+            node.engine.services.times.on_start()
+            node.clock.ahead_ms = 0
+            node.engine.host.peer_clocks.update_median()
+            report = await follow_on(
+                caplog.text, "runtime/cluster/group_times.py: doctor", node=node, code=None
+            )
+            await follow_on(report, "runtime/monitoring/health.py: set-time-back", node=node)
+            assert await codes(node) == []
 
     run(main())

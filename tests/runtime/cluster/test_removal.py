@@ -8,6 +8,7 @@ from raftoral.errors import UsageError
 from raftoral.ids import GroupId, NodeId
 from raftoral.machines.cluster import management
 from raftoral.runtime.cluster.removal import check_quorums
+from tests.advice.following import follow
 from tests.machines.group_zero import Zero
 
 
@@ -34,5 +35,7 @@ def test_no_node_is_removed_from_a_group_that_can_decide_nothing() -> None:
             "of its voters 1 and 2 and 3, 2 and 3 do not respond"
         )
         zero.remove(3, 1, 4, 5, 6)  # Asked again, while it is leaving.
+    said = follow(str(refused.value), "runtime/cluster/removal.py: recover --help")
+    assert "--force-new-cluster" in said
     assert management.leaving_nodes(zero.state) == [3]
     ask(6, 1, 4, 5, 6)

@@ -24,6 +24,7 @@ from raftoral.machines.cluster import management
 from raftoral.machines.records import runs
 from raftoral.runtime.history.reporting import _EndedRun
 from raftoral.security.keys import KeyRing, create_ring
+from tests.advice.following import follow_on
 from tests.runtime.pods import Pods, eventually
 from tests.runtime.virtual_node import VirtualNode
 from tests.virtual import in_virtual_time
@@ -124,8 +125,12 @@ async def test_it_refuses_calls_about_runs_so_that_a_client_tries_another_node(t
             anext(third.watch("a")),
             third.deploy("workflow w version 1 () { sleep 1s }"),
         ):
-            with pytest.raises(Unavailable, match="storage-only; send the request to an app"):
+            with pytest.raises(
+                Unavailable, match="storage-only; send the request to an app"
+            ) as refused:
                 await call
+        listed = await follow_on(str(refused.value), "runtime/handlers.py: nodes", node=third)
+        assert ["storage-only" in each for each in listed.splitlines()[1:4]] == [False, False, True]
 
 
 @in_virtual_time

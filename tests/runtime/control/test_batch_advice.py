@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from raftoral import Compute, ForEach, Queue, Registry, activity, durable
+from tests.advice.following import follow_on
 from tests.runtime.definitions.releases import Project
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
@@ -32,6 +33,12 @@ def test_a_refused_retry_says_what_a_fork_repeats_and_how_edited_code_is_correct
         assert "may repeat 1 completed step and all steps of 3 child runs" in refusal
         assert "restart the nodes on the fix and run `raftoral retry r`" in refusal
         assert "amend" not in refusal
+        fixed = PARENT.replace('raise WorkflowFailed("Incomplete")', "return 3")
+        await app.release(
+            "yield from Compute('x', 'send', n).raises('Refused')", parameters="n", more=fixed
+        )
+        await follow_on(refusal, "runtime/control/retry/refusals.py: retry VALUE", node=app.node)
+        assert (await app.view()).result == 3
 
 
 @pytest.mark.parametrize(("names", "shown"), [(["x/y"], "'x/y'"), (["p", "q", "q"], "[q]")])

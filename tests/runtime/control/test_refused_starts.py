@@ -9,6 +9,7 @@ from raftoral.errors import InvalidInput, UsageError
 from raftoral.interface.explanations import why
 from raftoral.machines.starts import parked_starts
 from raftoral.testing import run
+from tests.advice.following import follow
 from tests.waiting import until
 
 
@@ -62,16 +63,26 @@ def test_a_schedule_says_why_it_starts_nothing(node, monkeypatch):
     view = node.schedule("often")
     assert view.left_out
     assert "its input does not fit workflow sum" in view.warning
+    assert "InvalidInput" in follow(
+        view.warning, "runtime/schedules/schedules.py: show VALUE", node=node
+    )
     with pytest.raises(InvalidInput, match="no longer fits"):
         node.trigger_schedule("often")
     refused = node.list(where='workflow == "sum" and status == "failed"')[0].id
-    with pytest.raises(UsageError, match="its start was refused"):
+    with pytest.raises(UsageError, match="its start was refused") as error:
         node.retry(refused)
     with pytest.raises(UsageError, match="its start was refused"):
         node.fork(refused, 1, new_id="copy")
     node.deploy('workflow sum version 3 (a: int) { log "3" }')
     at = datetime.fromisoformat(refused.partition("@")[2])
-    assert node.backfill_schedule("often", at, at) == [refused]
+    period = f"often --from {at.isoformat()} --to {at.isoformat()}"
+    started = follow(
+        str(error.value),
+        "runtime/control/retry/retry_and_fork.py: schedules backfill",
+        period,
+        node=node,
+    )
+    assert started.split() == [refused]
     assert node.wait(refused).status == "completed"
     until(lambda: not node.schedule("often").warning)
 

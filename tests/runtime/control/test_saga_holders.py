@@ -18,6 +18,7 @@ from raftoral import (
     activity,
     durable,
 )
+from tests.advice.following import follow_on
 from tests.harness.runs.player import play
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
 
@@ -82,7 +83,14 @@ async def test_a_discarded_fork_passes_the_saga_on(tmp_path):
     async with charged(tmp_path) as (node, ledger):
         for fork in "ab":
             await node.fork("r", AFTER_CHARGE, new_id=fork)
-            await node.terminate(fork)
+            with pytest.raises(UsageError, match="taken over") as refused:
+                await node.retry("r")
+            await follow_on(
+                str(refused.value),
+                "runtime/control/retry/saga_holders.py: terminate",
+                fork,
+                node=node,
+            )
         await node.retry("r")
         for fork in "ab":
             with pytest.raises(UsageError, match="run r has taken over"):

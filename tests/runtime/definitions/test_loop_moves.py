@@ -4,6 +4,7 @@ import pytest
 
 from raftoral import RunConflict, WorkflowFailed
 from raftoral.testing.histories import find_divergence
+from tests.advice.following import follow_on
 from tests.harness.runs.generator import WITH_LOOPS, generate
 from tests.harness.runs.places import PLACES
 from tests.runtime.definitions.loop_moves import looping, move
@@ -23,9 +24,13 @@ async def test_an_idle_run_moves_there_and_back_with_its_timer(tmp_path):
         with pytest.raises(RunConflict, match="can move with `--as-new`"):
             await node.migrate("r", 2)
         assert (await move(shop)).when == "now"
-        with pytest.raises(RunConflict, match="versions activate flow@1"):
+        with pytest.raises(RunConflict, match="versions activate flow@1") as refused:
             await move(shop, 1)
-        await node.set_version("flow", 1, "active")
+        await follow_on(
+            str(refused.value),
+            "runtime/execution/replays/continuations.py: versions activate VALUE@VALUE",
+            node=node,
+        )
         await node.pause("r")
         assert (await move(shop, 1)).when == "now"
         view = await shop.view()

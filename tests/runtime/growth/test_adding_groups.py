@@ -13,6 +13,7 @@ from raftoral.machines.records import runs
 from raftoral.runtime.cluster import growth
 from raftoral.runtime.monitoring import growth_warnings
 from raftoral.security.keys import create_ring, rotate_ring
+from tests.advice.following import follow_on
 from tests.runtime.control.ask_flows import asker, desk
 from tests.runtime.growth import flows
 from tests.runtime.growth.flows import NEW, OLD, OTHER, client, groups_of, holding, ids_on, registry
@@ -72,11 +73,17 @@ async def test_a_growth_waits_for_a_lost_leader_while_starts_go_on(tmp_path, rem
         assert (warning.node, warning.severity) == (lost, "warning")
         with (
             patch.object(growth, "WAIT_S", 0.1),
-            pytest.raises(Unavailable, match=f"waiting for node {lost} "),
+            pytest.raises(Unavailable, match=f"waiting for node {lost} ") as refused,
         ):
             await node.grow_groups(2)
+        report = await follow_on(
+            str(refused.value), "runtime/cluster/growth.py: doctor", node=node, code=None
+        )
+        assert warning.text in report
         await (
-            node.remove_node(lost)
+            follow_on(
+                warning.hint, "runtime/monitoring/growth_warnings.py: nodes remove VALUE", node=node
+            )
             if remedy == "remove"
             else site.add(lost - 1, registry=registry())
         )
@@ -168,6 +175,12 @@ async def test_doctor_warns_of_a_group_near_its_bound(tmp_path, monkeypatch):
             await site.client.start(flows.waits, id=each)
         (warning,) = await warnings(site.client, "group_nearly_full")
         assert (warning.group, "--grow-to 2" in warning.hint) == (1, True)
+        await follow_on(
+            warning.hint,
+            "runtime/monitoring/growth_warnings.py: groups --grow-to VALUE",
+            node=site.client,
+        )
+        assert len((await site.client.status()).groups) == 3
 
 
 @pytest.mark.release

@@ -13,6 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftoral import Compute, Flow, Node, Registry, WorkflowFailed, activity, durable
 from raftoral.otel import Tracing
 from raftoral.registry.interceptors import Sending
+from tests.advice.following import follow_on
 
 
 @activity("card.charge", raises="Declined")
@@ -70,7 +71,10 @@ def test_counters_start_at_zero_and_all_warnings_are_exported(tmp_path) -> None:
             assert [(before[each], after[each]) for each in counters] == [(0, 1)] * len(counters)
         async with node_of(other, data=tmp_path) as node:
             warnings = (await node.status()).warnings
-            assert "code_differs" in {each.code for each in warnings}
+            [hint] = [each.hint for each in warnings if each.code == "code_differs"]
+            assert "order" in await follow_on(
+                hint, "runtime/monitoring/health.py: nodes", node=node
+            )
             assert {
                 key[1:]: value
                 for key, value in (await scrape(node)).items()

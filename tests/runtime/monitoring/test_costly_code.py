@@ -13,6 +13,7 @@ from raftoral.runtime.execution.driver.cache_budget import MB
 from raftoral.runtime.execution.replays.guard import QUERY, RUN, TRIAL, SlowCode
 from raftoral.runtime.monitoring.costly_code import code_warnings, slow_rows
 from raftoral.runtime.monitoring.symptoms import Symptoms
+from tests.advice.following import follow
 from tests.runtime import executors
 from tests.runtime.execution.slow_code import compute, watched_node
 from tests.runtime.virtual_node import virtual_node
@@ -77,7 +78,8 @@ def test_an_operator_finds_and_ends_a_run_that_loops(monkeypatch, capsys):
                 rf"greedy version 3 has .*costly_code.py:{FIRST + 3}, and was aborted", output
             )
         advice = shlex.split(re.search("`raftoral (bulk .*)`", output)[1])
-        assert (main(advice), main([*advice[:-1], "--yes"])) == (0, 0)
+        follow(output, "runtime/monitoring/costly_code.py: bulk terminate --where VALUE --dry-run")
+        assert main([*advice[:-1], "--yes"]) == 0
         assert node.show("r").status == "terminated"
         assert "raftoral_cache_limit_bytes 7.340032e+06" in node.metrics()
 

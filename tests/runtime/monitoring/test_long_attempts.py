@@ -7,6 +7,7 @@ import pytest
 
 from raftoral import Compute, Registry, activity, current_attempt, durable
 from raftoral.runtime.monitoring import long_attempts
+from tests.advice.following import follow_on
 from tests.runtime.pods import eventually
 from tests.runtime.remote.rig import cluster, in_virtual_time
 from tests.runtime.virtual_node import virtual_node
@@ -53,6 +54,9 @@ async def test_only_a_long_attempt_without_a_limit_or_heartbeats_gets_a_note(mon
         assert (note.severity, note.run) == ("note", "plain")
         assert "hang in run plain" in note.text
         assert "1 more" in note.text
+        assert "hang" in await follow_on(
+            note.hint, "runtime/monitoring/long_attempts.py: show VALUE", node=node
+        )
         await asyncio.sleep(25)
         assert await notes() == []
 

@@ -29,6 +29,7 @@ from raftoral.runtime.monitoring import alerts
 from raftoral.runtime.visibility import causes, counts
 from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
 from raftoral.testing import World
+from tests.advice.following import follow_on
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import in_virtual_time
 
@@ -182,7 +183,7 @@ async def test_an_event_that_expires_unread_is_paged_until_its_hub_is_deleted():
         hubs = ["topic.paid:ignored", "topic.paid:nobody"]
         assert (cause.kind, sorted(cause.examples)) == ("unread", hubs)
         for each in hubs:
-            await node.delete(each)
+            await follow_on(cause.message, "runtime/visibility/causes.py: delete", each, node=node)
         await asyncio.sleep(22)
         assert told() == [("open", 2), ("cleared", 2)]
 

@@ -6,9 +6,11 @@ from itertools import permutations
 
 import pytest
 
-from raftoral.security.keys import create_ring, merge_rings, rotate_ring
+from raftoral.security.keys import create_ring, rotate_ring
+from tests.advice.following import follow, follow_on
 from tests.runtime.monitoring.readiness import withhold
 from tests.runtime.pods import Pods, address, eventually
+from tests.runtime.virtual_node import VirtualNode
 from tests.virtual import run
 
 
@@ -88,7 +90,16 @@ def test_a_node_with_an_outdated_key_file_waits_unless_all_have_lost_the_key(tmp
             pods.start(2, encryption=str(repaired))
             await asyncio.sleep(5)
             assert "lacks an encryption key" in pods.reason(2)
-            merge_rings(repaired, current)
+            node = VirtualNode(pods.engines[2], None)
+            report = await follow_on(
+                pods.reason(2), "runtime/monitoring/readiness.py: doctor", node=node, code=None
+            )
+            follow(
+                report,
+                "runtime/monitoring/health.py: keys merge FILE OTHER",
+                FILE=repaired,
+                OTHER=current,
+            )
             await pods.ready(2)
             await pods.stop(0, 1, 2)
             for pod in (0, 1):
