@@ -103,7 +103,7 @@ def test_the_console_builds_the_form_from_the_type(node):
         assert HOSTILE in html.unescape(page)
         assert all(f'data-name="decision.{name}"' in page for name in ("euros", "reason"))
         node.decide(approval.id, {"euros": 1}, by="cy")
-        assert "already decided by cy" in client.get("/approvals", params={"id": approval.id}).text
+        assert "was decided by cy" in client.get("/approvals", params={"id": approval.id}).text
 
 
 def test_grpc_lists_and_decides(node):

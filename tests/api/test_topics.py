@@ -89,7 +89,7 @@ def test_http_publishes_with_the_scope_act_and_the_console_names_the_key(node):
         assert actor.post("/v1/topics/payed/events", json=body).status_code == 404
         actor.post(path, json=body).raise_for_status()
         actor.post(path, json=body | {"key": 7}).raise_for_status()
-        assert "keeps 1 event(s)" in reader.get("/runs/topic.paid:7").text
+        assert "Keeps 1 event" in reader.get("/runs/topic.paid:7").text
         assert "topic.paid.event.PublishEventRequest" in reader.get("/openapi.json").text
     assert node.wait("http").result == 5
 

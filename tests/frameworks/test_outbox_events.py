@@ -118,4 +118,4 @@ def test_since_compares_the_time_of_an_events_row(shop, tmp_path):
         node.start(reminder, since, id="before")
         until(lambda: node.show("before").events >= 3)
     with node_of(tmp_path / "data", sql) as node:
-        assert (node.wait("before", 60).result, node.run(reminder, since)) == (2, 2)
+        assert (node.wait("before", 60).result, node.run(reminder, since, id="after")) == (2, 2)
