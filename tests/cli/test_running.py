@@ -288,6 +288,7 @@ def test_not_now_is_5(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFix
     with Served() as served:
         served.node = FakeNode()
         assert main(["cancel", "r", "--node", served.url]) == 0
+    capsys.readouterr()
     monkeypatch.setattr("raftoral.client.clients.Client.cancel", _unavailable)
     assert main(["cancel", "r"]) == 5
     assert capsys.readouterr().err == "raftoral: no leader\n"
