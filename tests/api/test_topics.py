@@ -82,7 +82,7 @@ def test_http_publishes_with_the_scope_act_and_the_console_names_the_key(node):
     path, body = "/v1/topics/paid/events", {"key": HOSTILE, "payload": {"cents": 5}, "id": "1"}
     with web(node, "read") as reader, web(node, "act") as actor:
         page = reader.get("/runs/http").raise_for_status().text
-        assert (HOSTILE in page, f"key <b>{HOSTILE}</b>" in html.unescape(page)) == (False, True)
+        assert (HOSTILE in page, f"{HOSTILE}</a>" in html.unescape(page)) == (False, True)
         assert reader.post(path, json=body).status_code == 403
         for wrong in ({"payload": {"cents": "many"}}, {"key": ""}, {"key": None}):
             assert actor.post(path, json=body | wrong).status_code == 400
