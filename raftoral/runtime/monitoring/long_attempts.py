@@ -1,7 +1,13 @@
-"""The note about attempts that may hang: they have run for long, and no limit would end them."""
+"""The note about attempts that may hang: they have run for long, and no limit would end them.
+
+An activity reads from a socket whose peer has vanished, and its step has no timeout. Nothing fails, so the run would
+look busy forever. Each node therefore reports such attempts of its runs among its `Symptoms`, and `raftoral doctor`
+names the oldest.
+"""
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.interface.views import WarningView
@@ -17,7 +23,10 @@ LONG_S: Final = 3_600
 
 
 def long_attempt_row(attempts: Iterable[Attempt], now: float) -> list[Any]:
-    """Return the number of such attempts, and the run and the activity of the oldest; or nothing."""
+    """Return ``[count, run of the oldest, its activity]`` for the attempts that may hang; ``[]`` if there is none.
+
+    Those have shown no sign of life for `LONG_S`, and have neither a timeout (``within``) nor a required heartbeat.
+    """
     found = [
         (each.begun_at, each.context.run_id, each.effect.call.activity)
         for each in attempts
@@ -40,8 +49,8 @@ def long_attempt_notes(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningV
                 "note",
                 f"an attempt of {activity} in run {run} has run for over an hour without a timeout or a "
                 f"heartbeat{others}",
-                "`raftoral show RUN` shows the step. If it hangs, restart the process that executes it. "
-                "Give the step a `timeout`, so that such an attempt ends by itself",
+                f"`raftoral show {shlex.quote(run)}` shows the step. If it hangs, restart the process that "
+                "executes it. Give the step a `timeout`, so that such an attempt ends by itself",
                 node=node,
                 run=run,
             )
