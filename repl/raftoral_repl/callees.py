@@ -1,4 +1,9 @@
-"""Finds the generator functions, activities and workflows that a Python workflow calls by name, for its diagram."""
+"""Finds the generator functions, activities and workflows that a Python workflow calls by name, for its diagram.
+
+The source ``yield from billing.refund(order)`` shows only a name. To draw the steps of `refund` inside the workflow's
+diagram, that name is looked up in the globals of the calling function. Only the application's own generator functions
+are drawn so, and not those of Raftoral or of other libraries.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +50,7 @@ def step_name(caller: Any, name: str) -> str:
 
 def _look_up(caller: Any, name: str) -> Any:
     first, *attributes = name.split(".")
+    # A local variable hides the global of that name, and has no value here.
     if first not in caller.__code__.co_varnames:
         return reduce(read_member, attributes, read_global(caller.__globals__, first))
     return None

@@ -1,6 +1,14 @@
-"""What controls a run from outside its code: a pause, a delayed start and a time limit.
+"""What controls a run from outside its code, for the debugger: a pause, a delayed start and a time limit.
 
-The rules are those of `raftoral.machines.runs.alarms`. A history has the pauses; the times are in the run's view.
+A run starts at 09:00 with ``cancel_after`` of one hour. An operator pauses it at 09:30, and resumes it at 11:00. A node
+does not cancel it at 10:00: the limit is suspended while a run needs an operator, and then starts again, so it ends at
+12:00. A *fork*, the debugger's changed copy of a history, has no node, but must cancel at the same time.
+
+`Controls` reads from the events when a run was paused or delayed, or had a *held* step, which waits for an operator's
+decision. The planned start and the limit, the run's *alarms*, are not in its history, so `alarms_of` takes them from
+the run's view. The rules are those of `raftoral.machines.runs.alarms`.
+
+A *generation* is one history of a run id. A *parked* run is blocked, for example by a bug.
 """
 
 from __future__ import annotations
@@ -109,6 +117,7 @@ def needed_operator_until(run: History | ForkRun, until: int = NEVER) -> int:
     controls = run.controls
     ends = [each.end for each in controls.operator_waits if each.start <= until]
     for path, child in run.children.items():
+        # The run's own next generation is stored among its children, and always counts.
         awaited = NEVER if child.newest is run.newest else controls.awaited_until.get(path, 0)
         ends.append(needed_operator_until(child, min(until, awaited)))
     return until if run.is_parked else min(until, max(ends, default=0))

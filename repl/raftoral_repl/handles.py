@@ -1,4 +1,9 @@
-"""Notes for expressions that mean something else in a workflow's code than at the prompt."""
+"""Notes for expressions that mean something else in a workflow's code than at the prompt.
+
+After ``total = yield from Checkpoint("total", 0)``, the variable holds a handle, and the code must read
+``total.value``. The debugger's prompt gives the name its value instead, so ``total > 5`` works there. A user who copies
+that expression into the workflow would compare the handle. So the prompt prints a note.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Completes a recorded run with what a fork or a test needs beyond its history: its children and present state."""
+"""Completes a recorded run with what a fork or a test needs beyond its history: its children and present state.
+
+An order waits for its child `payment`. The order's history has only the request for that child, and later its result.
+If the user changes what the order passes to it, the debugger must run the child's code again, with the child's recorded
+results. So before such a *fork*, an in-memory copy of a history with a change applied, the descendants' histories are
+fetched from the cluster.
+
+A child is *unforkable* if running its code would not repeat its history, for example because an operator has cancelled
+it. Then only its result is used. `raftoral_repl.present` reads the clock and the unread messages of a live run.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +75,7 @@ def _fetch_descendants(session: Session, top: History, notes: list[str]) -> Iter
     count = 0
     entered = [top.at(run.route[: depth + 1]) for depth in range(len(run.route))]
     queue = _requests(top)
+    # The queue grows during iteration.
     for number, (parent, request) in enumerate(queue):
         if number == CHILDREN_MAX:
             notes.insert(0, f"the limit is {CHILDREN_MAX} children; `open KEY` fetches another")

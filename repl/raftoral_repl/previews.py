@@ -1,4 +1,9 @@
-"""Compares finished runs with the code that the user is editing; see `raftoral.testing.preview`."""
+"""Compares finished runs with the code that the user is editing; see `raftoral.testing.preview`.
+
+The user shortens a reminder's sleep from three days to two, and opens a finished run on that code. The run still
+replays, since its timer has a recorded end, so the debugger would show no difference. A *preview* also compares such
+time limits. This module finds the *stop*, the debugger's position in the run, at which the first one differs.
+"""
 
 from __future__ import annotations
 

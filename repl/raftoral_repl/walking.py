@@ -1,5 +1,9 @@
 """Traverses the stops of a tree of runs. A child's stops follow the event that requested the child.
 
+If a parent has the stops 0 to 3, and requests a child at stop 1, the order is:
+
+    parent 0, parent 1, child 1, child 2, ..., parent 2, parent 3
+
 A *stop* is a point where the debugger can pause; ``at`` is an index into one run's stops. A *route* is the sequence
 of step paths from the top-level run to a descendant. A run's next generation (after continue-as-new) is treated as
 a child with the path `NEXT`, which follows the run's last stop.

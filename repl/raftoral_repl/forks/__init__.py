@@ -1,1 +1,1 @@
-"""Continues a changed history in memory, by the rules that a node uses."""
+"""Continues a changed history in memory, by the rules that a node uses. `builder` shows a case, and names the parts."""

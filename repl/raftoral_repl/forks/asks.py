@@ -1,4 +1,14 @@
-"""Steps on runs outside a fork: their outcomes are recorded, mocked or typed."""
+"""Ends the steps on runs outside a fork, whose outcomes are recorded, mocked or typed by the user.
+
+A *fork* is the debugger's in-memory copy of a history with a change applied (`builder`). An *ask* is a step on another
+run: a signal, an update, a cancellation, or a wait for its result. Suppose that the forked order sends to `stock-1`,
+which exists only on the cluster. A fork must not change that run, so nothing is sent:
+
+- A signal or a cancellation has no result, so it succeeds at once, unless it has a mock.
+- An update or a wait for a result stays pending, until a mock or the user supplies the outcome.
+
+`delivery` handles a target inside the fork. `mock_runs` turns recorded asks into the mocks of a generated test.
+"""
 
 from __future__ import annotations
 
@@ -53,9 +63,11 @@ def mock_runs(runs: Sequence[History], never_ms: int) -> dict[str, MockRun]:
             if not isinstance(wait, AskWait) or path in delivered:
                 continue
             ask, end, target = wait.effect, ends.get(path), wait.effect.target
+            # A child's id starts with its parent's id and generation, which are different in a test.
             if target.startswith(own_children):
                 target = f"{DEFAULT_RUN_ID}/0/{target.removeprefix(own_children)}"
             outcome: Any = None
+            # An ask without a reply in the history must get none in the test either.
             millis = never_ms
             if end is not None and not end.is_stopped:
                 outcome = end.value if end.ok else as_error(end.value)
@@ -67,6 +79,7 @@ def mock_runs(runs: Sequence[History], never_ms: int) -> dict[str, MockRun]:
 
 
 def _mock_run(outcomes: dict[tuple[str, str], list[Any]]) -> MockRun:
+    # Each key is (verb, message name). A cancellation and a wait for the result have no name.
     mocks = {key: InTurn(*each) if each[1:] else each[0] for key, each in outcomes.items()}
     return MockRun(
         {name: mock for (_, name), mock in mocks.items() if name},

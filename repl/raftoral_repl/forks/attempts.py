@@ -1,7 +1,12 @@
-"""Attempts in flight: a pending activity is running, from when its owner would have started it.
+"""Decides how a running attempt of an activity ends in a fork, the debugger's changed copy of a history.
 
-`decide` does the rest. This module only does for a fork what `raftoral.testing.world` does for a test: it ends an
-attempt that is interrupted or has timed out.
+A fork (`builder`) calls no activity by itself. Suppose that its code reaches `charge`, which has a timeout of 30
+seconds, and the user types `advance 1m` instead of giving a result. On a node, that attempt would have been running,
+and would have timed out. So a pending activity counts as *in flight* from when a node would have started it.
+
+A node's own `decide` chooses each step's next action. This module only does for a fork what `raftoral.testing.world`
+does for a test: it ends an attempt that is interrupted or has timed out. `Settle` records an event, `Later` waits, and
+`Stop` asks an attempt to end. A *held* step waits for an operator's decision, the *verdict*.
 """
 
 from __future__ import annotations
@@ -31,6 +36,7 @@ def may_be_running(wait: ComputeWait, now: int) -> bool:
     options, verdict = wait.effect.options, wait.verdict
     is_ended_by_verdict = verdict is not None and verdict.verdict != "again"
     waits_for_retry = (wait.not_before or 0) > now
+    # An at-most-once attempt starts only after an event has announced it.
     lacks_claim = options.once and wait.claimed_attempt != wait.attempt
     lacks_deadline_timer = options.deadline is not None and wait.due is None and not wait.is_overdue
     return not (
@@ -46,6 +52,7 @@ def time_limit(wait: ComputeWait, started: int) -> tuple[Millis, Failure] | None
     """Return when a silent attempt fails, and its failure. None if it has no limit."""
     limits = attempt_timeouts(wait, Takes("0s"), DUE_MAX)
     first = min(limits, key=lambda each: each[0], default=None)
+    # Each limit is (milliseconds after the start, failure).
     return first and (Millis(started + first[0]), first[1])
 
 

@@ -1,14 +1,26 @@
 """Forks a history: truncates it, applies a change, and continues the run in memory.
 
-Timers, retries, signals and updates follow the same rules as on a node (`raftoral.owner.decisions`). A recorded
-result is reused, in its original order and at its original time, if the code makes the same request. Any other
-step stays pending until the user supplies a result. Children run on the same clock. A new run is a fork of a
-history with one event.
+An order has reserved stock, scored the risk of fraud as 0.1, charged the card and shipped. In the debugger, the user
+asks what a higher score would have done, and types `edit score result = 0.9`:
 
-This module never modifies an existing history and never changes a cluster.
+    recorded:  reserve -> score 0.1 -> charge -> ship
+    fork:      reserve -> score 0.9 -> review (pending) -> charge -> ship
 
-A *decision* is the next action that those rules prescribe for a pending step, such as `Later` (wait). A *route* is
-the sequence of step paths from the top-level run to a child run.
+A replay cannot answer that, because the code requests `review`, which the history lacks. Running the workflow for real
+would charge the card again. So a fork keeps the events before the change, and then continues by these rules:
+
+- If the code makes the same request as in the history, as for `charge`, the recorded result is reused, in its original
+  order and at its original time.
+- Timers, retries, signals and updates follow the same rules as on a node (`raftoral.owner.decisions`).
+- Any other step, such as `review`, stays pending until the user supplies a result.
+
+This module has the clock, which all children share, and chooses the next event among all runs. `fork_run` simulates one
+run, `attempts` its running activities, and `asks` and `delivery` its steps on other runs. A new run is a fork of a
+history with one event. No existing history is modified, and no cluster is changed.
+
+A *decision* is the next action that a node's rules prescribe for a pending step (a ``wait``), such as `Later`. A
+*route* is the sequence of step paths from the top-level run to a child run. A ``cut`` is the number of events that a
+run keeps.
 """
 
 from __future__ import annotations
@@ -63,9 +75,11 @@ class ForkBuilder:
         self._base, target = base, base.at(route)
         is_end = cut == len(target.times)
         clock = base.clock if is_end else target.times[cut - 1]
+        # Events are numbered across the whole tree, and the fork continues after the highest number.
         sequence = max((each.sequence or [len(each.times)])[-1] for _, each in base.tree())
         rng = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
         mocks, silent = {**base.mocks}, base.silent_since
+        # A fork that starts before the user first advanced the clock forgets that; see `History.silent_since`.
         silent = silent if silent is not None and silent <= clock else None
         now = base.now if is_end or clock >= base.now else 0
         self._shared = SharedState(

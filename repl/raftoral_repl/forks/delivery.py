@@ -1,7 +1,16 @@
 """Delivers an *ask*, a step on another run, whose target is a run of the same fork.
 
-The outcomes are those of `raftoral.owner.asks` and `raftoral.machines.ask_delivery`. All state follows from the
-histories, so a fork can start between a message and its response.
+A *fork* is the debugger's in-memory copy of a history and its children, with a change applied (`builder`). Suppose that
+a parent sends the update `add(3)` to its child, and the user's edit makes that `add(5)`. The recorded response is then
+wrong, and the child's own code must compute the new one:
+
+    parent    RunAsked          `decide` returns it, and `post` puts the update into the child's mailbox
+    child     UpdateAnswered    its handler has run; `MailIndex` notes that under the message's id
+    parent    AskEnded          `decide` has found that response
+
+The outcomes are those of a node (`raftoral.owner.asks`, `raftoral.machines.ask_delivery`). All state follows from the
+histories, so a fork can start between a message and its response. `asks` handles a target outside the fork. A
+*generation* is one history of a run id; continue-as-new starts the next.
 """
 
 from __future__ import annotations
@@ -39,6 +48,8 @@ def decide(sender: ForkRun, wait: AskWait, target: ForkRun) -> Deliver | Later:
         return Deliver(reply._replace(partial=wait.is_detached and not reply.ok))
     if not wait.cancelling:
         return Later()
+    # The step is being cancelled, and has no reply yet. Only one with a compensation waits for that reply, and only if
+    # its target has received the message.
     if wait.effect.options.undo is None:
         return Deliver(_stopped(wait, may_have_effect=request.verb != "result"))
     if receiver_of(request, target) is None:
@@ -162,6 +173,7 @@ class MailIndex:
         elif isinstance(event, h.AskEnded):
             self.requests.pop(event.path, None)
         elif isinstance(event, h.MailReceived | h.UpdateResponded | h.UpdateAbandoned):
+            # The second field of each of these events is the message's id.
             self.received[event[1]] = event
         elif isinstance(event, h.CancelRequested):
             self.is_cancelled = True

@@ -1,6 +1,15 @@
 """Replays a tree of recorded runs on edited code, and keeps its events up to the first that does not replay.
 
-A simulation cannot decide that: a node settles several results together, and the end of a child arrives late.
+The user debugs a recorded order with a child, inserts a step into the order, and types `reload`. The debugger must say
+where a node's replay would diverge. Simulating the whole run again (`builder`) cannot decide that: a node records
+several results together, and the end of a child arrives late, so even unchanged code could give another order of
+events.
+
+So each run is replayed on its own history first, and the earliest difference in the tree is the point from which
+`raftoral_repl.reloading` simulates. An event is also dropped if its cause in another run is: a child cannot keep a
+signal that its parent has not sent yet.
+
+A *route* is the sequence of step paths from the top-level run to a child run.
 """
 
 from __future__ import annotations
@@ -33,6 +42,7 @@ Difference: TypeAlias = "tuple[Route, int]"
 
 def first_difference(old: History, counts: Mapping[Route, int]) -> Difference | None:
     """Return the earliest difference, given how many events each run repeats. Children win ties."""
+    # Each is (time, order among events of that time, route, event number). The last two are the `Difference`.
     differences = [
         (run.times[at], run.sequence[at] if run.sequence else -len(route), route, at)
         for route, at in counts.items()
@@ -65,6 +75,7 @@ class Replayed:
         """Whether every run has the hash that it had, and no bug that an edit of other code may have fixed."""
         self._replay((), code, started)
         self.difference = first_difference(old, self._counts)
+        # Dropping the consequences in one run may remove the cause of an event in a further run.
         while self.difference and (lower := dict(self._first_consequences())):
             self._counts |= lower
 
@@ -106,6 +117,7 @@ class Replayed:
                         reason == CLOSED and route[-1] not in closed and bool(dropped[route[:-1]])
                     )
                 case _:
+                    # The event's second field is the id of the message.
                     return isinstance(event, h.MailReceived) and event[1] in unsent
 
         for route, run in runs.items():

@@ -1,12 +1,21 @@
 """Generates a test from a history: a `test` block for `.rwf`, a pytest function for Python.
 
-A mock returns its outcomes in call order, and branches may make their calls in a different order in a test than
-on a cluster. The generated test is therefore run repeatedly, and its mocks are reordered to match the calls that
-it made, until every step ends as it did in the history and every message reaches the same run. The test then
-asserts the calls that it made, except for arguments that differ from the history's, such as a callback's token.
-As a last resort, it also omits the checkpoints that differ, such as a deadline.
+After an incident, the user types `record-test "a declined card"`. Each activity becomes a mock that returns the
+recorded outcomes, and each signal is sent at its recorded time. That alone may not repeat the run. A mock returns its
+outcomes in call order: if two branches called `charge`, and the cluster's first call was declined, a test in which the
+other branch calls first declines the wrong card.
 
-A test stops where its history does: at the run's end, at continue-as-new, at a wait, or at a bug.
+The generated test is therefore run repeatedly, and its mocks are reordered to match the calls that it made, until every
+step ends as it did in the history and every message reaches the same run. If that fails, a more specific `_Variant` is
+tried, for example with the durations of the calls. The test then asserts the calls that it made, except for arguments
+that differ from the history's, such as a callback's token. As a last resort, it also omits the checkpoints that differ,
+such as a deadline.
+
+A test stops where its history does: at the run's end, at continue-as-new, at a pending step, or at a bug.
+
+`tree` reads the calls and messages from the history, `retiming` fits them to a test's clock, and `stand_ins` chooses
+the errors of mocks. `rwf_writer` and `python_writer` write and run the test. ``settled`` are the recorded events of all
+runs. An *outage* is a series of failed attempts that only time ends. A *held* step waits for an operator.
 """
 
 from __future__ import annotations
@@ -154,6 +163,7 @@ def _try_variant(
         # Fit the mocks to the calls that the test made. Once that changes nothing, move its messages.
         before = calls, in_test
         made = tree.calls(settled)
+        # A call's first two fields, its step and its attempt, identify it.
         order = {call[:2]: at for at, call in enumerate(made)}
         calls = sorted(calls, key=lambda call: order.get(call[:2], len(order)))
         if outages:
@@ -302,6 +312,7 @@ def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, t
     """
     is_python = isinstance(tree.top.trace.code, PythonCode)
     facts = _call_outcomes(settled, tree, is_python=is_python)
+    # The id of the top-level run, whose event comes first.
     top = settled[0][0] if settled else ""
     # The id of a child starts with its parent's generation, which is 0 in a test.
     messages = Counter(

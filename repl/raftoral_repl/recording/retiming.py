@@ -1,7 +1,13 @@
 """Fits a history to the clock of a test, which has no pauses, and whose retry delays have another jitter.
 
-An *outage* is a row of failed attempts that time has ended, by a deadline, a cancellation or a hold after a day, or
-that still lasts.
+`generate` writes a test that repeats a recorded run. Suppose that `charge` failed 14 times, until its deadline of an
+hour ended the step. With other random delays, the test may fit 15 attempts into that hour, and a mock with exactly 14
+failures would not reach the deadline in the same way. So the mock first repeats its last failure up to `ATTEMPTS_MAX`
+times, and then gets as many failures as the test has used.
+
+Such an *outage* is a series of failed attempts that time has ended, or that still lasts. It may end by a deadline, by a
+cancellation, or after a day, when the step is *held* for an operator. A history does not store every failed attempt of
+a long outage, so `Call.attempt` counts the stored ones, and `Call.number` all.
 """
 
 from __future__ import annotations

@@ -1,7 +1,12 @@
 """Chooses the errors with which a recorded test repeats failed attempts.
 
-There, the kind of an exception decides whether its step is retried, held or in doubt. A history has that decision, but
-not the exception. So the mock raises a *stand-in*: an error whose kind leads to the same decision.
+`generate` writes a test that repeats a recorded run. Suppose that `charge` lost its connection after sending its
+request. The step was *held* for an operator, and was *in doubt*: the card may have been charged. In a test, as on a
+node, the kind of an exception decides whether its step is retried, held or in doubt. But a history has only that
+decision, and not the exception. So the mock raises a *stand-in*: an error whose kind leads to the same decision.
+
+The kinds, or ``outcomes``, are "unknown" if the work may be done, "unreached" for an attempt that was retried, and
+"failed" for one that held its step.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ _BUILT_IN: Final = {
 def leaves_doubt(event: AttemptFailed, wait: Wait) -> bool:
     """Return whether a stand-in must leave its step in doubt.
 
-    None stands for a bug of an idempotent activity: an unknown outcome would be retried, and the bug is held.
+    A bug of an idempotent activity is an exception. It held its step, but an unknown outcome would be retried.
     """
     is_idempotent = isinstance(wait, ComputeWait) and wait.effect.call.idempotent
     is_bug = DOUBT_OF_BUG in failure_details(event.error)

@@ -1,4 +1,10 @@
-"""Finds the enums and `Literal` types of a run, whose values can only be replaced by another of their choices."""
+"""Finds the enums and `Literal` types of a run, whose values can only be replaced by another of their choices.
+
+Redaction (`redacting`) replaces a secret by a dummy value, and then replays the code. If the secret is "gold", of the
+type ``Literal["basic", "gold"]``, an ordinary mask such as "0001" would fail validation. So `masking` asks here for the
+values that the type allows, and takes "basic". A stored string does not name its type, so the choices are found by the
+value itself, unless it has a *tag* that names its enum.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +59,7 @@ class Choices:
         match value:
             case Tagged() if value.tag[:1] == MEMBER:
                 return self._by_tag.get(outer_tag(value))
+            # The stored form of a `.rwf` enum case with fields.
             case [str(case), dict()]:
                 return self._cases.get(case)
             case _:

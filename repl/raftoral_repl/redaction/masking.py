@@ -1,4 +1,16 @@
-"""Replaces the secret values in events with dummy values of the same types."""
+"""Replaces the secret values in events with dummy values of the same types.
+
+`redacting` replays the code on the masked events, so a mask must still pass the code's validation. It therefore keeps
+the form of its secret, and the digits of a serial number keep different secrets apart:
+
+    "ann@example.com"    "000@0000000.001"    the first secret string
+    "2026-05-01"         "1970-01-03"         the second
+    250                  1
+    True                 False
+
+A value of an enum or a `Literal` becomes one of its type's *choices* (`choices`). A *tag* on a stored value names the
+Python type that it had, and a mask keeps it.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,17 @@
 """Redacts a history: replaces secret values with dummy values such that the history still replays.
 
-Only values that originated outside the code are replaced. The code is then replayed on them to regenerate the
-rest: arguments, checkpoints, log lines, responses to updates and the result. This also removes everything that it
-derived from a secret. A string that the code no longer produces is such a value, so it is also replaced in later
-results, errors and messages.
+A user wants to attach a run to a bug report, and types `export bug.rhx --redact email`. Overwriting the input `email`
+is not enough. The code has passed ``email.upper()`` to an activity, so the secret may still be in the history, and a
+replay would now compute another argument than the recorded one, and diverge.
 
-A stored map does not say whether its keys are data or field names, so replays determine which must stay.
+So only values that originated outside the code are replaced (`masking`). The code is then replayed on them to
+regenerate the rest: arguments, checkpoints, log lines, responses to updates and the result. This also removes
+everything that it derived from a secret. A recorded string that the code no longer produces must have been derived from
+one, so it is also replaced in later results, errors and messages. If the code takes another path on the dummy values,
+redaction fails.
+
+A stored map does not say whether its keys are data, as in ``{"ann@example.com": 3}``, or field names that the code
+reads. So replays determine which keys must stay.
 """
 
 from __future__ import annotations
@@ -53,8 +59,10 @@ def redact_run(trace: Trace, names: set[str]) -> Redacted:
     """
     redactor = _Redactor(trace, names)
     keys = redactor.secret_keys()
+    # Keep all keys first: if the code diverges even so, the user gets that error.
     redactor.redact(set())
     masked: set[str] = set()
+    # Try to mask all keys at once, and halve each batch that diverges. A single key that diverges stays.
     untried = [sorted(keys)] if keys else []
     while untried:
         batch = untried.pop()

@@ -1,4 +1,9 @@
-"""Replaces a growing set of substrings. A regular expression would have to be compiled again for each new one."""
+"""Replaces a growing set of substrings, for the redaction of a history.
+
+A secret such as "ann@example.com" may also stand inside an error's message, "no mailbox ann@example.com". Further
+secrets are found while the history is replayed (`redacting`), and a regular expression would have to be compiled again
+for each new one. So the secrets are indexed by their first bytes.
+"""
 
 from __future__ import annotations
 
