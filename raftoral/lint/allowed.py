@@ -1,4 +1,9 @@
-"""Look up whether an allow comment covers a line: on its statement, an enclosing function, or an import."""
+"""Look up whether an allow comment covers a line: on its statement, an enclosing function, or an import.
+
+In ``time.monotonic() # raftoral: allow RPY10 because the result is discarded``, the comment keeps the lint from
+reporting the clock. The *run-time guard*, which refuses clocks and I/O while workflow code runs, must accept that line
+too, so it asks `AllowedLines`. `raftoral.lint.allow` parses the comments.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Report a step or a compensation whose arguments its activity certainly does not take (RPY39)."""
+"""Report a step or a compensation whose arguments its activity certainly does not take (RPY39).
+
+With ``@activity def release(booking)``, this compensation lacks its argument:
+
+    yield from Saga(Compute("room", "hotel.book").compensate(release))
+
+A node would notice that only when the saga undoes the booking, perhaps long after the deploy, and would then park
+(block) the run. So the call's syntax is bound to the function's parameters here. `Names` resolves a name in the source
+to a `Function` of the project, or to something `External`.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +36,7 @@ def check_calls(names: Names, visitor: Visitor) -> None:
             continue
         keywords = [each.arg for each in node.keywords if each.arg]
         has_stars = any(isinstance(each, ast.Starred) for each in node.args)
+        # With `*` or `**`, the source does not show the arguments.
         if not parts or has_stars or len(keywords) < len(node.keywords):
             continue
         activity = names.target(parts[0])

@@ -1,4 +1,14 @@
-"""Report checkpoints that are set where that cannot work (RPY30), or that `search` cannot find (RPY31)."""
+"""Report checkpoints that are set where that cannot work (RPY30), or that `search` cannot find (RPY31).
+
+A *checkpoint*, here also a *cell*, is a workflow's recorded variable. Only the code that created it can set it, and
+only by yielding the effect. So an update's handler cannot:
+
+    street = yield from Checkpoint("street", "")
+    yield from Update("change", str, lambda new: street.set(new))    # RPY30
+
+``@durable(search=("status",))`` indexes the checkpoint whose whole path is ``status``. One that is created inside
+``with scope("kitchen")`` has the path ``kitchen/status``, so no filter would find the run by it (RPY31).
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,16 @@
 """Check the code that a library runs when a workflow builds or dumps a model, such as default factories.
 
+The workflow's own line looks deterministic, but gives another id in each replay:
+
+    @dataclass
+    class Ticket:
+        id: str = field(default_factory=lambda: str(uuid4()))
+
+    ticket = Ticket()    # RPY11; `Ticket(id="x")` is accepted
+
+A *model* is a class with declared fields. Its validators and serializers are checked too, which run in ``Ticket(...)``
+and in ``ticket.model_dump()``.
+
 `raftoral.lint.uses` reads only a class's own named factories, and the hashes of versions depend on that. This module
 reads the rest, and changes no hash.
 """

@@ -2,6 +2,10 @@
 
 With ``raises=(CardDeclined,)``, ``except CardDeclined`` runs. Without it the step is held, and ``except ValueError``
 does not run even if that is the base of `CardDeclined`; see `raftoral.replay.declared_errors`.
+
+A step is *held* when it waits for an operator instead of raising, and is *in doubt* if its work may have been done.
+`raftoral.lint.traps` reports the handlers that can never run, from the `Declarations` that are collected here. A
+`Target` is what a name in the source resolves to: a `Class` of the project, a `Builtin`, or something `External`.
 """
 
 from __future__ import annotations

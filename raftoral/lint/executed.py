@@ -1,4 +1,9 @@
-"""Find the source of the code that a test has executed, and lint it if registration has not."""
+"""Find the source of the code that a test has executed, and lint it if registration has not.
+
+When a workflow is registered, the lint follows the functions that its source names. It cannot follow
+``RULES[kind](order)``, so a rule that reads the clock would go unnoticed. A strict test sees which functions workflow
+code really calls (`raftoral.testing.executed`), and passes their code objects here.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,7 @@ def project_module(home: Path, name: str, file: Path) -> Module | None:
     if file == home:
         return importer
     found = _project.find(name, importer)
+    # `found` is a module and the rest of the dotted name inside it, which must be empty.
     return found[0] if found and not found[1] else None
 
 

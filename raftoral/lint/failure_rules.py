@@ -1,4 +1,17 @@
-"""The rules on races and handlers that the source shows (RPY33, RPY34). What cannot be proved is not reported."""
+"""The rules on races and handlers that the source shows (RPY33, RPY34). What cannot be proved is not reported.
+
+A step in a race may finish its work just as it loses. Here the card may be charged, although the code sees `late` win:
+
+    yield from Race(None, card=Compute("card", "cards.charge", order.id), late=Sleep("5m"))    # RPY33
+
+A step raises only the errors that it declares, and its deadline. Any other error is retried, or *holds* the step until
+an operator decides. So this handler never runs:
+
+    try:
+        yield from Compute("mail", "mail.send", order.id)
+    except WorkflowFailed:    # RPY34
+        yield from Log("no mail")
+"""
 
 from __future__ import annotations
 
@@ -86,7 +99,10 @@ def _yielded(statements: Iterable[ast.AST]) -> Iterator[ast.expr | None]:
 
 
 def _check_rival(names: Names, branch: ast.expr, visitor: Visitor) -> None:
-    """Report a branch that is such a step, or whose function yields or returns one unconditionally."""
+    """Report a racing step or child that declares neither a compensation nor `best_effort`.
+
+    It is the branch itself, or the branch's function yields or returns it unconditionally.
+    """
     steps: list[ast.expr | None] = [branch]
     if (helper := _helper(names, branch)) is not None:
         simple = (each for each in helper.function.node.body if not hasattr(each, "body"))

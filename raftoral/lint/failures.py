@@ -1,4 +1,11 @@
-"""Report a sentence that is passed as the name of an error (RPY26), in workflows and activities."""
+"""Report a sentence that is passed as the name of an error (RPY26), in workflows and activities.
+
+The first argument of `WorkflowFailed` is a name, which retry policies and filters compare. Every reader of the run sees
+it, even one whose token may not read values. So the first line would show the card to all of them:
+
+    raise WorkflowFailed(f"card {card} was declined")                    # RPY26
+    raise WorkflowFailed("CardDeclined", f"card {card} was declined")
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,18 @@
-"""Find out whether a bug that a handler swallows can lead from finished work to more work (RPY36)."""
+"""Find out whether a bug that a handler swallows can lead from finished work to more work (RPY36).
+
+    for card in order.cards:
+        with scope(card):
+            try:
+                receipt = yield from Compute("pay", charge, card).raises("Declined")
+                return receipt["id"]
+            except Exception:
+                continue
+
+If the receipt has no "id", the `KeyError` comes after the payment, and the loop charges the next card too. Without the
+handler, that bug would park (block) the run until the code is fixed. `raftoral.lint.traps` reports the handler if both
+hold: the block may raise after a step that does *work* outside the run, and another such step can follow the handler,
+also in a caller of the same module.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""Report a `ContinueAsNew` that skips clean-up, drops compensations or leaves an update unanswered (RPY29)."""
+"""Report a `ContinueAsNew` that skips clean-up, drops compensations or leaves an update unanswered (RPY29).
+
+`ContinueAsNew` ends the run's present history, its *generation*, and starts the workflow again. Unlike `return`, it
+does not unwind, so here the lock is never freed:
+
+    try:
+        return (yield from ContinueAsNew(name))    # RPY29
+    finally:
+        yield from Compute("unlock", "locks.free", name)
+
+An enclosing saga loses its compensations in the same way. And if the code has *accepted* an update, in order to respond
+later, its sender gets `Unanswered`.
+"""
 
 from __future__ import annotations
 

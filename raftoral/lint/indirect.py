@@ -1,5 +1,9 @@
 """Find project code that a workflow can run without naming it, such as a method of an object in its input.
 
+A workflow calls ``order.total()`` on its input, and a developer changes that method. The workflow's own source is the
+same, but its live runs may now replay differently. So the hash of its version must cover `Order.total` too, though not
+`Order.as_html`, which no workflow code calls.
+
 The source rarely shows the class of a method's receiver, so this is an approximation. It collects the classes
 that reachable code names or annotates (with their bases and field types), and the attribute names that reachable
 code uses. A member is reachable if both its class and its name are; special methods always are. This repeats

@@ -1,4 +1,10 @@
-"""Recognize the uses of structlog and loguru that only write a line, and so cannot change a run."""
+"""Recognize the uses of structlog and loguru that only write a line, and so cannot change a run.
+
+The lint refuses libraries that it does not know to be deterministic, and module variables that are not constants. That
+would refuse ``log.info("paid")`` after ``log = structlog.get_logger()``. `raftoral.lint.uses` accepts such a name if
+the function only gets the logger, binds it and logs. With any other attribute, a value could flow from the logger into
+the run.
+"""
 
 from __future__ import annotations
 

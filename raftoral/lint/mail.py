@@ -1,5 +1,9 @@
 """Find the signals, updates and callbacks that a Python workflow receives.
 
+For ``yield from ReceiveSignal("approve", Decision)``, it finds a `Receiver` with the expressions ``"approve"`` and
+``Decision``. The list also says whether it is complete. It is not if the workflow yields a generator that a caller has
+passed in, for example, since that may wait for any name. A *flow* is a generator function that yields effects.
+
 This module only reads the source; `raftoral.registry.mail` resolves the expressions that it finds.
 """
 
@@ -87,8 +91,10 @@ class Mail:
             )
             self.receivers.append(receiver)
         elif effect == "ForEach":
+            # The arguments are the key, the items and the body.
             self.complete &= len(node.args) > 2 and _is_analysed(node.args[2], names)
         elif effect in GROUPS or effect == "Saga":
+            # The first argument of a group is its key. A saga has none.
             branches = [*node.args[effect != "Saga" :], *named.values()]
             self.complete &= all(_is_analysed(argument, names) for argument in branches)
 

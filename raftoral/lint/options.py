@@ -1,4 +1,13 @@
-"""The arguments of options that a replay does not compare, which may differ between nodes and releases."""
+"""Finds the names in those options of a step that a replay does not compare, which may differ between nodes.
+
+Workflow code must not read settings, since a replay elsewhere could see other values. But a replay compares only what a
+step calls, and not its timeout or its retries. So `raftoral.lint.uses` accepts the names that are *free* in this sense:
+
+    Compute("pay", charge, 1).timeout(settings.PAY_TIMEOUT)    # accepted
+    Compute("pay", charge, settings.CURRENCY)                  # RPY12
+
+A *filter* is an argument that lists classes of errors: that of ``raises``, and ``only`` or ``never`` of a retry.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Recognize uses of Django's ORM that name nothing in `django`: a project's models, and `raftoral.django`."""
+"""Recognize uses of Django's ORM that name nothing in `django`: a project's models, and `raftoral.django`.
+
+``Ticket.objects.count()`` in a workflow would query the database in each replay. The lint's table of forbidden names
+misses it, because `Ticket` is a class of the project. So this module follows the class's bases, and
+`raftoral.lint.traps` reports the use (RPY32).
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """Hash the pieces of a project's code that determine what a workflow does.
 
+The workflow `order` calls the helper `price`, which reads the constant `VAT`. If a developer changes `VAT`, live runs
+may replay differently, although the source of `order` is the same. So a version records a digest for each of the three,
+and a change can be reported by its name.
+
 The pieces are the workflow, the functions that the lint reaches from it, the constants that they read, and the
 classes that they instantiate or access. Activities, other workflows and installed packages are excluded.
 `pieces_of` returns the same list as in release 0.3 and must not change; `all_pieces_of` adds what

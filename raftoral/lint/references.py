@@ -1,5 +1,14 @@
 """List what one function, statement or annotation refers to, for `raftoral.lint.indirect` to follow.
 
+That module finds all the code that a workflow may run, so that the hash of its version covers it. For example:
+
+    price(order)                     a `Mention` of `price`
+    order.total()                    the attribute name "total"
+    Compute("pay", charge, order)    a `Step` for `charge`, which runs outside the workflow
+    getattr(self, f"on_{kind}")      a `Lookup` with the pattern "on_.*"
+
+A *piece* is one hashed function, class or module variable.
+
 The lists depend on the source alone, so all workflows share them. Their order determines the order of a stored
 definition's pieces.
 """

@@ -1,4 +1,9 @@
-"""The folders whose packages a checkout builds into one distribution, as its ``pyproject.toml`` declares them."""
+"""The folders whose packages a checkout builds into one distribution, as its ``pyproject.toml`` declares them.
+
+A monorepo may build one wheel from ``apps/shop`` and ``libs/pricing``. Once it is installed, both are one project, and
+the lint follows a workflow into both. It must do the same in the checkout (`raftoral.lint.modules`). Each build tool
+has its own keys for these folders.
+"""
 
 from __future__ import annotations
 

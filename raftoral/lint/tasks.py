@@ -1,4 +1,10 @@
-"""The function that stands for a task in hashes: the activity's parameters and types, without its body."""
+"""The function that stands for a task in hashes: the activity's parameters and types, without its body.
+
+A *task* is a workflow that Raftoral generates to run one activity, such as ``send_mail.task``. Its source is in no
+file, so the lint cannot read it there. This module gives the generated function the activity's module and annotations,
+so that the types of its parameters resolve. The activity's body is left out: like that of any activity, it is never
+replayed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Finds the activities that declare nothing about another attempt, so that any outage holds their steps."""
+"""Finds the activities that declare nothing about another attempt, so that any outage holds their steps.
+
+Suppose that a plain ``@activity def charge(...)`` times out. Raftoral cannot know whether a second attempt would charge
+twice, so the step is *held*: it waits until an operator decides. `raftoral.lint.check` collects the names of such
+activities.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Walk the workflow code that some statements execute, including the project's functions that they use."""
+"""Walk the workflow code that some statements execute, including the project's functions that they use.
+
+Many checks ask whether a block takes some kind of step. For a `try` whose body is ``yield from rotate(name)``, the
+`ContinueAsNew` that matters may be in the *helper* `rotate`, so the walk enters it. It does not enter activities or
+other workflows, whose code runs elsewhere. `Names` resolves the names of one function.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Report the slips that no object can notice at run time, and the plainest of the others (RPY38)."""
+"""Report *slips* (RPY38): misuses of the API that Python accepts, so that code does not do what it appears to do.
+
+For example, ``if approved:`` tests the handle of a checkpoint, and not ``approved.value``. Some slips are noticed while
+the code runs. This package reports those that no object can notice then, and the plainest of the others.
+
+Each module's ``check`` yields a node, a message and a fix for each slip. `code` has the index of a function that they
+share.
+"""
 
 from __future__ import annotations
 

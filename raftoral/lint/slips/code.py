@@ -1,4 +1,14 @@
-"""Where the values of a function come from, and where they are used."""
+"""Where the values of a function come from, and where they are used.
+
+The checks for *slips*, misuses of the API that Python accepts, share this index. To report the second line, a check
+must know that `approved` is the result of a `Checkpoint` (`Code.steps_of`), and that its truth is tested
+(`Code.is_tested`):
+
+    approved = yield from Checkpoint("approved", False)
+    if approved:
+
+A *kind* is a coarse type that the lint infers, such as "set", "effect", or "flow" for a generator of effects.
+"""
 
 from __future__ import annotations
 

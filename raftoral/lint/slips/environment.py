@@ -1,4 +1,10 @@
-"""Find values that may differ between processes: the order of a set that passes through a helper, and local time."""
+"""Find values that may differ between processes: the order of a set that passes through a helper, and local time.
+
+A replay on another node must take the same steps in the same order. But with ``def tags(order): return
+set(order.tags)``, the loop ``for tag in tags(order)`` has another order in each process. RPY18 reports that only if the
+function itself shows the set. This module applies the same rule again, with what `DeepNames` infers from the bodies of
+helpers, and reports a *slip* (RPY38). It also reports ``.astimezone()`` without a zone.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +52,7 @@ def check(code: Code) -> Found:
                     ):
                         names = DeepNames(project, helper)
                         names.set_kind(name, "set")
+                        # Does RPY18 find more in the helper once it knows that this parameter is a set?
                         if len(_ordered_sets(names)) > len(
                             _ordered_sets(Names.of(project, helper))
                         ):

@@ -1,4 +1,10 @@
-"""Find a workflow that runs inside another one, and so gets that one's `run_version`."""
+"""Find a workflow that runs inside another one, and so gets that one's `run_version`.
+
+Suppose that `order`, in version 5, has ``yield from refund()``, and `refund` is a workflow of its own, in version 1.
+That call starts no child: it runs the generator as a part of the order. So ``if run_version() >= 2`` in `refund`
+compares the order's 5. This *slip* (RPY38) is reported only if the inner workflow or one of its helpers reads the
+version.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Find the methods of a `pathlib.Path` that use the disk. A path can arrive as a value, without any import."""
+"""Find the methods of a `pathlib.Path` that use the disk. A path can arrive as a value, without any import.
+
+In ``def report(file: Path)``, the call ``file.read_text()`` may get other contents in a replay. It names nothing that
+the lint forbids, so this module infers which expressions are paths: from annotations, from ``/``, from ``.parent`` and
+so on. A *kind* is such an inferred, coarse type.
+"""
 
 from __future__ import annotations
 

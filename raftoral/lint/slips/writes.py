@@ -1,4 +1,14 @@
-"""Find changes that are not recorded, and variables that a step shares with the workflow."""
+"""Find changes that are not recorded, and variables that a step shares with the workflow.
+
+A replay does not call a step's function again. It only gets the recorded result, so any other change is lost. Each of
+these is a *slip* (RPY38), a misuse that Python accepts:
+
+    approved.value = True                        # only `yield from approved.set(True)` records it
+    yield from Compute("fee", add_fee, order)    # sets `order.total` in a copy, and the code then reads `order`
+
+The module also reports state that is shared by accident: a constant idempotency key, a container in the body of a
+class, and a closure that reads a loop's variable after the loop has moved on.
+"""
 
 from __future__ import annotations
 
