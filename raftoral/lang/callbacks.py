@@ -1,5 +1,11 @@
 """Checks the value of a callback, or a result that an operator states, while its sender can still correct it.
 
+A workflow waits at ``callback answer: Decision``, and a service completes that callback with a number. If the value
+were recorded, the run would get ``BadResult``, and the sender would already have its success. So the sender gets the
+error instead. A field that the type does not declare is only described, since the run ignores it.
+
+A `Unit` is the compiled workflow, whose code is nested lists. A *slot* is the index of a variable.
+
 The run decodes the value again when it awaits the callback, so no replay depends on this check.
 """
 
@@ -85,6 +91,7 @@ def _awaits(
     match node:
         case ["const", _]:
             return
+        # The statement that opens a callback. The shorter list below is a wait for it.
         case ["callback", int(slot), str(name), list(kind), _, _]:
             opened[slot] = name, kind
         case ["callback", int(slot), _] if slot in opened:
@@ -93,6 +100,7 @@ def _awaits(
             is_caught = any(not names or "BadResult" in names for names, _, _ in catches)
             yield from _awaits(block, opened, is_handled=is_handled or is_caught)
             parts = [catches, final]
+        # A group, or a parallel `for`, that may go on after a branch has failed.
         case ["parallel" | "fan", *_, [_, least, tolerated, *outcomes], list()]:
             is_handled = is_handled or bool(least or tolerated or outcomes)
         case _:

@@ -1,4 +1,9 @@
-"""The signals and updates of a workflow as its senders see them, from its body or its contract."""
+"""The signals and updates of a workflow as its senders see them, from its body or its contract.
+
+To check ``send total = counter("c").add(3)``, the checker needs the parameters and the result of `add`. If `counter`
+has a body, they come from its ``update add(...)``. A *contract* declares a workflow without a body, and lists its
+messages after `takes`.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
 """Reads what only a stored source can contain: `retry never`, `contains(xs, x)`, and a needless check for none.
 
-Runs execute stored IR. But the debugger, and a deploy that compares imports, compile the stored source. Neither word is
-in the grammar, so programs can use both as names.
+A cluster may hold a version that an earlier release compiled from ``compute card.charge(id) retry never``, which the
+grammar does not accept. Its runs are not affected, since they execute the stored, compiled program. But the debugger,
+and a deploy that compares imports, compile the stored source again. `never` and `contains` are not keywords, so
+programs can use both as names.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ _POLICY_NAMED_NEVER: Final = re.compile(r"\bpolicy\s+never\s*=")
 def make_parseable(source: Source) -> Source:
     """Replace `never` as a retry count with `00001`, which the parser accepts and which keeps all offsets."""
     text = source.text
+    # Blank out strings and comments, at the same offsets, so that their words and braces do not count.
     masked = STRING_OR_COMMENT.sub(
         lambda token: (" " if token[0][0] == "#" else '"') * len(token[0]), text
     )
@@ -30,6 +33,8 @@ def make_parseable(source: Source) -> Source:
     for token in _NEVER.finditer(masked):
         if token["word"] is None:
             depth += 1 if token[0] == "{" else -1
+        # `policy NAME = never` stands outside all braces, and `retry never` inside them. If the file has a policy with
+        # the name `never`, then `retry never` refers to that.
         elif depth == 0 if token["policy"] else depth > 0 and not is_name:
             text = f"{text[: token.start('word')]}00001{text[token.end('word') :]}"
     return Source(source.path, text)

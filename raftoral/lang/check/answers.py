@@ -1,5 +1,13 @@
 """Checks updates that respond later: each path through the rest of their block has one `answer`, or ends in an error.
 
+    await ask as item
+    compute left = stock.count(item.sku)
+    if left > 0 { answer item with left }
+
+If nothing is left, the sender of `ask` gets no response (RWF0340). The check counts the answers along every path, and
+also reports a path with two (RWF0341). The IR is the compiled program, as nested lists, and a *slot* is a variable's
+index.
+
 A wait for an update responds later if an `answer` statement names its variable. Its source in the IR then becomes
 ``["accept", name, slot, handle]``, where the slot ``handle`` holds the open update.
 """
@@ -63,6 +71,7 @@ def answer(checker: Body, node: ast.AnswerStmt) -> Node | None:
         )
         checker.misanswered.add(variable.slot)
     source = taken.source
+    # The source is [operation, update name, slot, ...]. The first `answer` turns it into an "accept".
     if source[0] == "update":
         source[0], source[3] = "accept", checker.scope.allocate_slot(NOTHING)
     if node.fails:

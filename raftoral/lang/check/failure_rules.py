@@ -1,4 +1,17 @@
-"""The rules on failures that the source of a workflow shows: steps in races, and handlers that no error reaches."""
+"""The rules on failures that the source of a workflow shows: steps in races, and handlers that no error reaches.
+
+A step in a race may finish its work just as it loses. Here the card may be charged although the run logs the opposite
+(RWF0350):
+
+    race {
+      branch card { compute cards.charge(order) }
+      after 5m { log "not paid" }
+    }
+
+A step raises only the errors that its activity lists under `raises`, and its deadline. Any other error is retried, or
+*holds* the step until an operator decides. So a `catch` around steps that declare nothing never runs (RWF0351). A
+`best_effort` step raises every failure instead, and its work may stay if it loses.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +52,7 @@ def check_failure_rules(checker: Body, workflow: ast.WorkflowDef) -> None:
 
 
 def _check(checker: Body, block: ast.Block | None) -> None:
+    # Each node comes with whether it may lose a race, and whether something around it handles its errors.
     pending: list[tuple[Any, bool, bool]] = [(block, False, False)]
     for node, may_lose, is_handled in pending:  # The list grows during iteration.
         group = node.fan if isinstance(node, ast.For) else node

@@ -1,4 +1,12 @@
-"""Warns where concurrent branches wait for one signal, and the `where` of one discards what another needs."""
+"""Warns where concurrent branches wait for one signal, and the `where` of one discards what another needs.
+
+    for app in apps by app parallel limit 10 {
+      await approve as yes where yes.app == app
+    }
+
+A run has one *mailbox* for each signal's name, which all branches share. The branch for "web" may take the approval of
+"api", and discard it because it does not match. The branch for "api" then never gets it (RWF0511).
+"""
 
 from __future__ import annotations
 
@@ -39,6 +47,7 @@ def _concurrent_waits(node: object) -> list[list[ast.Await | ast.OnArm]]:
     match node:
         case ast.For(fan=ast.Fan(limit=ast.Literal(_, 1))) | ast.Parallel(limit=ast.Literal(_, 1)):
             return []
+        # The iterations of a parallel `for` compete with each other, so its body counts as two branches.
         case ast.For(fan=ast.Fan()):
             return [_waits_in(node.block)] * 2
         case ast.Parallel():

@@ -1,4 +1,10 @@
-"""Checks ``mock NAME real``, with which a test runs an imported workflow and the children in its file."""
+"""Checks ``mock NAME real``, with which a test runs an imported workflow and the children in its file.
+
+A test of `order` usually mocks the child `payment`, so the checker reads only the signature of that imported workflow.
+With ``mock payment real``, the test runs its body, and those of the workflows in its file that it starts. So these
+bodies must be checked too. Their errors belong to the other file, and are reported here as one diagnostic. A *contract*
+is a declaration of a workflow without a body.
+"""
 
 from __future__ import annotations
 

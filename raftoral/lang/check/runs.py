@@ -1,5 +1,10 @@
 """Checks `send`, `cancel` and `await workflow(id)`, the steps whose target is another run.
 
+For example, ``send total = counter("c").add(3)`` sends the update `add` to the run "c" of the workflow `counter`, and
+binds its response. The message and its arguments are checked against the declaration of `counter`. The result is IR,
+the compiled program as nested lists, in which a *slot* is a variable's index, and a *key* is the step's name in the
+history.
+
 All three compile to ``["ask", slot, key, request, timeout, compensation, else block]``. A request is ``[verb, workflow,
 id, message, payload, result type, start]``, where the verb is signal, update, cancel or result, and ``start`` is None
 or ``[version, input]``.

@@ -1,4 +1,9 @@
-"""Checks `subscribe` and `unsubscribe`, whose IR is ``["subscribe", topic, key, since]`` and the like."""
+"""Checks `subscribe` and `unsubscribe`, whose IR is ``["subscribe", topic, key, since]`` and the like.
+
+A *topic* passes each published event to the runs that have subscribed to its key, such as the id of one order. The
+events arrive as signals with the topic's name, so the workflow must declare that signal. The IR is the compiled
+program, as nested lists.
+"""
 
 from __future__ import annotations
 

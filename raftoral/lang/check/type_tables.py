@@ -1,4 +1,14 @@
-"""Encodes the records and enums that a workflow, a test or a constant needs, as the tables of `ir.Unit`."""
+"""Encodes the records and enums that a workflow, a test or a constant needs, as the tables of `ir.Unit`.
+
+A stored workflow must run without its source, so it carries the definition of every type that it can reach. If its
+input is an `Order` with a list of `Item`, the table of records is, in the nested lists of the compiled form (IR):
+
+    [["Item", [["sku", ["string"], []]]],
+     ["Order", [["items", ["list", ["record", "Item"]], []]]]]
+
+A field is ``[name, type, default]``, where the default is ``[]`` or ``[value]``. An enum is ``[name, [[case, fields],
+...]]``.
+"""
 
 from __future__ import annotations
 

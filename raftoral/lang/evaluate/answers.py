@@ -1,4 +1,14 @@
-"""Compile the updates that respond later. The slot ``handle`` holds such an update from its wait on."""
+"""Compile the updates that respond later, after further steps.
+
+    await ask as item
+    compute left = stock.count(item.sku)
+    answer item with left
+
+The variable `item` holds only the payload. The open update, through which `answer` responds, is kept in a hidden
+variable, at the index ``handle`` of the *frame*, the list of a run's variables. Each statement becomes a closure over
+that frame (`Pure`), or a generator function that yields effects (`Flow`). `raftoral.lang.check.answers` has checked
+every path.
+"""
 
 from __future__ import annotations
 

@@ -1,12 +1,16 @@
 """Opens an `approval`, and takes it out of the inbox once the code can no longer wait for it.
 
 A permit is granted by default after ten days: ``race { on fire as verdict { ... } after 10d { ... } }``. The run then
-goes on for a month. If the request stayed in the inbox, an officer could refuse the permit on day 12, and would be told
+goes on for a month. If the request stayed in the inbox, an officer could refuse the permit on day 12, and would believe
 that the decision counts. So an approval is withdrawn before the first step that no `await` or `on` of it can follow,
 and at the latest when its block ends.
 
-An approval opens before its race, so that a step can send its id. A decision during that step must not pass a
-withdrawal that the race would take first, so the approval names those rivals (`raftoral.replay.rivalry`).
+An approval opens before its race, so that a step can send its id. Suppose that the race also waits for the signal
+`withdraw`, and that this signal and then a decision arrive during that step. The decision must not overtake the signal,
+so the approval names the other arms' waits, its *rivals* (`raftoral.replay.rivalry`).
+
+A *frame* is the list of a run's variables, and a *slot* an index in it. ``frame[0]`` has the budget of pure operations,
+which each effect refills.
 
 The events are those of `raftoral.replay.effects.approvals.Approval`, so both languages share one inbox.
 """

@@ -1,7 +1,12 @@
 """Determines which messages can end a branch of a race, as `raftoral.replay.bytecode.lookahead` does for Python.
 
-A branch takes notes in a `while true`, beside the one that does the work. No note can win that race, so none has to
-wait for the earlier messages of its rivals. The errors of steps, and that of a loop's limit, are not followed.
+If messages for two branches of a race have arrived, the earlier one must win. So a message that would end its branch
+first waits for the earlier messages of the other branches, its *rivals*. But suppose that one branch does the work, and
+another only takes notes, with ``while true { await note ... }``. No note can win that race, so none has to wait.
+
+This module reads a branch's statements to find the waits after which it can end without blocking again. An *inlet* is
+where such a wait gets its message: a signal, an update or a callback. The errors of steps, and that of a loop's limit,
+are not followed.
 """
 
 from __future__ import annotations
@@ -123,6 +128,7 @@ def may_end(body: nodes.Block) -> bool:
 def _is_endless(statement: nodes.Statement) -> bool:
     """Return whether a statement that has no exit never ends."""
     match statement:
+        # The condition is ["const", True].
         case nodes.While(condition=[_, True], body=body):
             return not _breaks(body)
         case nodes.Saga(body) | nodes.Try(body, []):

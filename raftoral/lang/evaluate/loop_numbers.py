@@ -1,7 +1,15 @@
 """Numbers loops as if a program had no `log` statements, so that adding one changes the path of no step.
 
-The compiler numbers the loops of one name that have any effect. That cannot change, since an unchanged file must
-compile to the same program. Here a loop whose only effect is `log` gets a negative number, and later loops move up.
+A history finds a step by its *path*, which includes the name of each enclosing loop. The compiler numbers the loops of
+one name that have any effect: `item`, `item#1` and so on. Suppose that a developer adds a `log` to the first of these
+loops:
+
+    for item in items { total = total + item.price }
+    for item in items { compute ship(item) }
+
+The second loop was `item`, and would become `item#1`, so no recorded `ship` would be found. The compiler's numbering
+cannot change, since an unchanged file must compile to the same program. So here a loop whose only effect is `log` gets
+a negative number, `item#-1`, and later loops move up.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Compile what a step or a compensation asks of another run."""
+"""Compile what a step or a compensation asks of another run.
+
+``send total = counter("c").add(3)`` has a `Request` with the verb "update", the workflow `counter`, the id "c" and the
+name `add`. The other verbs are "signal", "cancel" and "result". The id and the payload are expressions, so the result
+here is a closure that evaluates them on a *frame*, the list of a run's variables, and builds the effect: an `Ask`.
+`raftoral.lang.evaluate.runs` yields it.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +55,7 @@ def ask(compiler: Compiler, key: str | None, request: Request) -> Callable[[Fram
             check_size(begin.given)
         effect = DeclaredAsk(key, verb, target, name, "" if verb == "cancel" else value, Any, begin)
         effect.subject, effect.is_void = subject, request.result_type == ["none"]
+        # The errors that the enclosing `catch` blocks name. `frame[0]` keeps track of those.
         effect.refusals = tuple(name for names in frame[0].catches for name in names)
         return effect
 

@@ -1,4 +1,13 @@
-"""Compile `send`, `cancel` and `await workflow(id)`, with their timeouts and compensations, and `subscribe`."""
+"""Compile `send`, `cancel` and `await workflow(id)`, with their timeouts and compensations, and `subscribe`.
+
+Each is a step on another run, an *ask*; `raftoral.lang.evaluate.requests` builds its effect. With a timeout, that
+effect races against a sleep. If the sleep wins, the statement's `else` block runs, or without one, it fails with
+``Timeout``.
+
+A statement becomes a *flow*: a generator function that yields effects. It takes the *frame*, the list of a run's
+variables. ``frame[0]`` has the budget of pure operations, which each effect refills. A subscription goes to the *hub*,
+the built-in run for one key of a topic.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +51,7 @@ def statement(compiler: Compiler, node: nodes.Ask) -> Flow:
             effect = Race(key, **arms, after=Sleep(effects.require_positive(limit(frame))))
         frame[0].left = frame[0].limit
         result = yield from _outcome(effect)
+        # The step is the race's arm 0, and the timer its arm 1.
         if limit is None or not result.index:
             accept(frame, result if limit is None else result.value)
             in_time(frame)

@@ -1,7 +1,11 @@
 """Uses the checker's diagnostics for a source whose syntax errors were repaired.
 
-They serve two purposes. A repair that does not type-check is withdrawn, and name and type errors are mapped back
-to the original source, so that they appear together with the syntax errors. Repairs preserve line numbers.
+Suppose that line 3 lacks a parenthesis, and line 9 misspells a name. The parser's recovery guesses a repair for line 3,
+and the checker then runs on the repaired text.
+
+Its diagnostics serve two purposes. A repair that does not type-check is withdrawn. And name and type errors, such as
+that of line 9, are mapped back to the original source, so that they appear together with the syntax errors. Repairs
+preserve line numbers.
 
 ``written`` is the original source, and ``guesses`` holds the repairs that were chosen for it, by line number.
 """
