@@ -1,4 +1,10 @@
-"""The public codes that say why a run is parked; see `RunView.park_code`. They are coarser than the stored kinds."""
+"""The public codes that say why a run is parked; see `RunView.park_code`. They are coarser than the stored kinds.
+
+A *parked* run is blocked until its code or an operator changes something. Its reason is a sentence for people, which
+may change. A program that reacts to it needs a stable word, such as "missing_activity". Only the cases that are listed
+here have a code of their own. Any other is "missing_code" if no member of the run's Raft group has accepted the run,
+and otherwise "bug".
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Workers and their steps, as plain values for callers."""
+"""Workers and their steps, as plain values for callers.
+
+A *worker* is a process that executes activities for the nodes. A node can do the same for other nodes, and a *taker* is
+either of them. Its *slots* are how many steps it can execute at once. `Public` marks a field that a caller may see
+without the permission to read values.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The `resend` command, which works on the application's databases and needs no node."""
+"""The `resend` command, which works on the application's databases and needs no node.
+
+An application can start and signal runs by writing rows into its *outbox*, a table that nodes deliver. After a restore
+from Monday's backup, the cluster lacks a run that the *lost cluster*, the one before the restore, started on Tuesday.
+So it may refuse a correct signal for that run, and nodes do not send a refused row again. This command makes such rows
+pending again; `raftoral.transactions.refused_rows` selects them.
+"""
 
 from __future__ import annotations
 

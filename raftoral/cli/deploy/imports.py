@@ -1,4 +1,10 @@
-"""What `deploy` says about the files that a `.rwf` workflow imports, and the queues that it names."""
+"""What `deploy` says about the files that a `.rwf` workflow imports, and the queues that it names.
+
+``order.rwf`` imports ``payment.rwf``, and starts its workflow as a child. Deploying ``order.rwf`` stores a copy of the
+imported text, but does not deploy `payment`. If the cluster lacks that version, the step fails; if it has other code
+for it, the child does not do what the imported file says. So both get a warning, and so does a queue for which the
+cluster has no limits.
+"""
 
 from __future__ import annotations
 

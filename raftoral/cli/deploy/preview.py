@@ -1,4 +1,9 @@
-"""The `versions preview` command: what a version would have decided in the finished runs."""
+"""The `versions preview` command: what a version would have decided in the finished runs.
+
+Before raising a limit for approvals, a developer wants to know which of the last 200 orders would have gone another
+way. The command runs the new code on their recorded results, and reports the differences. `raftoral.testing.preview`
+compares; this module finds the code and the runs.
+"""
 
 from __future__ import annotations
 

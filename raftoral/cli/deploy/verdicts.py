@@ -1,7 +1,13 @@
 """`replay-check --fetch --verdict`: checks a release against the live runs, and lets none of their values out.
 
-A replay needs the values, so no scope can keep them from the process that checks. But that process can run beside the
-cluster, as the chart's job does. The pipeline then gets only its output: the ids of runs, and an exit code.
+A CI pipeline should learn whether new code still replays the live runs, but should not see their customers' data. A
+replay needs the values, so no permission of a token can keep them from the process that checks. But that process can
+run beside the cluster, as the Helm chart's job does. The pipeline then gets only its output: the ids of runs, and an
+exit code.
+
+The reason for a divergence may quote values, and workflow code may print them, so both are discarded here. A Python
+function may be edited under its live runs, and any other version is *fixed*. A *shape* is a group of runs with the same
+sequence of steps.
 """
 
 from __future__ import annotations

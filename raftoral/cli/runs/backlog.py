@@ -1,4 +1,9 @@
-"""Tells operators of Django's tasks that are still in the outbox, which commands cannot see as runs."""
+"""Tells operators of Django's tasks that are still in the outbox, which commands cannot see as runs.
+
+Django enqueues a task by writing a row into the *outbox*, a table of the application's database. The task gets its run
+only when a node has delivered that row. Until then, a command finds no run with its id, and the operator might take the
+task for lost.
+"""
 
 from __future__ import annotations
 

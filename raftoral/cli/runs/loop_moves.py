@@ -1,4 +1,11 @@
-"""Moves looping runs for `migrate --as-new` and `bulk migrate --as-new`."""
+"""Moves looping runs for `migrate --as-new` and `bulk migrate --as-new`.
+
+A subscription has looped for a year on version 1, and its history does not replay on version 2. But its loop asks
+`HistoryIsLong`, and continues as new if that is true. So a node can move it by returning true once: the new history
+starts on version 2. The node does that ``now``, or else *marks* the run, which then moves at its ``next`` such call.
+
+Continuing as new ends the run's children, callbacks and open updates, so a dry run lists those.
+"""
 
 from __future__ import annotations
 

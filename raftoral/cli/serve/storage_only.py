@@ -1,4 +1,9 @@
-"""Checks the settings of `raftoral start --storage-only`."""
+"""Checks the settings of `raftoral start --storage-only`.
+
+An application on two machines needs a third node for a majority. A *storage-only* node stores data and votes, but has
+none of the application's code or keys. If its settings were copied from an application node, such as ``--app``, the
+error names all that must go, and gives the corrected command.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Spares short commands their garbage collections, unless the process has an application, whose collector it is."""
+"""Turns Python's garbage collector off for short commands, which end before their garbage matters.
+
+If the process has loaded an application's code, the collector is left alone, since that code may rely on it.
+"""
 
 from __future__ import annotations
 

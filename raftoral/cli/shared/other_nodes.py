@@ -1,4 +1,9 @@
-"""Derives the URLs of a cluster's other nodes from the addresses that they listen at."""
+"""Derives the URLs of a cluster's other nodes from the addresses that they listen at.
+
+A command that was given one node's URL may have to fail over to another. Node 2 reports that its HTTP server listens at
+``0.0.0.0:7700``, to which no other machine can connect. But its peers reach it at the host ``10.0.0.2``, so its URL is
+``http://10.0.0.2:7700``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Converts a history to and from `responses.HistoryBytes`, for clients that decode its events themselves."""
+"""Converts a history to and from `responses.HistoryBytes`, for clients that decode its events themselves.
+
+The ordinary response, `History`, describes each event. A client that only replays them needs just their bytes. So this
+response has all events as one base64 string, with their sizes: events of 3 and 5 bytes are sent as 8 bytes and ``[3,
+5]``.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ def result_of(op: History, response: HistoryBytes) -> HistoryView:
         raise CorruptionError(
             f"the history of run {outline.run_id} arrived incomplete or damaged; fetch it again"
         )
+    # The outline has no events, so it is converted with the digest of no bytes.
     view = op.result_of(replace(outline, sha256=sha256().hexdigest()))
     events = [joined[start:end] for start, end in pairwise(accumulate(response.sizes, initial=0))]
     return replace(view, events=events, times=response.times, sha256=outline.sha256)

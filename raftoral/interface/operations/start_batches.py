@@ -1,7 +1,10 @@
 """Several starts in one request, and the order in which a node executes them.
 
+An import of 10,000 jobs would otherwise send 10,000 requests. The starts of a batch run concurrently, but two that
+share a *subject*, such as their id, keep their order.
+
 A batch only saves requests and syncs. The server takes it apart, and serves each item as the operation `Start`. So a
-batch has no handler, no command and no grant of its own.
+batch has no handler, no replicated command and no permission of its own.
 """
 
 from collections.abc import Awaitable, Callable, Hashable, Sequence

@@ -1,4 +1,10 @@
-"""The options ``delay``, ``start_at`` and ``cancel_after`` of a start, which every path checks here."""
+"""The options ``delay``, ``start_at`` and ``cancel_after`` of a start, which every path checks here.
+
+A start with the id of an existing run usually *joins* that run, so that a caller can safely repeat its request. But
+suppose that the reminder `r-1` is set for Friday, and a second start asks for Monday. If that one joined, its caller
+would count on a reminder that never comes. So `StartTimes.check_join` accepts only a start that looks like a
+repetition.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """The operation that reads a run's stream, and the ids of its items.
 
-An id is the *mark* of a stream (`raftoral.runtime.history.streams`) and the number of the item, counted from 1.
+An activity emits *items*, such as the tokens of a model's reply. A reader whose connection breaks continues after the
+id of its last item, such as ``3fa94c01d2e7-000000000042``. That is the stream's *mark* and the item's number, counted
+from 1. Numbers repeat after a restore, or when a run's id is used again, so the mark identifies the stream
+(`raftoral.runtime.history.streams`).
 """
 
 import re

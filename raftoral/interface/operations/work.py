@@ -1,4 +1,13 @@
-"""The one operation of workers, and those that manage them."""
+"""The one operation of workers, and those that manage them.
+
+A *worker* is a process that executes activities for the nodes, and reaches them only through the API. All its messages
+are requests of `Work`, each with a ``kind`` and opaque ``data``. With "offer" it publishes which activities it has.
+With "open" it starts a session with an *owner*, a node that executes runs, and with "exchange" it takes steps and
+reports on them. `raftoral.runtime.execution.remote.protocol` has the messages.
+
+Each class declares one API call: its route, the token permission (``scope``) that it needs, and its arguments as
+fields.
+"""
 
 from base64 import b64decode
 from typing import Annotated, Final
