@@ -1,8 +1,15 @@
 """Make an object of raw data, by reading each field as a parameter of its type is read.
 
-A parameter ``at: AwareDatetime`` accepts a text. If msgspec converted a whole dataclass with such a field, it would
-refuse that text, since it has rules of its own for annotations. So no library interprets a class here, except that
-Pydantic's classes validate themselves. The initializers that run are those that msgspec would run.
+*Raw data* is a value that is not yet of its declared type, such as a caller's ``{"at": "2026-01-31T10:00:00Z"}`` for a
+dataclass with the field ``at: AwareDatetime``. A parameter of that type accepts the text. If msgspec converted the
+whole dataclass, it would refuse it, since it has rules of its own for annotations.
+
+So no library interprets a class here, except that Pydantic's classes validate themselves. The initializers that run are
+those that msgspec would run, such as ``__post_init__``.
+
+`raftoral.convert.tagged_decode` calls `construct`, and passes ``read``, which reads one field as its type. ``kind`` is
+the declared class, and its `Layout` lists the fields. A *tag* on a stored value names the class that it had, so raw
+data has none, or that of a tuple.
 """
 
 from __future__ import annotations
@@ -45,8 +52,10 @@ def takes(layout: Layout, value: Any) -> bool:
 def construct(value: Any, kind: Any, layout: Layout, read: raw.Read) -> Any:
     """Return an object of the class ``kind``, or raise `ValueMismatch`."""
     data, kinds = _by_key(value, kind, layout), field_types(kind)
+    # The fields as dataclasses or attrs describe them, for their `init` and `converter`.
     own = {each.name: each for each in _library_fields(layout.kind)}
     given = {}
+    # In a class that is stored as a list, msgspec's tag comes before the fields.
     for at, field in enumerate(layout.fields, len(layout.constants)):
         name, step = field.attribute, f"[{at}]" if layout.positional else f".{field.key}"
         if field.key in data:
@@ -55,6 +64,7 @@ def construct(value: Any, kind: Any, layout: Layout, read: raw.Read) -> Any:
             given[name] = at_place(step, convert, data[field.key], kinds[name], read)
         elif field.default is REQUIRED and getattr(own.get(name), "init", True):
             raise ValueMismatch(f"Object missing required field `{field.key}`")
+    # The values of the `InitVar`s, for `__post_init__`.
     arguments = []
     for name, (declared, default) in _init_variables(kind).items():
         if name not in data and default is dataclasses.MISSING:
@@ -165,6 +175,7 @@ def _initialize_attrs(layout: Layout, given: dict[str, Any]) -> Any:
     initialize = members.get("__attrs_init__") or members["__init__"]
     initialize(built, **{each.alias: given[each.name] for each in fields if each.init})
     for each in fields:
+        # The constructor takes no such field. Set it from the data, unless `__attrs_post_init__` may have set it.
         if not each.init and not (layout.has_post_init and hasattr(built, each.name)):
             object.__setattr__(built, each.name, given[each.name])
     return built
@@ -181,6 +192,7 @@ def construct_one_of(value: Any, records: Sequence[Any], read: raw.Read) -> Any:
     if not matches:
         raise _refusal(records, errors)
     if len(matches) > 1:
+        # Prefer a class that gives back exactly this data, and then one that has exactly these keys.
         plain = [(each, to_plain(each)) for each in matches]
         matches = (
             [each for each, data in plain if data == value]
@@ -197,6 +209,7 @@ def construct_one_of(value: Any, records: Sequence[Any], read: raw.Read) -> Any:
 
 def _refusal(records: Sequence[Any], errors: list[ValueMismatch]) -> ValueMismatch:
     """Return the error of the only class that has refused a field's value, or else the reasons of all classes."""
+    # An error with a `place` is about a field's value. One without is about the whole, as for a missing field.
     if len(closest := [each for each in errors if each.place] or errors) == 1:
         return closest[0]
     pairs = zip(records, errors, strict=True)

@@ -1,8 +1,15 @@
 """Bind type variables as releases up to 2.0 did, for the runs that they have started.
 
-Such a run got a `dict` for an inherited key of ``Orders(Page[Order])``, and its code may have subscripted it. Its
-replay must get that `dict` again. So these functions keep their faults: change nothing here.
-`classes.reads_as_in_2_0` selects them.
+Take a `TypedDict` ``Page[T]`` with a key ``first: T``, and ``class Orders(Page[Order])``. Those releases lost the
+argument `Order` for the inherited key, so a run got a `dict` there, and its code may say ``page["first"]["id"]``. A
+replay runs that code again on the stored values. If it got an `Order`, the subscript would raise.
+
+So these functions keep their faults: change nothing here. `classes.reads_as_in_2_0` selects them, and other runs use
+`generics` and `inheritance`.
+
+``kind`` is a declared type. A *record* is a class with fields, and *metadata* is what `Annotated` adds to a type. Those
+releases bound variables in one way to read a value (`inherited_types`), and in another to check its constraints
+(`bind_fields`, `bind_keys`).
 """
 
 from __future__ import annotations
@@ -34,6 +41,7 @@ def required_keys(kind: Any) -> set[str]:
 
 
 def _arguments_of(kind: Any) -> dict[Any, Any]:
+    """Map the type variables of ``Page[Order]`` to its arguments: ``{T: Order}``."""
     origin = typing.get_origin(kind)
     variables = getattr(origin, "__parameters__", None) or getattr(origin, "__type_params__", ())
     if not isinstance(variables, tuple):
@@ -103,6 +111,8 @@ def bind_keys(kind: Any, with_metadata: HintsOf, hints_of: HintsOf) -> dict[str,
                 }
                 is_read_only = key in getattr(origin, "__readonly_keys__", ())
                 may_be_own = is_read_only or hints_of(origin).get(key) != hints_of(outer).get(key)
+                # If the subclass may have declared the key again, its own arguments win. Otherwise those of the base
+                # do.
                 arguments = inherited | arguments if may_be_own else arguments | inherited
         return arguments
 

@@ -1,4 +1,17 @@
-"""The marks with which a class renames and removes fields: ``__stored_names__`` and ``__removed_fields__``."""
+"""The marks with which a class renames and removes fields: ``__stored_names__`` and ``__removed_fields__``.
+
+Live runs have stored orders with the fields ``qty`` and ``fax``. The next release renames the first and drops the
+second. By names alone, its class could not read those orders. So it says what has happened:
+
+    @dataclass
+    class Order:
+        quantity: int
+        __stored_names__ = {"quantity": "qty"}    # It is still stored as `qty`.
+        __removed_fields__ = ("fax",)             # A reader drops it.
+
+This module reads and checks those two attributes, and `raftoral.convert.layouts` applies them. A field's *key* is the
+name that its library uses in data. It differs from the attribute only if msgspec renames the field.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +44,7 @@ def read_marks(
     removed: set[str] = set()
     for base in reversed(kind.__mro__):
         names, gone = vars(base).get(STORED_NAMES, {}), vars(base).get(REMOVED_FIELDS, ())
+        # With an annotation, the mark has become a field itself.
         if STORED_NAMES in keys or not (isinstance(names, dict) and _are_names(names.values())):
             raise _malformed(kind, STORED_NAMES, '{"new_name": "stored_name"}')
         is_collection = isinstance(gone, tuple | list | set | frozenset)
@@ -44,6 +58,7 @@ def read_marks(
                 )
             renamed[keys[attribute]] = name
         removed.update(gone)
+    # What uses each stored name, for the error. No two may share one.
     users = dict.fromkeys(removed, "a removed field") | dict.fromkeys(reserved, "the tag")
     for attribute, key in keys.items():
         if (name := renamed.get(key, key)) in users:

@@ -4,6 +4,8 @@ With ``type Few[T] = Annotated[list[T], Len(1, 2)]``, ``Few[Order]`` means a lis
 dropped the argument would return a `dict` for an order, and a check that dropped the metadata would accept three.
 So every reader and check asks this module, and `layouts.field_types` for the fields of a class.
 
+Runs of release 2.0 or earlier must replay with the meanings of that release (`reads_as_in_2_0`, `earlier_generics`).
+
 *Metadata* is what `Annotated` adds to a type, and a *qualifier* is a wrapper such as `Final` or `NotRequired`.
 """
 
@@ -69,6 +71,7 @@ def arguments_of(kind: Any) -> dict[Any, Any]:
     arguments: dict[Any, Any] = {}
     for at, variable in enumerate(variables if isinstance(variables, tuple) else ()):
         if isinstance(variable, TypeVarTuple) and outer is not kind:
+            # `*Ts` takes all arguments that the variables after it do not need.
             count = len(given) - (len(variables) - at - 1)
             arguments[variable], given = tuple(given[:count]), given[count:]
         elif given:

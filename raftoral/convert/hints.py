@@ -1,4 +1,12 @@
-"""Look up the declared types of functions and classes, and format types for messages."""
+"""Look up the declared types of functions and classes, and format types for messages.
+
+A stored value is read as the type that the code declares for it: the result of ``def fetch() -> Order`` as an `Order`.
+So if a release of Raftoral resolves an annotation that an earlier one could not, a replay would get an object where the
+first execution got a `dict`. Each earlier way to resolve annotations therefore remains, as one of the `Hints` near the
+end of this file. `raftoral.replay.rules` selects it by the release that has started the run.
+
+`raftoral.convert.annotations` does the resolving. *Metadata* is what `Annotated` adds to a type, such as a limit.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +77,11 @@ class Hints:
         return awaited_type(self.of(function).get("return", Any))
 
     def flow_result(self, function: Callable[..., Any] | None) -> Any:
-        """Return the result type of a workflow function: the ``R`` in ``Flow[R]``, or a bare type with three parts."""
+        """Return the result type of a workflow function.
+
+        ``Flow[R]`` is a `Generator`, whose third argument is ``R``. But a union or a tuple of three types is no
+        generator, and is the result type itself.
+        """
         if function is not None and (written := self.of(function).get("return")):
             is_bare = typing.get_origin(written) in (typing.Union, UnionType, tuple)
             if is_bare and len(typing.get_args(written)) == 3:
@@ -132,6 +144,7 @@ def _with_metadata_of_arguments(owner: Any) -> Resolved:
     """Like `resolve`, but a function's ``Page[PositiveInt]`` keeps the limit, which belongs to a field of `Page`."""
     hints, missing = resolve(owner)
     for name, written in {}.items() if isinstance(owner, type) else WITH_METADATA.of(owner).items():
+        # `map_leaf_types` removes all metadata, so the two differ if a generic class has some in its arguments.
         if (kind := without_metadata(written)) != map_leaf_types(kind, lambda leaf: leaf):
             hints[name] = kind
     return Resolved(hints, missing)

@@ -3,6 +3,9 @@
 ``class Login(Keyed[SecretStr], Generic[T])`` uses ``T`` in two meanings: its own, and that of `Keyed`. With one table
 of variables for both, the inherited key would not be known as a secret, and would be stored in clear text. So each
 annotation is bound by the class that *declares* it, with the arguments that reach this class through its subclasses.
+
+To *bind* an annotation is to replace its type variables by their arguments: ``T`` by `Order`, in ``Page[Order]``. Runs
+of release 2.0 or earlier must replay with that release's bindings (`reads_as_in_2_0`, `earlier_generics`).
 """
 
 from __future__ import annotations

@@ -1,6 +1,14 @@
-"""Finds the attributes that an initializer computes and a stored object lacks, since a read runs no initializer.
+"""Finds the attributes that an initializer computes and a stored object lacks.
 
-The release check collects the objects that a replay reads, and then runs their initializers on copies.
+A run has stored an `Order`. The application's next release adds ``self.total = ...`` to its ``__post_init__``. Reading
+a stored object runs no initializer, so that order has no ``total``. The run's replay may still succeed, and its code
+fail only later, at ``order.total``.
+
+The *release check* (`raftoral.runtime.definitions.checking.check`) replays all live runs on edited code before a node
+executes it. It wraps each replay in `collecting`. `computed_attributes` then reads each collected object twice, runs
+the initializers on one copy, and reports the attributes in which the two differ.
+
+A `Layout` lists the fields of a class. ``...`` stands for an attribute that an object does not have.
 """
 
 from __future__ import annotations
@@ -33,7 +41,9 @@ def collecting() -> Iterator[list[StoredObject]]:
 def computed_attributes(
     objects: Iterable[StoredObject], declared: Container[str]
 ) -> dict[str, bool]:
-    """Return the attributes, named like ``Order.total``. False means that the initializer fails, so nothing is known.
+    """Return the attributes that initializers would compute and the stored objects lack, named like ``Order.total``.
+
+    An attribute maps to True if that is certain, and to False if an initializer cannot run, so that nothing is known.
 
     A private attribute is not stored while it holds its default. So it does not count if it is in ``declared``.
     """
@@ -74,6 +84,7 @@ def _initialize(layout: Layout, value: Any, given: set[str]) -> tuple[dict[str, 
             method(value, *(getattr(kind, name, None) for name in others))
     except Exception:
         return _state(layout, value), True
+    # A validator of another mode takes the input and not the object, so it has not run.
     return _state(layout, value), any(each.info.mode != "after" for each in validators)
 
 

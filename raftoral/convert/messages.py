@@ -2,6 +2,11 @@
 
 Workflow code can catch the errors that the converters raise, and histories record them, so their text must not
 change between releases. Where an error only goes to a caller, `clarify_error` replaces it with a clearer one.
+
+For example:
+
+    input.plan: Invalid enum value 'gold'               as the converter raises it
+    input.plan: expected 'free' or 'pro', not 'gold'    as the caller gets it
 """
 
 from __future__ import annotations

@@ -1,6 +1,18 @@
 """Reads and compares stored values that have fields which their classes lack, as after a rollback.
 
-A value that also lacks a field stays unreadable, since one field may have been renamed or moved to the other.
+Release 2 of an application adds ``coupon`` to `Order`, and runs store orders with a coupon. Then it is rolled back. If
+the class of release 1 refused the unknown field, none of those runs could continue. So `LeftOut.read` tries a second
+time, leaves the field out, and notes that it has done so.
+
+That would be wrong for a rename. If the stored order has ``qty=5``, and the class has ``quantity: int = 1``, the run
+would continue with one item instead of five. So a value that both has an unknown field and lacks a known one stays
+unreadable, and the error says how to declare the rename.
+
+After a field was left out, the values that the run passes on differ from those in its history. `has_same_fields`
+compares them on their common fields. The reader itself is in `raftoral.convert.tagged_decode`.
+
+A *record* is an object that is stored as its fields, with a *tag* that names its class. A field is *filled* if it does
+not hold its default; otherwise it has the mark `IMPLIED`, and may always be dropped.
 """
 
 from __future__ import annotations
@@ -71,7 +83,10 @@ class LeftOut:
 current: Final = ContextVar[LeftOut | None]("left_out", default=None)
 """Set during `LeftOut.read`, for the reader of records."""
 collected: Final = ContextVar[list[StoredObject] | None]("collected", default=None)
-"""Set by the release check. `LeftOut.read` then adds the objects that may lack a computed attribute."""
+"""Set while edited code is checked against live runs; see `raftoral.convert.initializers`.
+
+During `LeftOut.read`, the reader then adds the objects that may lack a computed attribute.
+"""
 
 
 def _maybe_renamed(old: str, new: str) -> str:
@@ -94,6 +109,7 @@ class FurtherField(NamedTuple):
 def has_same_fields(one: Any, other: Any) -> bool:
     """Like `is_equivalent`, but the records in one of the two stored values may have more fields."""
     larger: set[FurtherField] = set()
+    # If each side has a field that the other lacks, that may be a rename.
     return _agree(one, other, larger) and len({each.side for each in larger}) < 2
 
 
@@ -128,6 +144,7 @@ def _agree(one: Any, other: Any, larger: set[FurtherField]) -> bool:
 
 
 def _by_name(record: Any) -> Any:
+    """Return a record as a map. One that is stored as a list has its marks and its field names in ``extra``."""
     if not isinstance(record, dict):
         marks, *names = record.extra
         return tagged(record.tag, dict(zip(names, record, strict=True)), marks)

@@ -1,11 +1,22 @@
 """Tell a class or an enum member that was renamed from another one that has taken its place.
 
-A stored value has the name of its class, and a member with an integer value also has its own name. If the code reads
-it under another name, that is a rename, unless one release has had both names side by side. A *group* is a set of such
-names: the classes of one union, or the members of one enum, which are named like ``Plan.PRO``.
+A run has stored a `Card`, and the code now declares `Invoice` in that place. If the class was only renamed, the value
+must be read. But if the type was ``Card | Invoice``, and `Card` was dropped, reading it would turn a card into an
+invoice. Enums have the same problem: after a member is inserted, `auto` gives the stored 2 of ``Plan.PRO`` to another
+member. So a stored object has the name of its class, and an integer member its own name.
 
-A group also has *labels*, which start with ``@`` and say whose it is: an enum's, or that of the *places* whose types
-have the union. A group counts unless the record shows that it belongs elsewhere. Those of release 0.8 have no labels.
+If the code reads a value under another name, that is a rename, unless one release has had both names side by side.
+Rolled-back code knows nothing of later classes, so the cluster records the names of all releases
+(`raftoral.registry.names`). The readers in `tagged_decode` ask this module.
+
+The record consists of *groups*, which here are sets of names and not Raft groups:
+
+    {"Card", "Invoice", "@union", "@workflow pay"}                   the classes of one union
+    {"Plan.FREE", "Plan.PRO", "@enum Plan", "@module shop:Plan"}     the members of one enum
+
+The names with ``@`` are *labels*. They say which enum it is, or at which *places*, such as a workflow's input, the
+union is declared. So an unrelated union or an enum of the same name does not forbid a rename. A group counts unless the
+record shows that it belongs elsewhere. Those of release 0.8 have no labels.
 """
 
 from __future__ import annotations
@@ -43,7 +54,10 @@ class KnownNames:
     def __init__(self) -> None:
         self.groups_of: dict[str, set[frozenset[str]]] = {}
         self.enums: Mapping[str, Members] = {}
-        """In the release check, the enums of the previous release. They name the members that were stored without."""
+        """The enums of the previous release, while edited code is checked against live runs.
+
+        They supply the name of a member that was stored without one.
+        """
 
     def add(self, groups: Iterable[Iterable[str]]) -> None:
         """Add groups."""
@@ -52,7 +66,10 @@ class KnownNames:
                 self.groups_of.setdefault(name, set()).add(group)
 
     def read(self, read: Callable[..., T], *arguments: Any, place: str = "") -> T:
-        """Return ``read(*arguments)``, which takes no name for another one of its group at this ``place``."""
+        """Return ``read(*arguments)``, during which the readers consult these groups.
+
+        ``place`` is the label of what is being read, such as ``@workflow pay``.
+        """
         token, place_token = current.set(self), _place.set(place)
         try:
             return read(*arguments)
@@ -64,7 +81,10 @@ class KnownNames:
 current: Final = ContextVar[KnownNames | None]("known_names", default=None)
 """Set during `KnownNames.read`, for the readers."""
 moved: Final = ContextVar[dict[tuple[type, object], Any] | None]("moved_members", default=None)
-"""While a caller reads a value: the members that its integers stand for. It may name each only once."""
+"""While an external caller reads a value: the member that each (enum, stored integer) has turned out to mean.
+
+A large value keeps a member's name only at its first occurrence (`raftoral.values.member_names`).
+"""
 _place: Final = ContextVar("place", default="")
 
 
@@ -82,6 +102,7 @@ def _groups_with(one: str, other: str) -> list[frozenset[str]]:
 def are_distinct(one: str, other: str) -> bool:
     """Return whether two classes have been in one union, at the place that is being read if that is recorded."""
     groups, place = _groups_with(one, other), _place.get()
+    # The unions of this place are recorded, so only they count, and those without labels.
     if groups and _groups_with(PLACES, place):
         return any(place in group or UNION not in group for group in groups)
     return bool(groups)
@@ -141,6 +162,8 @@ def is_other_member(enum: str, name: str, member: Enum) -> bool:
         and found.isdisjoint(known.enums.get(enum, {}).values())
     ):
         return False  # Only `auto()` integers move by themselves, so a new name for this value is a rename.
+    # A flag has several names. A stored name that the enum still has must mean this member. One that it has lost was
+    # renamed, unless a release has had it beside the new name.
     for each in stored - found:
         if (same := kind.__members__.get(each)) is None:
             for other in found - stored:

@@ -1,4 +1,9 @@
-"""Conversion errors that track the path to the invalid part of a value."""
+"""Conversion errors that track the path to the invalid part of a value.
+
+A reader that finds a string for an `int` does not know where in the whole value it is. So it raises `ValueMismatch`,
+and each level that the error passes adds its own segment: ``.count``, then ``[2]``, then ``.items``. The caller finally
+gets an error about ``input.items[2].count``, and a valid value pays for no path.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,10 @@ from typing import Self
 from raftoral.errors import InvalidInput
 
 in_workflow_code: ContextVar[bool] = ContextVar("in_workflow_code", default=False)
-"""Such code may catch a refusal and pass its text to a step, so there the wording must never change."""
+"""Whether workflow code is running, for which the wording of an error must never change.
+
+That code may catch the error and pass its text to a step. With other words, its replay would make another call.
+"""
 
 
 class ValueMismatch(Exception):

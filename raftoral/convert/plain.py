@@ -4,6 +4,10 @@ Their histories hold plain data: sorted keys, timestamps in UTC and whole millis
 serializers dump them. Validators run on every read. Replay must reproduce all of this, so do not change the
 behaviour of this module, even to fix a flaw.
 
+A replay compares each call with the recorded one. If `Order` has gained ``note: str = ""`` since, the call has one more
+key, and plain data does not show that it holds a default. The second half of this file finds such fields from the
+original objects, and compares without them.
+
 `.rwf` is Raftoral's own workflow language. `PlainValues` overrides `raftoral.convert.exact.Values`, whose stored
 values carry *tags* that name their original classes. ``kind`` is a declared type, and ``at`` is a value's name in
 error messages.
@@ -159,6 +163,7 @@ class PlainValues(Values):
             self.fingerprint(args, kwargs)[0],
             _defaulted_fields([args, kwargs]),
         )
+        # The bytes that each (class, key) adds to the call, in all objects of the class together.
         sizes: dict[tuple[frozenset[str], str], int] = {}
         header_bytes = 0
         for record in _records(stored, defaults_by_class):

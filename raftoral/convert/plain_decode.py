@@ -1,5 +1,9 @@
 """Convert plain values to declared types. A value that does not match raises `InvalidInput`.
 
+``from_plain({"sku": "a"}, Item)`` returns ``Item(sku="a")``, and runs the class's validators. With ``{"sku": 3}``, the
+error names the path ``sku``. This reads the values that are stored without tags for their classes, the responses that a
+client gets, and the scalars in a caller's JSON.
+
 msgspec does most of the work. Classes that it does not support go to `_read_unsupported`: Pydantic models, paths
 and similar classes, and those from `register_type`. Types that it rejects, such as unions of classes, go to
 `_read_parts`.
@@ -71,6 +75,7 @@ def read_model_leniently(kind: Any, value: Any, spellings: Mapping[str, bool], g
             errors.append(mismatch)
         else:
             return model
+    # Prefer the error about a value. An unknown field may only be due to the wrong one of the two spellings.
     raise min(errors, key=lambda mismatch: str(mismatch) == _NO_FIELD)
 
 
@@ -147,6 +152,7 @@ def read_as(kind: Any, value: object, read_model: ReadModel = read_model_as_is) 
             value, kind, dec_hook=partial(_read_unsupported, read_model), str_keys=True
         )
     except msgspec.ValidationError as error:
+        # The groups are the reason, whether it is about a map's key, and the path, such as `.items[0]`.
         parsed = _MSGSPEC_ERROR.fullmatch(str(error))
         assert parsed is not None, "it matches any text"
         steps = [name or n for name, n in _SEGMENT.findall(parsed[3] or "")]

@@ -1,4 +1,12 @@
-"""Convert an application's objects to plain values: maps, lists, strings and other scalars."""
+"""Convert an application's objects to plain values: maps, lists, strings and other scalars.
+
+``Item(sku="a", sizes={2, 1})`` becomes ``{"sku": "a", "sizes": [1, 2]}``. Nothing in the result says that it was an
+`Item` with a set, so only a declared type can bring those back (`raftoral.convert.plain_decode`). `check_declared`
+refuses a set or the like for which none is declared.
+
+This form is used for JSON, and for the histories of Raftoral's own language `.rwf` and of old runs. Other runs store
+values with *tags* that name their classes (`raftoral.convert.tagged_encode`).
+"""
 
 from __future__ import annotations
 
@@ -138,6 +146,7 @@ def register_type(
     the class, so that it runs in every process. Subclasses are stored in the same way. Raises `UsageError` for a
     class that is already supported, such as a dataclass.
     """
+    # msgspec calls the hook only for a class that it does not support.
     unsupported: list[object] = []
     with suppress(TypeError, ValueError, msgspec.MsgspecError):
         msgspec.convert(object(), kind, dec_hook=lambda _, value: unsupported.append(value))

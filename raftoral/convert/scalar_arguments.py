@@ -1,6 +1,13 @@
 """Find an argument that lacks its declared type, where Python would compute a wrong result instead of raising.
 
-A number or a bool is passed to an activity unchanged. So ``"20" * 100`` repeats a string, and ``"false"`` is true.
+An activity is declared as ``def charge(euros: int)``, and a workflow passes ``"20"`` from a form. The argument for a
+number or a bool is not converted. So ``euros * 100`` repeats the string, and in the same way ``"false"`` is true.
+`scalar_problem` describes such an argument, so that the call can be refused.
+
+A false alarm would stop a correct workflow. So a parameter is checked only if it surely declares nothing but `int`,
+`float`, `Decimal`, `bool` or None, and if no decorator may convert its argument (`raftoral.convert.wrappers`).
+Annotations are not evaluated, since they may name what is not defined yet. They are parsed, and their names are looked
+up.
 """
 
 from __future__ import annotations
@@ -119,6 +126,7 @@ def _parts(kind: Any, scope: Mapping[str, Any]) -> Sequence[Any]:
 
 
 def _written_parts(node: ast.AST, scope: Mapping[str, Any]) -> Sequence[Any]:
+    """Like `_parts`, for a parsed annotation: look up a name, or split ``A | B``, ``Optional[A]`` and the like."""
     match node:
         case ast.Constant(value):
             return [value]

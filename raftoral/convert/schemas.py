@@ -1,4 +1,11 @@
-"""Build JSON schemas for declared types. A *component* is a named schema, to which others refer."""
+"""Build JSON schemas for declared types. A *component* is a named schema, to which others refer.
+
+msgspec generates the schemas, and asks Pydantic for those of its models. Each names its components after their classes,
+so two classes `Scan` from different modules would overwrite each other. So components first get provisional names, such
+as ``Scan~0`` and ``Scan~1``. `add_components` then merges equal ones, and numbers the others: ``Scan``, ``Scan2``.
+
+A field that a class has renamed with ``__stored_names__`` appears under its *stored* name, as it does in responses.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +84,7 @@ def schema_of(kind: Any, ref_template: str, *, is_result: bool = False) -> tuple
                 [kind], schema_hook=schema_hook, ref_template=ref_template
             )
         except Exception:  # The application's classes may raise anything.
+            # Drop the components that the failed attempt has added.
             for name in [*referenced][before:]:
                 del referenced[name]
             return {}

@@ -1,4 +1,15 @@
-"""Recognize a decorator that passes its arguments on unchanged. Any other one may supply or convert some."""
+"""Recognize a decorator that passes its arguments on unchanged. Any other one may supply or convert some.
+
+`raftoral.convert.scalar_arguments` refuses the call ``charge("20")`` if the function declares an `int`. But
+`functools.wraps` copies the annotations, so a decorator that parses the string looks the same from outside, and that
+call would be correct. So the check applies only if the source of every wrapper is as harmless as this:
+
+    def wrapper(*args, **kwargs):
+        log.info("calling")
+        return function(*args, **kwargs)
+
+In any doubt, as when the source is missing, the answer here is False.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +35,7 @@ def _passes_on(wrapper: Any, inner: object) -> bool:
     """Return whether a wrapper only ever calls ``inner(*args, **kwargs)``, and changes neither."""
     try:
         node = ast.parse(dedent(inspect.getsource(wrapper.__code__))).body[0]
+        # Find the names by which the wrapper's closure knows the wrapped function.
         cells = zip(wrapper.__code__.co_freevars, wrapper.__closure__ or (), strict=True)
         names = {name for name, cell in cells if cell.cell_contents is inner}
     except OSError, SyntaxError, ValueError:
@@ -46,6 +58,7 @@ def _passes_on(wrapper: Any, inner: object) -> bool:
 
 
 def _may_change(node: ast.AST, positional: set[str], keywords: str) -> bool:
+    """Return whether a node assigns to one of the wrapper's parameters, or may change its dict of ``keywords``."""
     match node:
         case ast.Name(name, ast.Store()):
             return name == keywords or name in positional

@@ -2,7 +2,7 @@
 
 They are None, bool, int (64 bits), str, bytes, list, dict with string keys, and four exact types: `Decimal` (34
 significant digits), `Money`, `timedelta` (whole milliseconds) and `datetime` (UTC, whole milliseconds). Floats
-are excluded because their formatting differs between platforms.
+are not among them, because their formatting differs between platforms; `raftoral.codec` packs one only on request.
 
 The modules of this package have the stored form of values: their type tags, their limits, and a run's labels.
 """

@@ -1,4 +1,9 @@
-"""The digest of large values, BLAKE3. For 1 MB it takes a quarter of BLAKE2's time, and needs no SHA instructions."""
+"""The digest of large values, BLAKE3. For 1 MB it takes a quarter of BLAKE2's time, and needs no SHA instructions.
+
+An event that holds a large result goes into the digest of its run's history, and the file of a large value is checked
+against its digest at each read. So the speed of the hash counts. Pyodide, the Python in a browser, lacks the library,
+and uses `raftoral.values.portable_blake3`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,7 @@ import sys
 from typing import Final
 
 LARGE_BYTES: Final = 64 * 1024
-"""A longer event gets this digest, if its run has `Rules.hashes_with_blake3`. Never change it."""
+"""A longer event is hashed with BLAKE3, if its run has `Rules.hashes_with_blake3`. Stored digests depend on this."""
 
 
 def blake3_digest(data: bytes | memoryview) -> bytes:

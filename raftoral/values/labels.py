@@ -1,5 +1,8 @@
 """The stored form of a run's labels: one line ``name=value`` for each, sorted by name.
 
+A caller attaches labels to a run to find it later. ``{"tenant": "acme", "plan": "pro"}`` is stored as the two lines
+``plan=pro`` and ``tenant=acme``.
+
 It is one string, so that records and commands carry labels without decoding them. Callers' labels are validated in
 `raftoral.interface.operations.arguments`.
 """
@@ -21,7 +24,7 @@ def encode_labels(labels: Mapping[str, str]) -> str:
 
 
 def decode_labels(stored: str) -> dict[str, str]:
-    """Reverse `encode_labels`. It accepts any string, since `apply` calls it."""
+    """Reverse `encode_labels`. It accepts any string, since the replicated state machine must not raise."""
     if not stored:
         return {}
     lines = (line.partition("=") for line in stored.split("\n"))

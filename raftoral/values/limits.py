@@ -1,7 +1,11 @@
 """The limits of a value's size.
 
-A value above `VALUE_BYTES_MAX` is *large*. Runs whose rules lack ``large_values`` have none, and their code may catch
-the error. So the limit is a context variable, which is read only for a value that exceeds the usual one.
+A value may take 8 MiB. Above `VALUE_BYTES_MAX`, 256 KiB, it is called *large*. Runs that release 0.7 or an earlier one
+has started may have no large values. Suppose that the code of such a run has passed 1 MB to a step, caught the error,
+and gone on another way. Its replay must get that error again.
+
+So the limit depends on the run (`raftoral.replay.rules.Rules.large_values`). Converters do not know the run, and find
+it in the context variable `allows_large`. They read that only for a value that exceeds the usual limit.
 """
 
 from __future__ import annotations
@@ -27,8 +31,9 @@ ARGUMENT_ITEMS_MAX: Final = 250_000
 """The most items in a large value, and in large arguments of a step. A conversion's time follows items, not bytes."""
 ENCODED_ITEMS_MAX: Final = 40_000
 ENCODED_ARGUMENT_ITEMS_MAX: Final = 100_000
-"""The same in a run whose rules have ``counts_tags``."""
+"""The same for runs of release 0.8, where the lists that encode type tags count too (`Rules.counts_tags`)."""
 FLOATS_PER_ITEM: Final = 10
+"""So many floats in a list count as one item."""
 
 allows_large: Final = ContextVar("allows_large", default=True)
 """Set only in the context of workflow code, or by `without_large`. A task or a callback would inherit it."""
@@ -38,7 +43,11 @@ conversion_hooks: Final[list[Callable[[], None]]] = []
 
 
 def after_conversion() -> None:
-    """Note the end of a pass over a large value. A node sends its heartbeats there, so that passes do not add up."""
+    """Note the end of a pass over a large value.
+
+    Each pass blocks a node's event loop, and several in a row could cause an election. So a node sends its overdue
+    heartbeats here.
+    """
     for hook in conversion_hooks:
         hook()
 

@@ -36,6 +36,7 @@ def digest(data: bytes | memoryview) -> bytes:
 def _subtree(data: memoryview, first_chunk: int, root: int) -> Sequence[int]:
     if len(data) <= _CHUNK_BYTES:
         return _chunk(data, first_chunk, root)
+    # The left subtree has the largest power of two of chunks that leaves at least one byte for the right.
     chunks = 1 << ((len(data) - 1) // _CHUNK_BYTES).bit_length() - 1
     left = _subtree(data[: chunks * _CHUNK_BYTES], first_chunk, 0)
     right = _subtree(data[chunks * _CHUNK_BYTES :], first_chunk + chunks, 0)
@@ -62,6 +63,7 @@ def _compress(
         message = iter(words)
         for i, j, k, m in _COLUMNS_AND_DIAGONALS:
             a, b, c, d = state[i], state[j], state[k], state[m]
+            # The two halves of the mixing function G, each with its two rotations.
             for first, second in (16, 12), (8, 7):
                 a = (a + b + next(message)) & _MASK
                 d ^= a

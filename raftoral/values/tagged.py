@@ -8,7 +8,10 @@ can ignore tags.
 A tag is either empty (a map with unsorted keys) or one character followed by a name. The name only selects among
 the classes that the code declares; it is never imported. Tags nest from the outside in: ``#Size|$tuple``.
 
-A *record* is an object stored as its fields. Its *marks* are flags per field, such as "has its default value".
+A *record* is an object stored as its fields. Its *marks* are flags per field, such as "has its default value". So
+``Item(sku="a")`` with the default ``count=1`` is the `TaggedMap` ``{"sku": "a", "count": 1}``, whose ``tag`` is
+``@Item`` and whose ``extra`` is ``bytes([0, IMPLIED])``. Comparisons skip ``count``, so the value equals one that was
+stored before the class had that field.
 """
 
 from __future__ import annotations

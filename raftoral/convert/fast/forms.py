@@ -1,7 +1,21 @@
-"""The *forms* of the parts of a snapshot that are not plain data: what msgspec packs in their place.
+"""The *forms* of the values that are not plain data: what msgspec packs in their place.
 
-A form comes from the general path, except for the few classes that are common enough to gain from one of their own.
-It depends on the *purpose* of the snapshot.
+`raftoral.convert.fast.snapshots` copies the containers of a value, so that msgspec can pack them in one call. But
+msgspec does not know how Raftoral stores a date or a decimal. So the *snapshot* gets a form in their place. That form
+depends on the snapshot's *purpose*:
+
+    purpose                   date(2026, 1, 31)                3.0
+    STORED in a history       (MARK, "$date", "2026-01-31")    3.0
+    COMPARED with a record    "2026-01-31"                     3
+    COPIED                    the date itself                  3.0
+    PLAIN, without tags       none: `Declined`                 3.0
+    WITHOUT_FLOATS            none: `Declined`                 none: `Declined`
+
+A list that starts with `MARK` is a value with a *tag*, which names its class. An `Ext` is a MessagePack extension, and
+a *fingerprint* is the compared form of a call's arguments.
+
+A form comes from the *general path*, the slower converters of `raftoral.convert`, except for the few classes that are
+common enough to gain from a function of their own. Both must give the same bytes.
 """
 
 from __future__ import annotations
@@ -63,7 +77,11 @@ def _compared(value: Any) -> Any:
 
 
 def compared_twice(value: Any, omissions: list[Callable[[], None]]) -> Any:
-    """Return the fingerprint of any value with all its fields. Add to ``omissions`` what removes the defaults."""
+    """Return the fingerprint of any value with all its fields.
+
+    A call is packed twice: with all fields, and then without those that hold their defaults. If the value has such
+    fields, ``omissions`` gets a function that removes them from the returned form.
+    """
     written, omitted = write_unverified(value), list[object]()
     short = pack_part(normalize(written, whole=True, left_out=omitted), DEPTH_MAX)
     if not omitted:
@@ -146,8 +164,10 @@ def _decimal(value: Decimal) -> Any:
 
 def _stored_time(value: datetime) -> Any:
     is_utc = value.tzinfo is UTC
+    # A named zone or a fold is stored too, which the general path does.
     if value.fold or not (is_utc or _has_fixed_offset(value)):
         return None
+    # The extension holds only whole milliseconds in UTC.
     if value.microsecond % 1000 or not (is_utc or value.utcoffset() == _NO_OFFSET):
         return MARK, MOMENT, value.isoformat()
     return Ext(wire.TIMESTAMP, _pack_millis(millis_since_epoch(value)))
@@ -174,6 +194,7 @@ def _time_as_read(value: datetime) -> datetime:
     return value if value.tzinfo is UTC else datetime.fromisoformat(value.isoformat())
 
 
+# Each tuple has one function for each purpose, in their order. `_NO_PLAIN` fills the last two places.
 _NO_PLAIN: Final = _decline, _decline
 _OF_ATOMS: Final[dict[type, tuple[Form, ...]]] = {
     int: (_integer, _integer, _same, _integer, _integer),

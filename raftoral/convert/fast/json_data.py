@@ -3,6 +3,11 @@
 Most values are what some API has returned: lists and dicts of texts and numbers. msgspec packs and copies those
 faster than a snapshot is made. But it also takes much that is no JSON, in forms of its own, and it can crash
 while such an object runs Python code. So a `Survey` first proves that there is nothing else, level by level.
+
+A function here that returns None leaves the value to a *snapshot*, the walk in Python that handles objects too
+(`raftoral.convert.fast.snapshots`). Both give the same bytes. A stored map whose keys are not sorted has a prefix,
+`wire.ORDER_TAG`, which `_with_order_tags` inserts afterwards. A *fingerprint* is a call's arguments with sorted keys,
+as a replay compares them with the recorded ones.
 """
 
 from __future__ import annotations
@@ -60,7 +65,9 @@ class Survey:
             if float in kinds:
                 self.floats += [each for each in level if type(each) is float]
             if kinds <= _LEAVES:
+                # NaN and infinity are stored as text. Either makes the sum not finite.
                 return isfinite(sum(self.floats))
+            # The collector tracks lists and dicts, and no scalars.
             containers = [*filter(gc.is_tracked, level)]
         return False
 
@@ -74,6 +81,7 @@ def pack_and_copy(value: Any) -> tuple[bytes, Any] | None:
     survey = Survey()
     if not survey.take(value) or len(survey.containers) < CONTAINERS_MIN:
         return None
+    # A small buffer, then a larger one. Neither can grow, which bounds the bytes of a text that is shared many times.
     for buffer in wire.buffers_for(len(survey.containers)):
         try:
             found = _pack_unchanged(value, survey, buffer)
@@ -91,16 +99,18 @@ def pack_and_copy(value: Any) -> tuple[bytes, Any] | None:
 def _pack_unchanged(value: Any, survey: Survey, buffer: bytearray) -> tuple[list[Any], Any] | None:
     """Pack a value into a buffer, and return the keys of each of its maps, and a copy.
 
-    Another thread may have changed the value since its survey. The first two steps find that, and end the others.
-    No thread can run between the steps, since none of them runs Python code. So each is a lazy iterator.
+    Return None if another thread has changed the value since its survey. No thread may run between that check and the
+    packing. So all steps are functions in C over lazy iterators, and one `any` calls them until one returns true.
     """
     containers, items = survey.containers, survey.items
     maps, layouts, copies = [it for it in containers if type(it) is dict], list[Any](), list[Any]()
     count_now = map(sum, [map(len, containers)])
     items_now = starmap(gc.get_referents, [containers])
     steps: Any = (
+        # Has the number of items changed? Is any item another object?
         partial(any, map(ne, count_now, [len(items)])),
         partial(any, map(any, map(partial(map, is_not, items), items_now))),
+        # If not: pack the value, note the keys of each map, and copy the value.
         partial(wire.pack_into, value, buffer),
         partial(layouts.extend, map(tuple, maps)),
         partial(copies.extend, map(msgspec.to_builtins, [value])),
@@ -113,7 +123,8 @@ def _pack_unchanged(value: Any, survey: Survey, buffer: bytearray) -> tuple[list
 def _with_order_tags(data: bytes, layouts: Counter[tuple[str, ...]]) -> bytes | None:
     """Tag each packed map whose keys are not sorted. ``layouts`` counts the maps with each sequence of keys.
 
-    A map starts with its length and its first key. If those bytes occur as often as such maps, they are nothing else.
+    The maps are found without parsing, by their first bytes: their length and first key. If those bytes occur exactly
+    as often as such maps do, each match is one of them. Otherwise return None.
     """
     counts: dict[bytes, int] = {}
     for keys, count in layouts.items():

@@ -5,6 +5,19 @@ The general path walks the order for each. Here one walk copies its lists, its d
 Where something is not plain data, it puts the *form* that msgspec packs, and notes what belongs there in the copy.
 So the same containers are first packed, and then become the copy.
 
+For ``{"at": date(2026, 1, 31), "n": 1}``, the steps are:
+
+    the walk    root = [{"at": (MARK, "$date", "2026-01-31"), "n": 1}]    copies = [(that dict, "at", the date)]
+    `pack`      msgspec packs that dict
+    `copy`      root = [{"at": date(2026, 1, 31), "n": 1}]
+
+The *general path* is the rest of `raftoral.convert`, which defines the result. A snapshot leaves an unusual part to it,
+or raises to *decline* the whole value. Its *purpose* says whether the bytes are `STORED` in a history with tags for
+their classes, `COMPARED` with a recorded call, `PLAIN` data without tags, or not needed (`COPIED`).
+
+The walk is compiled once for each declared type. A `Shape` lists the classes that the type allows, and a `_Table` has a
+function for each, its `Take`. An object's *row* is a dict of its fields, and its *marks* are flags for each field.
+
 msgspec can crash the process if a list shrinks while Python code runs inside it, such as a hook or a time zone's
 method. So it gets no hook, and only containers whose items have been checked.
 """
@@ -106,7 +119,11 @@ class Snapshot:
         return self.root
 
     def settle(self, container: Any, start: int) -> Any:
-        """Return a container's form, and turn the container into the copy. Its ``copies`` begin at ``start``."""
+        """Return a container's form, and turn the container into the copy at once.
+
+        That is needed if the copy cannot be changed later, as a tuple cannot. The container's entries in ``copies``
+        begin at ``start``.
+        """
         form = container.copy()
         for own, key, copy in self.copies[start:]:
             if own is container:
@@ -114,12 +131,15 @@ class Snapshot:
         return form
 
     def meet_again(self) -> None:
-        """Note a shared part. It is taken each time, so that a small object can be a huge value."""
+        """Note a shared part, and check the size: a part is copied for each reference, so the copy may be huge."""
         self.has_shared_parts = True
         self.measure()
 
     def meet_all(self, values: Sequence[Any]) -> bool:
-        """Note some mutable parts, and return whether none is shared. Otherwise each will count as met again."""
+        """Note some mutable parts, and return whether none is shared.
+
+        After False, the caller takes them one by one, and each then counts as shared.
+        """
         count = len(self.seen) + len(values)
         self.seen.update(map(id, values))
         return len(self.seen) == count
@@ -194,6 +214,7 @@ def _by_own_class(table: _Table, shape: Shape) -> Take:
 
     def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
         chosen = choose(own := type(value))
+        # A table outlives the call, and must not keep alive a class that a function has defined.
         if is_lasting(own):
             table.by_class[own] = chosen
         chosen(value, parent, key, snapshot, depth)
@@ -304,6 +325,8 @@ def _items_taker(items: _Table) -> Callable[[Any, Snapshot, int], None]:
             kind = type(each)
             if kind is text or (kind is integer and -1_000_000_000 < each < 1_000_000_000):
                 continue
+            # A finite float with a fraction is its own form, unless floats are forbidden. A whole one is compared as an
+            # `int`.
             if kind is number and 0.0 < each % 1.0 < 1.0 and snapshot.purpose <= PLAIN:
                 continue
             if own := take_for(kind, items.other):
@@ -338,6 +361,7 @@ def _take_map(take_items: Callable[[Any, Snapshot, int], None], general: Take) -
         if depth >= DEPTH_MAX or len(copy) > ITEMS_MAX:
             raise Declined
         take_items(copy, snapshot, depth + 1)
+        # A stored map with unsorted keys gets the empty tag, which keeps their order.
         if snapshot.purpose != STORED or [*copy] == sorted(copy):
             parent[key] = copy
         else:
@@ -418,6 +442,7 @@ def _take_object(
         given = value.__pydantic_fields_set__ if is_model else all_keys
         is_whole = given == all_keys
         is_unusual = is_model and (value.__pydantic_extra__ or not (is_whole or given < all_keys))
+        # The object holds something other than exactly its fields, in their order.
         if is_unusual or [*row] != keys:
             general(value, parent, key, snapshot, depth)
             return
@@ -426,6 +451,7 @@ def _take_object(
         snapshot.seen.add(address)
         if depth >= DEPTH_MAX:
             raise Declined
+        # Fast path: the object has no marks, so its row is its form.
         if is_whole and is_bare and snapshot.purpose < PLAIN:
             take_fields(row, snapshot, depth + 1)
             parent[key] = (MARK, tag, row) if snapshot.purpose == STORED else row
@@ -547,10 +573,15 @@ def _take_lists(lists: list[list[Any]], table: _Table, snapshot: Snapshot, depth
 
 
 def _take_scattered(places: list[Any], table: _Table, snapshot: Snapshot, depth: int) -> bool:
-    """Like `_take_alike`, for values of one class from several lists, each after its list and its index there."""
+    """Like `_take_alike`, for values of one class from several short lists.
+
+    Each of ``places`` is (list, index, value).
+    """
     lists, indexes, values = zip(*places, strict=True)
     if not _take_alike(items := [*values], table, snapshot, depth):
         return False
+    # They were objects, so `items` has their forms, and the last entry of `copies` their copies. Move both to the lists
+    # that they came from.
     if snapshot.copies and snapshot.copies[-1][0] is items:
         deque(map(setitem, lists, indexes, items), 0)
         snapshot.copies += zip(lists, indexes, snapshot.copies.pop()[2], strict=True)
