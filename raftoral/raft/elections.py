@@ -58,6 +58,7 @@ def run(core: Core, campaign: Campaign) -> None:
     log_term = core.log.last_term
     for voter in sorted(core.membership.all_voters):
         if voter == core.id:
+            # Its own vote is a message too, so it counts only once the term and vote are on disk.
             core.send(response, voter, term=term)
         else:
             core.send(
@@ -77,6 +78,7 @@ def on_vote_request(core: Core, message: Message) -> None:
     """
     is_pre_vote = message.type is MessageType.PRE_VOTE
     response = MessageType.PRE_VOTE_RESPONSE if is_pre_vote else MessageType.VOTE_RESPONSE
+    # It repeats a vote, or has neither voted nor seen a leader in this term. A pre-vote for a later term binds nothing.
     may_vote = (
         core.vote == message.from_
         or (core.vote == NO_NODE and core.leader == NO_NODE)

@@ -4,6 +4,8 @@ Invariants: only entries after `committed` are ever replaced, and a response nev
 appended.
 
 Source: Raft paper, sections 5.3 and 7; thesis sections 3.10 and 6.4.
+
+The functions operate on one member's state, `Core`. ``core.send`` only queues a message; it does no I/O.
 """
 
 from __future__ import annotations
@@ -62,6 +64,7 @@ def _record_leader(core: Core, message: Message) -> None:
 def on_append(core: Core, message: Message) -> None:
     """Append the entries if the logs match. Otherwise reject, with a hint of where they may match."""
     log = core.log
+    # The append starts among entries that are committed here, so tell the leader to continue after those.
     if message.index < log.committed:
         _check_committed(log, message)
         core.send(MessageType.APPEND_RESPONSE, message.from_, index=log.committed)
@@ -111,6 +114,7 @@ def wants_snapshot(core: Core, snapshot: Snapshot) -> bool:
     meta = snapshot.meta
     if meta.index <= core.log.committed or core.id not in meta.conf.members():
         return False
+    # A log that has the snapshot's last entry needs no snapshot, unless the storage has already installed one.
     return core.log.storage_is_ahead or not core.log.matches(meta.index, meta.term)
 
 

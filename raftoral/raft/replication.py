@@ -47,6 +47,7 @@ def broadcast_commit(core: Core) -> None:
         broadcast_append(core)
         return
     for node, progress in core.progress.items():
+        # `awaited_index` is the last entry whose commit is announced. Later commits travel with the next message.
         if progress.commit_sent < core.awaited_index and node != core.id:
             core.commit_due = True
 
@@ -77,6 +78,7 @@ def flush(core: Core) -> None:
     core.appends_due = core.commit_due = False
     last, commit = core.log.last, core.log.committed
     if last > core.log.offered:
+        # The leader acknowledges its new entries to itself. That message is delivered after its own sync.
         core.send(_APPEND_RESPONSE, core.id, index=last)
     for node, progress in core.progress.items():
         if node == core.id:

@@ -1,4 +1,11 @@
-"""Convert a data folder to the other engine. `rebuilding` makes the change atomic."""
+"""Convert a data folder to the other engine. `rebuilding` makes the change atomic.
+
+A folder was written with RocksDB, and its node must move to a Python for which RocksDB's binding has no build. The
+operator starts it once with the other engine as its setting. Both engines are ordered maps of bytes, so `convert`
+copies all key-value pairs into a *draft*, a new store inside the folder. It compares the two, and only then swaps them.
+
+The original is deleted, since a later erasure of runs would not reach its files.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Find the process that listens on a TCP port, using /proc."""
+"""Find the process that listens on a TCP port, using /proc.
+
+A node that finds its port taken names that process in its error, so that the operator knows what to stop.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +38,7 @@ def _inodes(port: int) -> Iterator[str]:
             continue
         for line in lines:
             fields = line.split()
+            # Field 1 is the local `ADDRESS:PORT` in hexadecimal, 3 the state, and 9 the inode.
             if fields[3] == _LISTENING and int(fields[1].rpartition(":")[2], 16) == port:
                 yield fields[9]
 

@@ -5,6 +5,10 @@ to its own log, and later to its tables. `FileDisk` is a `Disk` around the engin
 files, and gives the engine only `recipes`. Its readers get whole values, so snapshots, backups, conversions and the
 comparison of replicas know nothing of files. An encrypted value is encrypted before it gets here.
 
+A *recipe* is a value with references to files in place of its long middle: ``[first bytes, file 17, last bytes]``. The
+files of the newest log entries stay in memory and are *offered*: a later value that contains the same bytes names the
+same file. A *sweep* deletes the files that no recipe names any more.
+
 Invariants:
 
 - A file and its name are synced before the engine gets a recipe that names it.
@@ -142,7 +146,7 @@ class FileDisk:
         self._offered: dict[File, memoryview] = {}
         """The files of the newest log entries, oldest first."""
         self.synced = self._compacted = 0
-        """The last changes (see `uses`) before a sync, and before the start of a finished compaction."""
+        """The numbers of the last change (see `uses`) that a sync has covered, and that a compaction has."""
         self._sweeping = threading.Lock()
         self._is_closed = False
 
@@ -193,11 +197,12 @@ class FileDisk:
         except BaseException:
             release()
             raise
+        # The view exists now, so it cannot name any file that is created later.
         self._readers[this] = seen, self._uses.next_number
         return FileView(inner, self, release)
 
     def whole(self, key: bytes, stored: bytes) -> bytes:
-        """Return the value that the engine has stored so. Internal to this module."""
+        """Return the value for what the engine has ``stored``, which may be a recipe. Internal to this module."""
         if not stored.startswith(self._mark):
             return stored
         return b"".join(

@@ -1,4 +1,9 @@
-"""The folder ``db/values``, with one file for each large value, or for each piece of one. Files are never changed."""
+"""The folder ``db/values``, with one file for each large value, or for each piece of one. Files are never changed.
+
+The database holds only a *recipe* for such a value, which names each of its files by a number and a digest
+(`raftoral.storage.large.recipes`). The number is the file's name, and each read checks the digest.
+`raftoral.storage.large.disk` decides what to write, and when a *sweep* deletes unused files.
+"""
 
 from __future__ import annotations
 

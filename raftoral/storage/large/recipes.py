@@ -3,6 +3,12 @@
 A log entry is a result with some framing around it, and the state later stores the same result with other framing. So
 an entry's file leaves out both of its ends, and can then be a part of both values. Equal bytes alone decide that: this
 module knows nothing of commands, and a value that shares nothing only gets a file of its own.
+
+    the log entry      [ framing, and the result's start ][ file 17 ][ the result's end, and framing ]
+    the state    [ other framing, and the result's start ][ file 17 ][ the result's end, and other framing ]
+
+A result may also be spread over several entries, its *pieces*; the state's value then names the file of each. The
+*offered* files are those of the newest entries, which `raftoral.storage.large.disk` keeps in memory.
 """
 
 from __future__ import annotations

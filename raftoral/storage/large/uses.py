@@ -1,5 +1,8 @@
 """Counts the keys that name each file, and decides when a file may be deleted. It does no I/O.
 
+A large value lies in files, and its key in the database has only a *recipe*, which names those files by their numbers
+(`raftoral.storage.large.disk`). A log entry and a run's history may name the same file.
+
 A backup may still read a value that was deleted an hour ago, and a power failure may undo an unsynced deletion.
 So a file that has lost its last key is only *unused*. It is deleted once neither can happen.
 
@@ -62,8 +65,8 @@ class Uses:
     def deletable(self, synced: int, readers: Collection[tuple[int, float]]) -> list[int]:
         """Return the unused files that neither a reader nor a restart can need.
 
-        ``synced`` is the last durable change. Each reader is the last change that it certainly sees, and a number that
-        is above all of its files.
+        ``synced`` is the last durable change. Each reader, such as a backup, is a pair (seen, end). It sees the changes
+        up to ``seen``, so it cannot need a file that those have released. Files from ``end`` on are newer than it.
         """
         return [
             number

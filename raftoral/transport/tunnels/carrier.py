@@ -1,4 +1,8 @@
-"""The interface of the protocols that carry a tunnel's bytes."""
+"""The interface of the protocols that carry a tunnel's bytes.
+
+Where nodes can reach each other only through an HTTP proxy, their connection runs inside a WebSocket or a gRPC stream.
+That is a *tunnel* (`raftoral.transport.tunnels.tunnel`), and its *payload* is the bytes that plain TCP would carry.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """A `Carrier` for ``rpc Connect(stream google.protobuf.BytesValue) returns (stream google.protobuf.BytesValue)``.
 
 It speaks HTTP/2 on the node's own socket and thread, so it needs neither grpcio's threads nor another port.
+
+It lets a connection between two nodes pass through a gRPC proxy (`raftoral.transport.tunnels.tunnel`). It does no I/O:
+`receive` unwraps what the socket has read, and `outgoing` wraps the bytes in ``pending``. ``url`` is None at the
+listening end.
 """
 
 from __future__ import annotations
@@ -95,6 +99,7 @@ class GrpcStream(Carrier):
                 yield frame
 
     def _is_graceful_goaway(self, frame: bytes) -> bool:
+        # A frame starts with three bytes of length, and its type.
         if frame[3] != _GOAWAY or len(frame) < _FRAME_HEADER_BYTES + _GOAWAY_FIELDS.size:
             return False
         last_stream, error = _GOAWAY_FIELDS.unpack_from(frame, _FRAME_HEADER_BYTES)
@@ -126,6 +131,7 @@ class GrpcStream(Carrier):
                 raise PeerError(f"a message has more than {_MESSAGE_BYTES_MAX} bytes")
             if len(self._received) < end:
                 return
+            # The field's tag, and its length as a varint of one or two bytes.
             field_header_size = 2 if size < 2 + 128 else 3
             payload = self._received[_PREFIX.size + field_header_size : end]
             if not self._received.startswith(_message_header(len(payload))):

@@ -1,4 +1,12 @@
-"""The layer between a socket and the `Connection` whose bytes a `Carrier` wraps."""
+"""The layer between a socket and the `Connection` whose bytes a `Carrier` wraps.
+
+Some platforms let nodes reach each other only through an HTTP proxy. A peer's address is then a URL, and the bytes that
+plain TCP would carry, the *payload*, travel inside a WebSocket or a gRPC stream:
+
+    Connection (frames, handshake, mutual TLS)  <->  Tunnel with a Carrier  <->  socket  <->  proxy
+
+The `Connection` takes the `Tunnel` for its socket, so it works as over TCP. Its handshake starts with a HELLO frame.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +98,7 @@ class Tunnel(asyncio.Protocol):
             self._end(carrier.end_reason)
 
     def _end(self, reason: str) -> None:
+        # The caller never got as far as a handshake. `fail` logs why.
         if not self._has_had_payload and not self._inner.has_dialled:
             self._inner.fail(PeerError(reason))
         self.connection_lost(PeerError(reason))

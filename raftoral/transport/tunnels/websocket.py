@@ -1,4 +1,9 @@
-"""A `Carrier` that sends bytes as binary WebSocket messages."""
+"""A `Carrier` that sends bytes as binary WebSocket messages.
+
+It lets a connection between two nodes pass through an HTTP proxy (`raftoral.transport.tunnels.tunnel`). It does no I/O:
+`receive` unwraps what the socket has read, and `outgoing` wraps the bytes in ``pending``. ``url`` is None at the
+listening end.
+"""
 
 from __future__ import annotations
 
