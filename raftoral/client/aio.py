@@ -1,4 +1,6 @@
-"""The aiohttp `Wire` for `AsyncClient` and web processes. On asyncio it uses a tenth of httpx's CPU time.
+"""The aiohttp `Wire` for `AsyncClient` and web processes.
+
+Through httpx2, `AsyncClient` took 1.5 times the CPU time for single calls, and 3.2 times with 30 calls in flight.
 
 A `Wire` is the interface through which the clients send HTTP requests (`raftoral.client.wire`).
 """
@@ -51,6 +53,7 @@ class AiohttpWire:
         pool = self._pools.get((loop, to))
         if pool is not None and pool.process == os.getpid() and not pool.session.closed:
             return pool
+        # A key is (loop, address). Drop the pools of loops that have stopped, and refuse a loop from before a fork.
         for key, other in self._pools.copy().items():
             if other.process == os.getpid():
                 if not key[0].is_running():

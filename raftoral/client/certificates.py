@@ -1,4 +1,8 @@
-"""A client's TLS context, which is rebuilt if a connection fails and its files have changed."""
+"""A client's TLS context, which is rebuilt if a connection fails and its files have changed.
+
+A client may run for longer than its certificate is valid. Once the files have been renewed, its next failed connection
+calls `ClientTls.reload`, so the process needs no restart.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Reads the histories of a workflow's finished runs from a cluster, one run at a time."""
+"""Reads the histories of a workflow's finished runs from a cluster, one run at a time.
+
+They are the input of a preview, which shows what edited code would have decided in those runs
+(`raftoral.testing.preview`). A run has one history for each *generation*: it starts a new one when it continues as new,
+or is retried. If some are missing, the run's ``gap`` says why.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,8 @@ def _with_generations(http: Client, run: RunView) -> FinishedRun:
         except CodecFailed:
             gap = "its history cannot be decrypted"
             break
-        # A generation that ended otherwise was retried, and the next one has what counts of it.
+        # An earlier generation that did not continue as new was retried. The next one starts with a copy of the
+        # events that the retry has kept, so this one is skipped.
         if not histories or isinstance(decode(view.events[-1]), ContinuedAsNew):
             histories.append(view)
     return FinishedRun(run.id, histories[::-1], gap)

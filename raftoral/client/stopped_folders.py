@@ -1,6 +1,8 @@
 """Says how to start the node that a request has not found.
 
-A script ends with a held run, and its node with it. `raftoral dev` would open another folder, which lacks that run.
+A script runs a node in the data folder ``data``. One of its runs waits for an operator, the script ends, and the node
+with it. The user types a command to look at that run, and no node responds. The usual advice, `raftoral dev`, would
+open another folder, which lacks the run. So if the data folder of a stopped node is nearby, the advice names it.
 """
 
 from __future__ import annotations

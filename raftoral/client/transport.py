@@ -2,6 +2,10 @@
 
 An *operation* is an object that describes one API call: its route, arguments and response type. If its ``exact``
 attribute is set, the response is requested in the binary format of `raftoral.codec` instead of JSON.
+
+A request first takes a *slot*, since a client limits its requests in flight (`raftoral.client.traffic`). Each *lane*, a
+class of requests such as reads, has its own slots. A wait, as for a run's result, is a series of long polls. If no slot
+is free for one, it joins a request that waits for many runs, or polls briefly.
 """
 
 from __future__ import annotations
@@ -55,6 +59,8 @@ class HttpTransport:
 
     async def call(self, op: Operation[R]) -> R:
         """Execute an operation and return its result. One with a ``timeout`` is polled until its response is final."""
+        # An operation may first need another call, to get a form that is safe to send twice. None means that nothing is
+        # left to do.
         if (sent := await op.make_idempotent(self.call)) is None:
             return cast("R", None)
         if (isinstance(op, runs.Query) and op.consistent) or (
@@ -75,6 +81,7 @@ class HttpTransport:
             started_at = time.monotonic()
             wait = min(max(deadline - started_at, 0.001), POLL_SECONDS)
             response = await self._wait_alone(sent.replace(timeout=wait), wait)
+            # There are too many long polls. Waits for the end of a run can share one; an update polls briefly instead.
             if response is None and isinstance(sent, runs.Show):
                 response = await self._wait_together(sent, deadline)
             elif response is None:

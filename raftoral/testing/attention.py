@@ -1,4 +1,14 @@
-"""`attention` and `raftoral.Alerts` in a `World`. The causes and the decisions are those of a node."""
+"""`attention` and `raftoral.Alerts` in a `World`, the in-memory cluster in which tests run.
+
+`Node.attention` lists the runs that need an operator, grouped by *cause*, such as "the step `charge` of `order` is
+*held* until an operator resolves it". `Alerts` is a built-in workflow that gets a *report*, as a signal, when such a
+cause appears or changes. A test should be able to check both without a node.
+
+The causes and the decisions are those of a node (`raftoral.runtime.visibility.causes`,
+`raftoral.runtime.monitoring.alerts`). This module only gathers their input from the world. A *row* is (cause, number of
+runs, examples), and an example is (since when, run id). Most rows come from counters in the stored state. Those about
+steps in progress come from each run's `RunOwner`, which executes it.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +50,7 @@ def attention_of(
 ) -> AttentionView:
     """Return what needs attention in a world, whose live runs have these ``owners``."""
     state = world.reader
+    # The counters are complete only once this command has gone through all runs.
     while state.get(counters.CURSOR) != counters.ALL:
         world.propose(CountRuns(COUNTED_AT_ONCE))
     rows, messages = [*_stored_rows(world), *causes.skipping_rows(state)], dict[str, str]()
@@ -81,7 +92,10 @@ def _stored_rows(world: World) -> Iterator[CauseRow]:
 
 
 def _is_expected(world: World, cause: Cause, first: Run) -> bool:
-    """Return whether a cause needs nobody. A world has no retired version, and no queue without limits."""
+    """Return whether a cause needs no operator: its runs wait for their turn or start, or have failed as declared.
+
+    A node has more cases, but a world has no retired version, and no queue without limits.
+    """
     if cause.kind == runs.PAUSED:
         return cause.detail == held_runs.TURN_REASON or queued_runs.is_waiting(first)
     if cause.kind == runs.FAILED and not first.unstarted:
@@ -92,6 +106,7 @@ def _is_expected(world: World, cause: Cause, first: Run) -> bool:
 def _standing(
     world: World, core: RunOwner, queue_of: Callable[[ComputeWait], str]
 ) -> list[StandingView]:
+    """Return the steps for which a run is waiting, with the state of their attempts."""
     run, pending = core.run, pending_steps_of(core.replay)
     attempted = {
         each.path: each._asdict() for each in attempt_states(pending, core.attempted, queue_of)

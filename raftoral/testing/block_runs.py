@@ -1,7 +1,12 @@
 """Decides which steps on other runs a `.rwf` test block mocks, and counts them for ``calls(...)``.
 
+`.rwf` is Raftoral's own workflow language. A workflow may signal, update, cancel or await another run; the code calls
+such a step an *ask*. Suppose that an order sends an update to the run ``stock``, and waits for the response. In the
+order's test that run does not exist, so the step needs a `mock` line.
+
 A step that the test does not mock is delivered if its target really runs in the test. Otherwise it succeeds if it has
-no result, and fails the test if it needs one.
+no result (it is *void*), and fails the test if it needs one. A step's *subject* is the name by which a `mock` line or
+``calls(...)`` refers to it. `raftoral.testing.blocks` runs the test, and passes each committed event to `on_settled`.
 """
 
 from __future__ import annotations
@@ -61,6 +66,7 @@ class OtherRuns:
             return None  # The stub of a mocked child already ends as its mock says.
         if mock := self._mock_of(effect.subject, arguments_of(effect), effect.is_void):
             return mock
+        # The target runs its own code, or this step starts it.
         if self._workflows.get(target, request.start) in self._real:
             return None
         if effect.verb == "cancel" and exists and target not in self._ended:

@@ -1,6 +1,11 @@
 """Matches calls with the *selectors* of a test block, such as ``(n: 3)``, without comparing each with each.
 
-A recorded test has a line for each call, so that would take quadratic time.
+In a test of Raftoral's own language `.rwf`, the line ``mock square(n: 3) returns 9`` applies only to calls with that
+argument. A test that was recorded from a real run has such a line for each call, so trying every line for every call
+would take quadratic time. An `Index` therefore hashes the selectors.
+
+Values may be lists and maps, which have no hash. So the key is only a flattened prefix of them, and the few selectors
+with one key are then compared by `same`, the equality of `.rwf`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,13 @@
 """Plays the `publish` lines of a `.rwf` test block through real topics.
 
-A workflow subscribes to its order's id, but the payment provider publishes under its own. A test that sends a `signal`
-passes, and each real run waits forever. So a published event reaches only a run that subscribes to its key, and one
-that nobody receives fails the test.
+A *topic* delivers an event to the runs that have subscribed to its key. Suppose that a workflow subscribes to its
+order's id, but the payment provider publishes under its own id. A test that sends the event straight to the run, as a
+`signal`, passes, and each real run waits forever. So a published event reaches only a run that subscribes to its key,
+and an event that no run receives fails the test.
+
+Each key of a topic has a built-in run, its *hub*, which keeps the events and forwards them. To subscribe is a step on
+that run (`RunAsked`). `.rwf` is Raftoral's own workflow language, and `raftoral.testing.blocks` runs its test blocks
+(*trials*). It passes each committed event to `Publisher.on_settled`.
 """
 
 from __future__ import annotations
@@ -60,6 +65,7 @@ class Publisher:
             self._unreceived.pop(event.signal_id, None)
         elif isinstance(event, RunAsked) and event.name == topic_ids.SUBSCRIBE:
             self._subscribed[event.target] = None
+            # The subscription has a `since`.
             if event.value is not None:
                 self._leaving_out.add(event.target)
 

@@ -1,4 +1,12 @@
-"""Evaluates the expressions of a `.rwf` test block, and checks a test of functions, which starts no run."""
+"""Evaluates the expressions of a `.rwf` test block, and checks a test of functions, which starts no run.
+
+`.rwf` is Raftoral's own workflow language. In a test block (a *trial*), a line such as ``expect total(items) == 30``
+may call the file's functions. The evaluator runs only the code of a compiled workflow, a `Unit`. So `BlockValues` makes
+an empty unit with the test's types and functions, and evaluates each expression in that.
+
+A `Node` is compiled code as nested lists. Variables are numbered *slots* of a list, whose slot 0 is the `Meter` that
+limits the work of an evaluation. `raftoral.testing.blocks` runs the tests that do start a workflow.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +60,7 @@ class BlockValues:
         """Describe a failed expectation, with both operands if it is a comparison."""
         if expected.test is None or len(expected.operands) != 2:
             return "the expectation is false"
+        # Item 2 of a comparison's node has its two operands, and `operands` has their types.
         left, right = (
             notation.typed(self.value(side, frame), kind, 200)
             for side, kind in zip(expected.test[2], expected.operands, strict=True)

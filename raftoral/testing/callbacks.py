@@ -1,4 +1,9 @@
-"""Plays the holder of a callback's token in a test: sends its heartbeats, and completes it."""
+"""Plays the holder of a callback's token in a test: sends its heartbeats, and completes it.
+
+A *callback* is a step that gives a token to an outside system, and waits until that system completes it. With
+``callbacks={"payment": Takes("2h", "paid")}``, the test completes the callback ``payment`` two hours after it has
+opened, on the virtual clock of its `World`. An *approval* is a callback that a person decides.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +28,17 @@ if TYPE_CHECKING:
 
 
 class Openings:
-    """Finds the event after which a callback takes its outcome. For an approval, that is its request."""
+    """Finds the event after which a test may complete a callback.
+
+    That is usually its `CallbackOpened`. An approval stores its request next, as a checkpoint (`CellSet`), and is open
+    only then.
+    """
 
     def __init__(self) -> None:
         self._approvals: dict[tuple[str, str], CallbackOpened] = {}
 
     def completed_by(self, run_id: str, event: Event) -> CallbackOpened | None:
-        """Return the opening that a settled event completes, or None."""
+        """Return the callback that is fully open with this committed event, or None."""
         if isinstance(event, CallbackOpened):
             if not event.approval:
                 return event
@@ -54,6 +63,7 @@ def schedule_callback(world: World, opened: CallbackOpened, outcome: Any) -> Non
     last = 0
     for after, action in actions:
         heartbeat_due = world.clock + last + opened.beat if opened.beat else None
+        # The callback times out before this action, so the rest would come too late.
         if overdue(opened.due or None, heartbeat_due, Millis(world.clock + after)):
             return
         world.at(timedelta(milliseconds=after), action)

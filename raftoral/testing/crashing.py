@@ -1,5 +1,9 @@
 """Crashes a run at every point where a process can die, and checks that the outcome is unchanged.
 
+A workflow that reads a global counter passes an ordinary test, since its generator never restarts. In production, the
+first crash replays it, and it takes another path. So these functions run a test once for each crash point, and compare
+each history with that of a run without a crash.
+
 A crash discards the generators and the attempts in flight, then rebuilds the run by replaying its committed
 events. Crashes are injected after each event and in the middle of each activity attempt.
 

@@ -1,4 +1,9 @@
-"""Lets a test address the children of its run by their steps instead of by their ids."""
+"""Lets a test address the children of its run by their steps instead of by their ids.
+
+A test cannot know a child's id in advance, so it writes ``Signal("packed", child="parcel")``, where ``parcel`` is the
+*path* (the unique name) of the step that starts the child. If that child is not running yet, the signal waits for it. A
+*settled* event is one that is committed to a run's history.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,13 @@
 """In a strict test, lint the project's functions as workflow code calls them.
 
+Workflow code must be deterministic, and a lint checks the functions that it can find from the source. It cannot follow
+a call such as ``handlers[kind](order)``. If that handler reads the clock, a replay may take another path. So a strict
+test watches which functions really run, lints each, and reports the findings that the first lint has missed. Those are
+*slips*: warnings that fail a strict test (`raftoral.advice.slips`).
+
 This watches a run's first execution, since a later replay skips cached calls and the handlers that change nothing.
-`sys.setprofile` affects one thread, and coverage tools and debuggers do not use it.
+`sys.setprofile` affects one thread, and coverage tools and debuggers do not use it. ``home`` is the file that defines
+the workflow.
 """
 
 from __future__ import annotations
@@ -65,15 +71,18 @@ class ExecutedCode:
 
     def _check(self, frame: FrameType) -> bool:
         """Report the findings in a frame's function. Return whether its later calls can be ignored."""
+        # The function is not the application's.
         if location_of(frame) is None:
             return True
         stack = workflow_stack(frame)
+        # No workflow has called it this time, but one may later.
         if stack is None or (workflow := self.workflows.get(running_workflow())) is None:
             return False
         code, home = frame.f_code, Path(definition.location_of(workflow).file)
         module = _module(frame, home)
         if module is None or not (found := missed_diagnostics(workflow, module, code)):
             return True
+        # It was reached through a test's fake or a library's hook. The workflow may still call it directly.
         if any(_is_fake(each.f_code, workflow, home) for each in stack) or _is_hook(stack, home):
             return False
         for each in found:
@@ -88,6 +97,7 @@ class ExecutedCode:
                 f"it calls `{code.co_qualname}`, where {finding}. {slips.how_to_allow(each.code)}"
             )
             slips.warn(message, at, workflow=workflow.name)
+        # A comment in a caller allows a finding only for calls from there, so keep watching.
         return not any(is_allowed_in(stack[1:], each.code) for each in found)
 
 

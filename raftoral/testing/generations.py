@@ -1,4 +1,10 @@
-"""Collects the history of every generation of every run in a test."""
+"""Collects the history of every generation of every run in a test.
+
+A run starts a new history, its next *generation*, when it continues as new or is retried, and that may use another
+version of the code. The `World`, the in-memory cluster of a test, keeps the earlier histories but knows only a run's
+current version. So this class notes the version at each start, for `Tested.histories`. An event is *settled* once it is
+committed.
+"""
 
 from __future__ import annotations
 

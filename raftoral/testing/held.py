@@ -1,4 +1,13 @@
-"""Explains a held step to the author of a test."""
+"""Explains a held step to the author of a test.
+
+If an activity keeps failing with an error that it does not declare, or may have done its work, the workflow does not
+get that error. The step is *held*: it waits for an operator's *verdict*, given with `raftoral resolve`. An author who
+has mocked a failure and expects the workflow to catch it would only see a run that does not end. So the test's error
+says why the step is held, and which declaration would change that.
+
+A `ComputeWait` is a pending activity call, and a `World` is the in-memory cluster of a test. `held_step` and
+`awaited_verdict` return a run's id and its step.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +58,7 @@ def explain_hold(wait: ComputeWait, held_at: int) -> str:
     else:
         advice = "Its work may be done, so `raises` does not apply"
         alternative = "; only a `best_effort` step raises such an error"
+    # Suggest `best_effort` only for a step that neither has a compensation nor is one.
     if wait.effect.options.undo is None and not is_compensation(wait):
         advice += alternative
     noun = "attempt" if attempts == 1 else "attempts"

@@ -1,4 +1,12 @@
-"""`MockRun`: a stand-in for a run that a workflow signals, updates, cancels or awaits through a `RunRef`."""
+"""`MockRun`: a stand-in for a run that a workflow signals, updates, cancels or awaits through a `RunRef`.
+
+An order sends the update ``acquire`` to the run ``pool``, and waits for the response. The order's test has no such run.
+With ``runs={"pool": MockRun({"acquire": "seat-1"})}``, the test's `World` does not deliver that message, and applies
+the reply that `MockRuns.reply` builds instead.
+
+The code calls such a step an *ask*, and its *verb* is ``signal``, ``update``, ``cancel`` or ``result``. `Takes` is an
+outcome with a duration on the virtual clock.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +63,7 @@ class MockRuns:
         self._by_id = dict(by_id)
         self._turns = Outcomes()
         self._outcomes: dict[str, Takes] = {}
-        """By the ids of asks, since a retry may repeat one."""
+        """The outcome of each ask, by its id. A retried run may repeat an ask, and must then get the same outcome."""
 
     def reply(
         self, number: int, ask: commands.AskRun, request: RunAsked, choose: Choose

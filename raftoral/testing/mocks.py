@@ -1,4 +1,9 @@
-"""Mock activities: their outcomes, and their durations on the virtual clock."""
+"""Mock activities: their outcomes, and their durations on the virtual clock.
+
+With ``mocks={charge: InTurn(TimeoutError, Takes("2s", "paid"))}``, the first attempt of ``charge`` fails, and the
+second returns after two virtual seconds. This module turns any such mock into a function that the test's `World` calls
+in place of the activity.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,7 @@ class Outcomes:
         self._by_attempt: dict[int, Any] = {}
 
     def take(self, mock: Any, *place: Any) -> Any:
-        """Return the next outcome of a mock, which has no `InTurn`. ``place`` identifies the mock."""
+        """Return a mock's next outcome, with each `InTurn` in it resolved. ``place`` identifies the mock."""
         if isinstance(mock, Takes):
             return replace(mock, result=self.take(mock.result, *place))
         if not isinstance(mock, InTurn):
@@ -160,7 +165,10 @@ def _with_duration(takes: Takes) -> Callable[..., Any]:
 
 
 def is_interrupted(how: Halt, function: Callable[..., Any] | None, is_process: bool) -> bool:
-    """Return whether a cancellation ends a simulated attempt of an activity. On a node, a thread would go on."""
+    """Return whether a cancellation ends a simulated attempt of an activity, as it would on a node.
+
+    A node cannot interrupt a synchronous function in a thread, so that attempt goes on.
+    """
     if how is Halt.INTERRUPT and function is not None and not is_process:
         return inspect.iscoroutinefunction(inspect.unwrap(function))
     return how is not Halt.LET_END

@@ -1,5 +1,10 @@
 """Sums up what a version would have decided in many finished runs, for `versions preview`, `deploy` and the REPL.
 
+Before a new fee goes live, its author wants to know what it would have charged in the last 200 orders. A preview
+replays each of those runs on the new code, with the recorded results of its steps, and calls no activity. It then
+reports, for example, that one argument at one line differs in 31 runs, and by how much in all. A run *would park* if
+the new code has a bug on its path, which on a node blocks the run until the code is fixed.
+
 `raftoral.replay.checking.what_if` compares one run. Here, the differences are grouped by line and field. A group keeps
 only the id and one short text of each run, so a history is in memory only while it is compared.
 """
@@ -72,6 +77,7 @@ class Group:
         self.examples.append((run_id, describe_change(differences[0]) if differences else ""))
         for each in differences:
             old, new = _amount(each.old), _amount(each.new)
+            # Each is (amount, currency).
             if old and new and old[1] == new[1]:
                 self.sums[new[1]] = self.sums.get(new[1], 0) + new[0] - old[0]
 

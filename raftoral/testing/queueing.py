@@ -1,4 +1,17 @@
-"""The queues of a `World`. Attempts and whole runs get their permits from the state machine, as on a node."""
+"""The queues of a `World`, the in-memory cluster in which tests run.
+
+A queue with a concurrency of 2 lets two attempts, or two whole runs, go on at once. Each needs a *permit*. A test of
+such a limit is worth little if the test has its own rules for who comes next. So the permits come from the same state
+machine as on a node (`raftoral.machines.queues`), and this module plays the node's part:
+
+- `add` queues an attempt, under a new number.
+- `exchange` sends one `AskPermits` command, a *renewal*, with the new requests and the permits to release.
+- The state machine grants a permit, and the world calls `on_granted`.
+- `take` *admits* that attempt: the world starts it. Once it has ended, the next `exchange` releases its permit.
+
+A `Place` is a call's queue, key and priority. A `ComputeWait` is a pending activity call, and a `Begin` the message
+that starts a child. The whole world is one *session*, the unit for which the state machine tracks permits.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +87,7 @@ class WorldQueues:
 
     def warnings(self, what: queue_warnings.Queued, place: Place | Begin) -> list[str]:
         """Return the warnings that a node gives for a call in a queue."""
+        # A `Place` is a named tuple, and a `Begin` has its limits as text.
         if isinstance(place, tuple):
             stated = place.declared.limits if place.declared else None
         else:

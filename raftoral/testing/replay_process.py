@@ -1,4 +1,9 @@
-"""The subprocess of `raftoral.testing.hash_seeds`: loads code by name and replays histories on it."""
+"""The subprocess of `raftoral.testing.hash_seeds`: loads code by name and replays histories on it.
+
+A workflow that iterates over a set of strings takes its steps in an order that depends on the process's hash seed. Its
+replay succeeds in the process that ran it, and fails after a restart. Only a process with another ``PYTHONHASHSEED``
+can show that. It gets the histories as files, and must import the workflow itself.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The outcome of an update that a test has sent."""
+"""The outcome of an update that a test has sent.
+
+An *update* is a message to a run whose sender waits for a response. A test sends it at a virtual time, and asks for the
+outcome only at its end. Errors are returned and not raised, so that the test can compare them like responses.
+"""
 
 from __future__ import annotations
 

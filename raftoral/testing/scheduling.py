@@ -1,4 +1,10 @@
-"""Fires the schedules of a `World`'s registry, with the calendars and the state machine of a node."""
+"""Fires the schedules of a `World`, the in-memory cluster in which tests run.
+
+A registry declares a report for every night, and a test calls ``world.advance("3d")``. It should see three runs, or
+fewer if they overlap and the schedule skips. The times come from a node's `Calendar`, and the decisions from its state
+machine. This module only does what a node's timer would: it stores each schedule (`PutSchedule`), and proposes `Fired`
+when the virtual clock reaches the next time.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +37,8 @@ class WorldSchedules:
         for each in world.registry.schedules.values():
             assert isinstance(each, Schedule), "no other class declares a schedule"
             spec, code = each.spec, definition(each.name, each.version)
+            # A workflow in Raftoral's own language `.rwf` takes plain data. The next line raises if the input is
+            # invalid.
             given = PLAIN_VALUES.encode(spec.input) if code.kind == "rwf" else spec.input
             loader.checked_input(code, loader.bind(code, given, spec.parameters), for_caller=True)
             after = Millis(max(world.clock, spec.start_at - 1))
@@ -57,11 +65,14 @@ class WorldSchedules:
             runs.find(world.reader, runs.check_known_id(each))
             for each in schedules.occupants(world.reader, schedule)
         )
+        # The command reports whether an earlier run of the schedule is parked: blocked until code or an operator
+        # changes something.
         is_kept = any(run is not None and run.status == runs.PARKED for run in live)
         world.propose(Fired(name, schedule.revision, at, next_at, recorded=True, is_kept=is_kept))
         return True
 
     def owns(self, run_id: str) -> bool:
         """Return whether a run, or its ancestor, was started by one of these schedules."""
+        # The id of a scheduled run is `SCHEDULE@TIME`, and a child's id continues it after a slash.
         schedule, has_time, _ = run_id.partition("/")[0].rpartition("@")
         return bool(has_time) and schedule in self._world.registry.schedules

@@ -1,4 +1,9 @@
-"""Ends a test before its run has ended: at a time, or at continue-as-new."""
+"""Ends a test before its run has ended: at a time, or at continue-as-new.
+
+A workflow that renews a subscription every month never ends, and the virtual clock of the test's `World` would skip
+ahead forever. So a test may say ``stop_after="90d"``, or ``generations=3``. A *generation* is one history of a run;
+continue-as-new starts the next. An event is *settled* once it is committed.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +45,8 @@ class Stop:
     def run(self, duration: Span | None) -> None:
         """Run the world. All that happens at the end of the ``duration`` is included."""
         if duration is not None:
+            # Stop at the next millisecond, when all of the last one has happened. `clock` takes that millisecond off
+            # again.
             after = as_span(duration) + timedelta(milliseconds=1)
             self._world.at(after, lambda: self._is_due.append(True))
         self._world.run(

@@ -1,4 +1,9 @@
-"""The streams of a `World`: items are stored by the same commands as on a node, and read in the same way."""
+"""The streams of a `World`: items are stored by the same commands as on a node, and read in the same way.
+
+An activity calls `emit` to publish progress, such as the tokens of a model's response, and callers read those *items*
+from the run's stream. On a node they are buffered, and proposed in batches as `Emit` commands. A `World`, the in-memory
+cluster of a test, stores its buffer before each intermediate result of the attempt, and when the activity returns.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +55,7 @@ class AttemptItems:
 def stored_items(reader: Reader, run_id: RunId, returns: Any) -> list[StreamItem]:
     """Return all that is stored of a run's stream, with values of the type ``returns``."""
     head, batches = streams.head_of(reader, run_id), list[tuple[int, bytes]]()
+    # A batch is (position, data). Each page continues after the last batch so far.
     while page := streams.page(reader, run_id, head, batches[-1][0] if batches else 0):
         batches += page
     items = items_of(mark_of(f"world/{run_id}", head), 0, batches)

@@ -1,6 +1,13 @@
 """Calls the activities of a `World`, and probes the tables of the transactional ones as a node does.
 
-Only a step whose transactional function has really been called is probed, so a mocked one needs no database.
+A *transactional* activity writes a row with its result in the same database transaction as its work. Suppose that it
+commits, and then times out. If the step failed, the workflow would believe that nothing was done. So before such a step
+fails, it is *probed*: its function is called once more, in a mode that only looks at the row. That returns the
+committed result, or writes a row that keeps any late attempt from committing, and raises `Barred`.
+
+A `World`, the in-memory cluster of a test, does the same, so a test with a real database sees a node's outcomes. Only a
+step whose transactional function has really been called is probed, so a mocked one needs no database. A `ComputeWait`
+is a pending activity call. See `raftoral.replay.transactional`.
 """
 
 from __future__ import annotations
@@ -51,7 +58,10 @@ class Tables:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
-        """Make an attempt by calling the first of ``functions``. The others are those that it may wrap."""
+        """Make an attempt by calling the first of ``functions``.
+
+        That may be a mock or a wrapper. The others are the real functions that it may call.
+        """
         function, *wrapped = functions
         assert function is not None
         once = wait.effect.options.once
@@ -59,6 +69,7 @@ class Tables:
             each for each in (function, *wrapped) if each and is_transactional(each, once=once)
         ]
         results = self._attach(run, wait, context, "", None, transactional=bool(marked))
+        # A probe needs the original arguments, which the attempt may change.
         untouched = deepcopy((args, kwargs)) if marked else (args, kwargs)
         try:
             result = _call_in(context, wait, partial(function, *args, **kwargs))
@@ -88,6 +99,7 @@ class Tables:
         *,
         transactional: bool,
     ) -> PlainResults:
+        """Put into ``context`` which row is the step's, and whether this call is a probe."""
         info = step_info(wait, probe, failure, transactional)._replace(
             lineage=f"{self._token}/{run.started_at}",
             generation=run.generation,

@@ -59,7 +59,10 @@ def with_timeouts(
 
 
 async def keeping_parts(work: Coroutine[Any, Any, Any], wait: ComputeWait) -> Any:
-    """Await an async activity. As on a node, its failure waits for the parts in progress."""
+    """Await an async activity. If it fails, first let the calls of `remember` that are in progress finish.
+
+    As on a node, their results (*parts*) are then recorded, and the next attempt need not repeat them.
+    """
     try:
         return await work
     except Exception as error:

@@ -1,5 +1,9 @@
 """Plays the operator in a test: gives verdicts on held steps.
 
+A step is *held* if it has failed in a way that the workflow must not decide alone, for example after its work may have
+been done. In production, an operator then gives a *verdict*: try again, count it as done, or fail it. A test gives that
+in advance, as ``verdicts=[Resolve("payment", "again")]``. An event is *settled* once it is committed.
+
 A test names a step by its path. The path of a child's step follows that of the child: ``parcel/label``.
 """
 
