@@ -55,7 +55,7 @@ class AttemptItems:
 def stored_items(reader: Reader, run_id: RunId, returns: Any) -> list[StreamItem]:
     """Return all that is stored of a run's stream, with values of the type ``returns``."""
     head, batches = streams.head_of(reader, run_id), list[tuple[int, bytes]]()
-    # A batch is (position, data). Each page continues after the last batch so far.
+    # A batch is (its end in the stream, data). Each page continues after the last batch so far.
     while page := streams.page(reader, run_id, head, batches[-1][0] if batches else 0):
         batches += page
     items = items_of(mark_of(f"world/{run_id}", head), 0, batches)
