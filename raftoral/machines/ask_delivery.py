@@ -1,8 +1,18 @@
-"""The target's side of an *ask* (`raftoral.machines.asks.asks`): deliver it or withdraw it, and reply.
+"""Delivers an *ask* in its target's Raft group, or withdraws it, and replies to the sender.
 
-Each message is applied once, by its receipt. Its id is not enough: a refused or withdrawn message leaves no id at the
-target, and a late duplicate must not take effect after the sender was told that it had none. The id covers the same
-ask in another message, after a retry or a recovery.
+An ask is a step by which one run signals, updates, cancels or awaits another. `raftoral.machines.asks.asks` is the
+sender's side. Its group resends each numbered message until it is handled, so a copy can arrive late:
+
+    10:00:00   Message 41: order-7 signals stock-3, which does not exist. The reply fails the step.
+    10:00:01   A user starts stock-3.
+    10:00:02   A copy of message 41 arrives. It must not take effect, since its step has failed.
+
+A run remembers the ids of its signals, but that does not help here: stock-3 has never seen this one. So the group
+stores a *receipt* for the number of each message that it has handled, and ignores a message that has one. The ids cover
+the other kind of duplicate: after a retry or a recovery, the same step sends its ask again under a new number.
+
+A signal or a cancellation gets its reply at once. An update, or an ask for a live run's result, leaves a *waiter*,
+which gets the reply later (`raftoral.machines.asks.waiters`).
 """
 
 from __future__ import annotations
@@ -40,6 +50,7 @@ Apply: TypeAlias = "Callable[[CommandContext, bytes], Result]"
 
 _NONE: Final = pack(None)
 _TEMPORARY: Final = ("unavailable", "codec_failed")
+"""The codes of refusals after which the same message may still succeed."""
 _ERROR_NAMES: Final = {kind.code: name for name, kind in DELIVERY_ERRORS.items()}
 _COMMANDS: Final = {
     "signal": (commands.Signal, commands.SignalWithStart),
@@ -83,14 +94,19 @@ def cancel_command(ask: commands.AskRun, reason: str) -> commands.Cancel:
 
 
 def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Result:
-    """Apply an ask or its withdrawal. A refusal is temporary, since any other one is posted to the sender."""
+    """Apply an ask or its withdrawal.
+
+    A permanent failure is posted to the sender as the ask's reply, and the message counts as handled. A temporary one,
+    such as a full mailbox, raises `Refused`, so that the message comes again.
+    """
     if context.origin is None or ask.verb not in history.ASK_VERBS:
         raise UsageError("an ask comes from an outbox, and has a verb")
     group, number = context.origin
     try:
         check_slot(context.txn, ask.run_id, fenced=True)
     except Refused:
-        # An ask that was handled here must not follow its target's id, and neither must its withdrawal.
+        # The target's id belongs to another group, to which this refusal would redirect the message. An ask that was
+        # handled here must not take effect there too, and its withdrawal must stay with it.
         if not send_queue.has_receipt(context.txn, group, ask.withdraws or number):
             raise
     if not send_queue.record_receipt(context.txn, group, number):
@@ -101,8 +117,8 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
     if ask.withdraws:
         _withdraw(context, waiter, group, apply, awaits=ask.awaits)
     elif _follow_earlier(context, waiter, apply):
-        pass
-    elif ask.failure:
+        pass  # The same step has sent this ask before, under another number.
+    elif ask.failure:  # The sender's leader has found the payload invalid.
         unpack_value(ask.failure)
         waiters.reply(context, waiter, False, ask.failure, AttemptOutcome.NOT_STARTED)
     elif ask.verb == "result":
@@ -112,7 +128,8 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
     elif isinstance(command, _OF_TOPICS) and ask.verb == "signal":
         result = apply(context, ask.command)
         if is_refused(result) and refusal_code(result) not in _TEMPORARY:
-            # Only this refusal parks the subscriber. Any other would fail it, and undo its saga.
+            # A topic has refused a subscription. Only `InvalidInput` parks (blocks) the subscriber. Any other code
+            # would fail the run, and compensate its steps.
             result = refused_result(InvalidInput.code, refusal_message(result))
         _conclude(context, waiter, result)
     else:
@@ -121,7 +138,7 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
 
 
 def _follow_earlier(context: CommandContext, waiter: Waiter, apply: Apply) -> bool:
-    """Give an ask the outcome of the message that has its id, and return whether the target has one."""
+    """If the target has a message with this ask's id, give the ask the outcome of that one, and return True."""
     if waiter.verb == "signal" and mail.SIGNAL.find(context.txn, waiter.target, waiter.id):
         waiters.reply(context, waiter, True, _NONE)
         return True
@@ -142,6 +159,7 @@ def _conclude(context: CommandContext, waiter: Waiter, result: Result) -> None:
             raise Refused("unavailable", message)
         waiters.fail(context, waiter, _ERROR_NAMES.get(code, "InvalidInput"), message)
     elif waiter.verb != "update":
+        # A timer of the target has just fired, so the target may never receive this signal.
         if mail.is_after_timer(result):
             mail.acknowledge_signal(context.txn, waiter.target, waiter.id)
         waiters.reply(context, waiter, True, _NONE)
@@ -166,7 +184,10 @@ def _await_end(context: CommandContext, waiter: Waiter) -> None:
 def _withdraw(
     context: CommandContext, waiter: Waiter, group: int, apply: Apply, *, awaits: bool
 ) -> None:
-    """Remove an unread update, and its waiter unless the sender ``awaits`` the response to one that was read."""
+    """Take back an update that its target has not read yet, or stop waiting for a result.
+
+    With ``awaits``, the sender still needs a reply: the response if the update was read, and otherwise `Cancelled`.
+    """
     stored = waiters.find(context.txn, waiter.target, waiter.id)
     # A full mailbox may have delayed the ask itself. With a receipt it is never delivered.
     has_overtaken = send_queue.record_receipt(context.txn, group, waiter.number)

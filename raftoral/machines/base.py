@@ -17,10 +17,12 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
 
 PACED_BYTES: Final = 64 * 1024
-"""A larger request, or a settlement with a larger event, waits for its turn; see `raftoral.groups.pacing`."""
+"""A request or a history event above this size may be delayed before it is proposed (`raftoral.groups.pacing`)."""
 
 Result: TypeAlias = list[Any]
 """The result of one command, as the row that nodes send and store. Build and read it with the functions below.
+
+``["ok", "started", 2]`` is an accepted command, and ``["refused", "unknown_run", "run ... not found"]`` a refused one.
 
 `raftoral.machines.results` names the values of the results that have more than one.
 """
@@ -60,7 +62,7 @@ def refusal_message(result: Result) -> str:
 
 
 STAGED: Final = ok_result("staged")
-"""The result of a piece whose writes a later entry will soon delete, so that they are best left in memory."""
+"""The result of one chunk of a large command. The last chunk deletes its writes, so they are best left in memory."""
 
 Event: TypeAlias = Any
 """A notification that `apply` emits, as a frozen dataclass. The group's host interprets only `Unreadable`."""

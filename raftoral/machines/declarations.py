@@ -40,6 +40,8 @@ class Record(NamedTuple):
 def accept(txn: Transaction, key: bytes, record: Record, source: str, settings: str) -> bool:
     """Add a declaration to the ``record`` at ``key``, and return whether its settings are in force."""
     is_change = settings not in record.known
+    # A node's registry is compared with what a registry has declared last. So a rollback to earlier settings counts as
+    # a change, although they are known.
     if source == REGISTRY:
         is_change = settings != record.registered if record.registered else is_change
         record = record._replace(registered=settings)

@@ -1,9 +1,17 @@
 """Deduplicate user requests by id, so that each takes effect once however late a duplicate arrives.
 
-Setting a state, such as paused or resumed, is idempotent only until the next change: a late duplicate would
-restore the old state. So each request carries an id chosen by the caller, and its result is stored with the
-object that it changed. A duplicate gets the stored result and changes nothing. A different request with a
-used id is refused, since a success would claim an effect that it does not have.
+Setting a state is idempotent only until the next change:
+
+    10:00:00   A client pauses order-7. The response is lost, so the client sends the request again.
+    10:00:01   An operator resumes order-7.
+    10:00:02   The second copy of the pause arrives. Applying it would undo the operator's request.
+
+So each request carries an id chosen by the caller, and its result is stored with the run, schedule or queue that it
+changed. A duplicate gets the stored result and changes nothing. A different request with a used id is refused, since a
+success would claim an effect that it does not have.
+
+The results of one object are a list of ``[digest of the id, result, digest of the operation and its arguments]``. Old
+records lack the last item.
 """
 
 from __future__ import annotations

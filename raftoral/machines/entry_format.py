@@ -1,11 +1,19 @@
 """The format of an execution group's log entry: the cluster's format when the entry was proposed.
 
-An execution group cannot read the cluster's format, which is in group 0. So from format 5 on, the proposing node
-puts it before the command. Handlers ask `CommandContext.supports`, and need no flag in the command.
+A cluster's *format* is a number that says which features all its nodes have. An operator raises it after an upgrade.
+Suppose that format 10 stores a record which format 9 does not. All members of a Raft group must start to store it at
+the same entry, or their states would differ. But the number is kept in group 0, which the state machine of another
+group cannot read, and nodes learn of a new number at different times.
 
-An entry's format is at least that for which its command was built. It says what every node can read, not which
-fields the command has: a command may have waited in a send queue since before an upgrade. Nodes learn of an upgrade at
-different times, so an entry may follow one of a newer format.
+So from format 5 on, the proposing node puts the number before the command::
+
+    0xC1  0x0A  <the command>      an entry of format 10
+
+Handlers ask `CommandContext.supports`, and need no flag in the command.
+
+An entry's format is at least that for which its command was built. It says what every node can read, not which fields
+the command has: a command may have waited for delivery to this group since before an upgrade. An entry may also follow
+one of a newer format, if its proposer had not yet learned of the upgrade.
 """
 
 from __future__ import annotations

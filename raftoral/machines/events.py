@@ -1,4 +1,11 @@
-"""The events that an execution group's state machine emits to the runtime. They are not history events."""
+"""The events that an execution group's state machine emits to the runtime. They are not history events.
+
+Applying a command only changes stored state, and the rest of the node must react to that. For example, when a signal is
+committed, `Signalled` makes the run's *owner*, the node that executes it, check the mailbox. Each member gets these
+events from its own replica. They are neither stored nor sent.
+
+A run's *epoch* is a number that rises with each new owner, so that the group can refuse a former owner's writes.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +35,7 @@ class Settled:
     base: Position
     events: list[bytes]
     before: Run | None = field(default=None, repr=False, compare=False)
-    """The earlier record, if the group has appended them. It has the fault that the run's end clears."""
+    """The earlier record, if the group has appended them. It says why the run was parked, which its end clears."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,19 +102,19 @@ class Forgotten:
 
     run_id: RunId
     history: tuple[bytes, ...] = field(default=(), repr=False)
-    """The events of a terminated run that was deleted. A member may still have to bar its open steps."""
+    """The events of a terminated run that was deleted. A member may still need them, as for `BarPending`."""
 
 
 @dataclass(frozen=True, slots=True)
 class SendQueueGrew:
-    """A message was added to the send queue, for the leader to deliver."""
+    """A message for another group was stored, for the leader to deliver (`raftoral.machines.send_queue`)."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class AlarmSet:
-    """The group has an alarm, which its leader must watch; see `raftoral.machines.runs.alarms`."""
+    """The group has a timer for a run, which its leader must watch; see `raftoral.machines.runs.alarms`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +143,10 @@ class QueuesUsed:
 
 @dataclass(frozen=True, slots=True)
 class BarPending:
-    """A transactional step needs a bar; see `raftoral.machines.runs.pending_bars`."""
+    """A transactional step needs a *bar*: a row in the application's database that keeps it from committing late.
+
+    See `raftoral.machines.runs.pending_bars`.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,12 +1,17 @@
 """A group's stored clock, and the three time scales that follow from it.
 
+The leader stamps each log entry with its clock, and stamps never decrease. Suppose that a leader's clock is a year
+ahead for a moment. The group's time would then stay in the future, long after that clock was corrected. An operator can
+set it back with `SetTimeBack`. But histories and timers already hold the late times, and their intervals must stay
+right. So the command only increases an *offset*:
+
 - *Log time* is the timestamp of an entry. It never decreases. Use it for intervals that belong to no run.
-- The *group's time* is the log time minus the group's *offset*. It follows the wall clocks. Use it for dates.
+- The *group's time* is the log time minus the group's offset. It follows the wall clocks. Use it for dates.
 - A *run's time* is the log time minus the offset that the group had when the run's history started. Use it for
   everything that is compared with that history.
 
-All three are equal until `SetTimeBack` increases the offset. That changes no interval in log time or in a run's time,
-so no timer, history or settlement in flight has to be rewritten.
+All three are equal until the offset first grows. That changes no interval in log time or in a run's time, so no timer,
+history or proposal in flight has to be rewritten.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Source: Thaler and Ravishankar, "Using name-based mappings to increase hit rates" (rendezvous hashing).
 
 A *slot* is a hash bucket of ids, and belongs to one Raft group. A run's *owner* is the node that executes it.
+
+When a cluster adds groups, they take over some slots for new ids, and existing runs stay where they are. So each slot
+has a *chain* of the groups that it has belonged to. After a growth from two groups to four, the chain of a slot is, for
+example, ``(1,)`` if it has stayed, or ``(1, 3)`` if group 3 has taken it.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ def chains(counts: tuple[int, ...]) -> tuple[tuple[GroupId, ...], ...]:
     """
     chain = [[GroupId(1 + slot % counts[0])] for slot in range(SLOTS)]
     for before, count in pairwise(counts):
+        # How many slots each group must have after this growth. Older groups give away what exceeds that.
         share = {group: len(range(group - 1, SLOTS, count)) for group in range(1, count + 1)}
         owned: dict[int, list[int]] = {group: [] for group in range(1, before + 1)}
         for slot in sorted(range(SLOTS), key=lambda each: -len(chain[each])):

@@ -1,8 +1,10 @@
 """The named values of the results that have more than one.
 
-A `Result` travels between nodes and is stored for repeated requests, so it stays a row: ``ok_result(*record)`` packs
-a record's fields in their order, and `read` names them again. A later release may add a last field, which `read`
-drops. So never reorder the fields, and give a new one a default.
+The result of a command travels between nodes and is stored for repeated requests, so it stays a plain list. A start
+returns ``ok_result(*Started("joined", 2))``, which is ``["ok", "joined", 2]``, and its caller gets the names back with
+``read(Started, result)``.
+
+A later release may add a last field, which `read` drops. So never reorder the fields, and give a new one a default.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ SESSION_ENDED: Final = "ended"
 
 def read(kind: type[Record], result: Result) -> Record:
     """Return the values of an accepted command, or the details after the message of a refused one."""
+    # A refusal starts with its tag, its code and its message.
     values = result[3:] if is_refused(result) else result[1:]
     record: Any = kind
     return record(*values[: len(record._fields)])  # type: ignore[no-any-return]
@@ -72,11 +75,11 @@ class Deleted(NamedTuple):
     state: str
     """`deletion.DONE`, or `deletion.UNFINISHED` if the command must be proposed again."""
     runs: int
-    """How many runs its family had."""
+    """How many runs were deleted: the run and all its descendants."""
 
 
 class Rung(NamedTuple):
-    """The result of `RingAlarm`."""
+    """The result of `RingAlarm`, which a leader proposes when a run's delayed start or time limit is due."""
 
     outcome: str
     """``rung``, ``dropped``, or ``overdue`` if the run's time limit has requested its cancellation."""
@@ -85,7 +88,10 @@ class Rung(NamedTuple):
 
 
 class Permits(NamedTuple):
-    """The result of `AskPermits` for a session that has not ended. A call is named by its number in the session."""
+    """The result of `AskPermits`, with which a node requests permits of queues for its calls.
+
+    A *session* is all such requests of one process, and numbers its calls.
+    """
 
     granted: list[int]
     """The calls that hold a permit: among those requested, or among all of the session's if none was."""
@@ -119,7 +125,10 @@ class Deployment(NamedTuple):
 
 
 class Stale(NamedTuple):
-    """The details of a refused `Settle`: where the run is now. Both are 0 if it has ended or has no owner."""
+    """The details of a refused `Settle`, the command by which a run's owner appends events to its history.
+
+    They are the run's current epoch and the length of its history. Both are 0 if it has ended or has no owner.
+    """
 
     epoch: int | None = None
     """None if the settlement was refused for another reason."""

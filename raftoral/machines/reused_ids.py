@@ -1,8 +1,17 @@
-"""Leaves each id in one group, when a recovery combines states of different times.
+"""Leaves each run id in one Raft group, when a recovery combines states of different times.
 
-An id moves to an added group only once its earlier group has purged all of it (`raftoral.machines.records.heirs`).
-So if two groups hold an id, the copy of the earlier one is outdated. Its run has ended since, and would hide the later
-run. These functions change state outside any log.
+When a cluster adds groups, an id moves to an added group only once its earlier group has purged all of it
+(`raftoral.machines.records.heirs`). So a running cluster never has an id twice. A recovery from surviving disks can:
+
+    March   report-1 runs in group 1. One copy of that group is from this time.
+    April   Group 1 has purged the run. A new report-1 starts in the added group 3.
+    May     The cluster is recovered from that old copy of group 1, and a current one of group 3.
+
+A request looks in the earlier group first, so the outdated run would hide the later one. `keep_latest` therefore drops
+it. These functions change state outside any log.
+
+A purged run can leave two records: a *tombstone*, which reserves its id, and a *generation counter*, which keeps the
+ids of its children from being used again.
 """
 
 from __future__ import annotations
@@ -36,6 +45,7 @@ def keep_latest(counts: tuple[int, ...], states: Mapping[GroupId, Transaction]) 
 
     Return those ids, except the ones that are only reserved in each group, since a tombstone does not name its id.
     """
+    # The cluster has never added groups.
     if len(counts) < 2:
         return []
     by_slot, reused = chains(counts), set[ReusedId]()
@@ -72,6 +82,7 @@ def _drop(txn: Transaction, run_ids: Collection[RunId]) -> None:
         if (tombstone := purged_runs.find(txn, run_id)) is not None:
             purged_runs.release(txn, run_id, tombstone)
         generation_counters.drop(txn, run_id)
+    # Each is (when it expires, generation, run id).
     for history in [each for each in runs.expiring_histories(txn) if each[2] in run_ids]:
         txn.delete(keyspace.removable_key(*history))
     for number in [

@@ -1,10 +1,20 @@
-"""The send queue for messages to other groups, and the deduplication of messages from them.
+"""The send queue for messages to other Raft groups, and the deduplication of messages from them.
 
-`apply` writes messages to the send queue. The leader resends each one, wrapped in `Delivered`, to the group that owns
-the receiver's id until it is handled.
+order-7 in group 1 starts a child that belongs to group 2. No log entry can change both groups, and `apply` cannot use
+the network. So `apply` stores a numbered message in group 1, and the leader resends it until it is handled:
 
-Messages are numbered. The receiving group keeps a *watermark* per sender: all messages below it have been handled.
-A run that a message started cannot be purged until the watermark passes that message and *releases* the run.
+    group 1   post: message 41 is Begin("order-7/0/pay")
+    group 2   Delivered(group 1, number 41, low 41, StartRun)    The child starts.
+    group 1   MessagesDone([41])                                 The message is removed.
+    group 2   Passed(group 1, low 42)                            No message below 42 is pending.
+
+A copy of message 41 may arrive at any later time, for example from a deposed leader. While the child exists, the copy
+only joins it. After the child was purged, the copy would start it again, and pay twice. So the receiving group keeps a
+*watermark* per sender, the highest ``low`` that it has seen, and drops all messages below that. A run that a message
+started cannot be purged until the watermark passes that message and *releases* the run. A message that must not be
+applied twice even before then leaves a *receipt*.
+
+`raftoral.runtime.control.delivery` is the leader's part. Stored names call the send queue "outbox".
 
 Invariants:
 
@@ -42,10 +52,13 @@ RELEASED_AT_ONCE: Final = 1_000
 """The most runs that one entry releases per sender, so that every entry is quick to apply."""
 
 READ_BY_KEY_MAX: Final = 64
+"""The most messages that `messages_after` reads without a scan."""
 
+# The ways to `close` a run: to stop a child or a scheduled run that is no longer wanted.
 CANCEL, TERMINATE = "cancel", "terminate"
 CANCEL_AWAITED, CANCEL_IN_SAGA = "cancel awaited", "cancel in saga"
 CLOSED: Final = "its parent ended, or waits for it no longer"
+"""The reason with which `close` cancels or terminates a run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,9 +117,10 @@ class Ask(Say):
 
 @dataclass(frozen=True, slots=True)
 class Forward(Say):
-    """A `DeliverEvent` without its payload of ``size`` bytes, which `share_payload` has stored as number ``shared``.
+    """A topic's event for one subscriber: a `DeliverEvent` without its payload of ``size`` bytes.
 
-    ``encrypted`` says whether the receiver is.
+    All subscribers get the same payload, so `share_payload` stores it once, as number ``shared``. ``encrypted`` says
+    whether the subscriber is an encrypted run.
     """
 
     shared: int = 0
@@ -138,6 +152,8 @@ def encode(message: Message) -> bytes:
     """Return a message in its stored form."""
     match message:
         case Begin(run_id, parent, name, version, run_input, then, policy, restored):
+            # Each release has added fields at the end. Write only as many as the message uses, so that the earlier
+            # releases can read it.
             fields = ["begin", run_id, parent, name, version, run_input, then, policy]
             place = message.queue, message.key, message.priority, message.limits
             if message.raises:
@@ -255,6 +271,7 @@ def close(context: CommandContext, number: int, run_id: RunId, policy: str) -> N
     if data is None:
         _post_close(context, run_id, policy)
         return
+    # The start is still pending, so a stop might find no run. `acknowledge` posts the stop afterwards.
     begin = _decode(data)
     assert isinstance(begin, Begin), "this message does not start a run"
     context.txn.put(key, encode(replace(begin, then=policy)))
@@ -281,6 +298,7 @@ def acknowledge(context: CommandContext, command: commands.MessagesDone) -> list
                     _post_close(context, run_id, then)
             case Say(about=about) if about:
                 run = runs.find(context.txn, RunId(about))
+                # The run's end has been reported, so its record no longer needs to name this message.
                 if run is not None and run.end_message == number:
                     runs.put(context.txn, run._replace(end_message=0), run)
             case _:

@@ -1,4 +1,17 @@
-"""Applies the commands of topics. `raftoral.machines.starts.signal_starts` first starts the hub if necessary."""
+"""Applies the commands of topics, in the group of a key and in the groups of its subscribers.
+
+A *topic* delivers events to runs by a business key. order-7 subscribes to the payment ``pay_2007``, and a webhook
+publishes an event for that key. Each key has a built-in run, its *hub*, which keeps the events and the subscribers.
+`raftoral.machines.topics.hubs` explains it, and `raftoral.machines.starts.signal_starts` starts it if necessary.
+
+    in the hub's group           receive             a subscription or an event arrives
+    in the subscriber's group    deliver_event       the event enters the run's mailbox
+    in the hub's group           on_event_read       the run's code has received it, if the hub wants to know
+    in the hub's group           remove_subscriber   the subscription ends
+
+A subscription's *token* is the number of the message that has requested it. It tells the subscriber from a later run
+with the same id.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +40,16 @@ def receive(
     *,
     is_repeated: bool,
 ) -> None:
-    """Give a live hub a new event or a subscriber. An event ``is_repeated`` if the cluster is closed."""
+    """Give a live hub a new event or a subscriber.
+
+    An event ``is_repeated`` if the cluster was restored and is not reopened yet. It may then have been published
+    before.
+    """
     if isinstance(command, commands.AddSubscriber):
         if context.origin is None:
             raise UsageError("a subscription comes from a send queue")
         runs.check_known_id(command.subscriber)
+        # ``origin`` is (sending group, message number), and that number becomes the token.
         hubs.add_subscriber(context, command, context.origin[1], restored_runs.lost_dates(context))
         return
     if not isinstance(command, commands.SignalWithStart) or command.name != topic_ids.EVENT:
@@ -43,11 +61,13 @@ def receive(
         check_sealed(hub, payload)
     mail.record_event_id(context.txn, hub.id, command.signal_id)
     if context.supports("bounded_topics"):
-        # Only a key that stays in use needs this. Any other is purged with its ids.
+        # The hub remembers the ids of events, to drop duplicates. If its key stays in use, it never ends, so old ids
+        # must expire here. Any other hub is purged with its ids.
         for expired in hubs.take_expired_ids(context, hub):
             context.txn.delete(mail.SIGNAL.seen_key(hub.id, expired))
         hubs.note_id(context, hub.id, command.signal_id)
     lost = restored_runs.lost_dates(context) if is_repeated else None
+    # The hub's code waits while it has no event. From the first one on, it sleeps until the next expiry.
     if hubs.add_event(context, command, lost).events == 1:
         asks.wake_hub(context, hub)
 
@@ -64,6 +84,7 @@ def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Re
     """Put an event into a subscriber's mailbox, even if that is full or the run waits for a retry."""
     txn, run_id, hub_id = context.txn, command.run_id, runs.check_run_id(command.hub)
     run = runs.find(txn, run_id)
+    # The subscriber is gone, or another run has its id. Have the hub stop sending.
     if run is None or not subscriptions.has_token(txn, run_id, hub_id, command.token):
         subscriptions.tell_hub(context, commands.RemoveSubscriber(hub_id, run_id, command.token))
         return ok_result("unsubscribed")
@@ -74,8 +95,9 @@ def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Re
 
 
 def on_event_read(context: CommandContext, command: commands.EventRead) -> Result:
-    """Take a subscriber's receipt for an event, unless its hub is gone."""
+    """Record that a subscriber's code has received an event, unless the event's hub is gone."""
     txn, hub_id = context.txn, command.run_id
     if topic_ids.is_delivered_id(command.event_id) and runs.find(txn, hub_id) is not None:
+        # ``keep`` is 0 until the hub's code has taken its first step.
         receipts.on_read(txn, hub_id, command.event_id, is_early=not hubs.find(txn, hub_id).keep)
     return ok_result("told")

@@ -1,1 +1,1 @@
-"""Steps on other runs: the records of the run that asks, and the waiters of its target."""
+"""Steps by which one run signals, updates, cancels or awaits another. Start with `asks`."""

@@ -1,10 +1,20 @@
 """The sender's side of an *ask*, a step that signals, updates, cancels or awaits another run.
 
-`RunAsked` posts the ask to the send queue. The target's group replies through its own, and the reply waits in the
-step's record until the owner settles it as `AskEnded`. A reply names the number of the message that it belongs to, so
-one from before a retry or a recovery is dropped.
+order-7 sends the update `reserve` to stock-3, and waits for the response. The two runs may be in different Raft groups,
+so no log entry can change both. Each group posts messages to its *send queue*, whose leader resends them until they are
+handled (`raftoral.machines.send_queue`). The run's *owner* is the node that executes it:
 
-The steps of topics are asks too. The group itself replies to a hub's own step, and to a repeated `Subscribe`.
+    1. The owner of order-7 appends `RunAsked`.    `request` stores an `OpenAsk`, and posts message 41.
+    2. The group of stock-3 gets the message.      `raftoral.machines.ask_delivery`; the reply is a message too.
+    3. The reply to message 41 arrives.            `on_reply` stores it in the `OpenAsk`, and wakes the owner.
+    4. The owner appends `AskEnded`.               `close` removes the record.
+
+The reply waits in the record, so the owner can delay the step's end, as during a pause. After a retry or a recovery,
+the same step may be sent again. A reply names the number of its message, so one to the earlier message is dropped.
+
+The steps of topics are asks too. Each key of a topic has a built-in run, its *hub* (`raftoral.machines.topics.hubs`),
+and to subscribe is to ask that run. The group itself replies to a repeated `Subscribe`, and to the step in which a
+hub's code asks when its next event expires.
 """
 
 from __future__ import annotations
@@ -40,7 +50,7 @@ REPLY: Final = "/"
 FITS_LATER: Final = pack(
     ["InvalidInput", "the message fits only a later version of its target", {}]
 )
-"""The reply for which a sender parks. It is never encrypted, and the sender's code does not see it."""
+"""The reply for which a sender parks (blocks) instead of failing. It is never encrypted, and no workflow sees it."""
 
 LAST_DATE_MS: Final = 253_370_764_800_000
 """The start of the year 9999. A hub sleeps no longer, since Python has no date after that year."""
@@ -123,6 +133,8 @@ def _send(context: CommandContext, run: Run, event: history.RunAsked) -> int:
 def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) -> None:
     txn, step = context.txn, subscriptions.step_name(event)
     unsent = OpenAsk(event.verb, event.target, event.id, 0)
+    # The step of a hub's own code. Its name has the topic's settings, since the group can read a name even if the run
+    # is encrypted.
     if event.target == topic_ids.PREFIX and (keep := topic_ids.keep_in(event.name)):
         hubs.set_must_read(txn, run.id, must_read=event.name.endswith(topic_ids.MUST_READ))
         hubs.drop_expired(context, run.id, keep)
@@ -207,6 +219,7 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
         raise UsageError(str(error)) from None
     run = runs.find(context.txn, command.run_id)
     ask = find(context.txn, command.run_id, command.path)
+    # The step has ended, has its reply already, or was sent again since.
     if (
         run is None
         or ask is None
@@ -250,6 +263,7 @@ def close_all(context: CommandContext, run: Run) -> None:
 def _post_withdrawal(
     context: CommandContext, run: Run, path: str, ask: OpenAsk, *, awaits: bool
 ) -> None:
+    # Only these leave anything at the target that waits: an unread update, or the request for a reply.
     if ask.verb in ("update", "result") and not ask.value:
         command = replace(_command(run, path, ask), withdraws=ask.number, awaits=awaits)
         send_queue.post(context, send_queue.Say(ask.target, command.encode()))

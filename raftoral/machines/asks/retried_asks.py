@@ -1,7 +1,18 @@
 """What a retry must record about asks, beyond what `raftoral.machines.retry.reuse` records about any step.
 
-The id of an ask's message contains the generation of its idempotency key. So an ask that is repeated with its key is
-a duplicate at the target, and one with a new key is a new message.
+An *ask* is a step that signals, updates, cancels or awaits another run (`raftoral.machines.asks.asks`). A retry cuts
+the failed run's history back (`Cut`), and the code repeats the dropped steps. For each, a `ReusableStep` says whether
+it keeps its idempotency key. The id of an ask's message contains the generation of that key. So an ask that keeps its
+key is a duplicate at the target, and one with a new key is a new message.
+
+Suppose that order-7 has sent the update `reserve` to stock-3, has failed, and is retried:
+
+    what had happened to the update     what the repeated step needs
+    --------------------------------    ------------------------------------------------------------------
+    stock-3 refused it                  A new key. The old id would only get the same refusal.
+    it had no response yet              Its old key. It may have taken effect, and must not reserve twice.
+    its target was a child, which       A new key. The new child has never got the message.
+    starts again from the beginning
 """
 
 from __future__ import annotations
@@ -29,7 +40,11 @@ if TYPE_CHECKING:
 def still_in_doubt(
     reader: Reader, run: Run, events: Sequence[Event], cut: Cut
 ) -> dict[str, ReusableStep]:
-    """Return the records of the messages without an outcome whose steps have since changed, and have sent nothing."""
+    """Return the records, from an earlier retry, of the messages whose outcome is still unknown.
+
+    After that retry, the step made another call, and ended without sending it. This retry would overwrite the record
+    with that end, and so forget that the first message may have taken effect.
+    """
     sent = {each.path for each in events if isinstance(each, RunAsked)}
     return {
         end.path: earlier
@@ -54,6 +69,7 @@ def record(
     """
     dropped = {*cut.dropped}
     for at, event in enumerate(events):
+        # Only the id of a child has a slash. `on_child_replaced` reads this key.
         if isinstance(event, RunAsked) and "/" in event.target:
             context.txn.put(keyspace.asked_child_key(run.id, event.target, event.path), b"")
         elif isinstance(event, AskEnded) and not recorded_outcome(event).may_have_effect:
@@ -67,6 +83,7 @@ def record(
         step = ReusableStep(
             event.call, keys, run.generation + 1, outcome=AttemptOutcome.UNKNOWN.value
         )
+        # The message has no response. It keeps its key, unless it belongs to clean-up that this retry drops.
         reuse.put(context, run, path, new_key if path in cut.cleanup else step)
     for path, step in in_doubt.items():
         reuse.put(context, run, path, step)

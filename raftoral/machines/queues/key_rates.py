@@ -3,12 +3,13 @@
 A carrier allows each seller two calls a second, and 40,000 sellers have shipped. A queue for each would stay for good.
 Here a key has a record only from its call until one period after that, so the state follows the keys in use.
 
-A key whose rate is used up, or whose service has asked for a delay, leaves its queue's ready index. One *due index* for
-the whole group says when to look at a key again: when its next call may start, or else when to forget it. The leader
-reads only the first entry of that. A key is known by its *lane*, a digest.
+A queue grants permits from its *ready index*, which has the first waiting call of each key
+(`raftoral.machines.queues.queues`). A key leaves that index while its rate is used up, or its service has asked for a
+delay. One *due index* for the whole Raft group says when to check a key again: when its next call may start, or else
+when to forget it. The leader reads only the first entry of that. A key is known by its *lane*, a digest.
 
 As for a queue's own rate, a call reserves a start from its permit until its node reports that it has started.
-All times are log times.
+All times are timestamps of log entries, which never decrease.
 """
 
 from __future__ import annotations
@@ -95,11 +96,13 @@ def review(
     delayed_until = old.delayed_until if old.delayed_until > now else 0
     # The report of a reserved start causes the next review, so those need no due time.
     free = limits.rate_per_key - old.reserved
+    # If the period has ``free`` starts or more, the next call waits until it has fewer. 0 means that it need not wait.
     allowed_at = max(delayed_until, starts[-free] + limits.per if 0 < free <= len(starts) else 0)
     if has_call and allowed_at:
         due = allowed_at
     else:
         unused_at = max(delayed_until, starts[-1] + limits.per if starts else 0)
+        # Rounded up.
         due = -(-unused_at // FORGET_EVERY_MS) * FORGET_EVERY_MS
     _store(txn, queue, lane, old, KeyRate(starts, old.reserved, delayed_until, due))
     return has_call and (free <= 0 or allowed_at > 0)

@@ -1,7 +1,16 @@
-"""The records of approvals, and a group's index of the open ones.
+"""The records of approvals, and a Raft group's index of the open ones.
 
-An approval is a callback, so `raftoral.machines.runs.callbacks` decides when it opens and ends. Its record adds what
-the inbox shows, and outlasts the callback by one generation, so that a repeated decision is recognized.
+order-7 waits for a manager to approve a refund. That `Approval` is a *callback*: a step that ends when its result comes
+from outside (`raftoral.machines.runs.callbacks`). But the manager needs an inbox of the open requests of all runs,
+which must not take a replay of each. So an approval also has these keys:
+
+    r/order-7/y/<tag>          its `Record`
+    r/order-7/z/<tag>          its request, which the inbox shows
+    I/<since>order-7:<tag>     its entry in the group's index, oldest first, while it is open
+
+The callback decides when the approval opens and ends. The record outlasts it by one *generation*, one history of the
+run. So if the manager clicks twice, and the run has continued as new in between, the second decision is still
+recognized as a repetition.
 """
 
 from __future__ import annotations
@@ -129,7 +138,7 @@ def put(txn: Transaction, run_id: RunId, record: Record) -> None:
 
 
 def set_state(txn: Transaction, run_id: RunId, token_digest: bytes, state: str) -> None:
-    """Follow a change of an approval's callback. A decision stands."""
+    """Give an approval the state of its callback, unless it is decided: a decision is final."""
     if (record := find(txn, run_id, tag_of(token_digest))) and record.state != DECIDED:
         put(txn, run_id, record._replace(state=state))
 

@@ -1,7 +1,12 @@
-"""A run's audit trail: the nodes that owned it, and the users who changed it.
+"""A run's audit trail: the nodes that have executed it, its *owners*, and the users who changed it.
 
-Both lists are stored outside the history, so they do not affect its bytes. Release 0.2 stores neither. To keep
-the states of mixed releases equal, a group records owners only after `KeepOwners`.
+An operator who investigates order-7 wants to know which node made its charge, and who cancelled it:
+
+    owners    [[0, 1, 09:00], [12, 3, 09:05]]    node 1 from the first event on, node 3 from event 12 on
+    actions   [[09:07, "ana", ...]]
+
+Both lists are stored outside the history, so they do not affect its bytes. Release 0.2 stores neither. To keep the
+states of mixed releases equal, a group records owners only after `KeepOwners`.
 """
 
 from __future__ import annotations
@@ -39,17 +44,19 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
     """Record a change of owner or generation. Nothing is stored for a run that has had only one owner."""
     if txn.get(KEEPS_OWNERS) is None:
         return
-    is_new_history = (
-        new.key_generation != old.key_generation
-    )  # Continue-as-new changes `keys`; a retry does not.
+    # Continue-as-new starts an empty history, and changes `key_generation`. A retry only shortens the history, so the
+    # owners of the positions that remain are kept.
+    is_new_history = new.key_generation != old.key_generation
     entries = (
         []
         if is_new_history
         else [each for each in owner_history(txn, old) if each[0] <= new.length]
     )
+    # An entry is [position, node, time].
     if not entries or entries[-1][1] != new.owner:
         entries.append([new.length, new.owner, group_time.now(txn)])
     key = keyspace.run_prefix(new.id) + b"o"
+    # Without a key, `owner_history` reports the current owner from position 0 on.
     if len(entries) > 1 or (entries[0][0] and not is_new_history):
         txn.put(key, pack_record(entries[-ENTRIES_MAX:]))
     else:

@@ -1,5 +1,16 @@
 """Counters of runs by version and status, and of stopped runs by cause, so that reading them needs no scan.
 
+A payment service is down, and 5,000 orders fail at the same step. An operator should see one line, and get it at once,
+however many runs the Raft group stores. So each change of a run also updates these keys:
+
+    n/total/failed/2/order          5,000: the runs by status, version and workflow
+    n/cause/<cause>                 5,000: the runs with one `Cause`, here (failed, order, 2, charge, Timeout)
+    n/runs/<cause><since><run id>   which runs those are, oldest first
+    n/run/<run id>                  the cause under which a run was counted, to remove it again
+
+A run can have a further cause: a *held* step, which waits for an operator's decision, its *verdict*. A *hub* is the run
+that keeps the events of one key of a topic.
+
 A group starts counting at its first `CountRuns` command. Each such command backfills a batch of existing runs in
 order of start time, which includes those stored by older releases. The *cursor* is the index key of the last run
 counted. Changes to runs after the cursor are ignored until the backfill reaches them.
@@ -65,11 +76,14 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
     if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
     keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
+    # A cancelled run has a cause only if it is ``overdue``: its time limit has cancelled it.
     if run.status in ("failed", "parked", "paused") or (run.overdue and run.status == "cancelled"):
         if delta > 0:
             _add_cause(txn, run, _cause_of_status(txn, run))
         else:
             _remove_cause(txn, run.id)
+    # ``first_hold`` is (kind, activity, error). A `CHECKED` step needs no operator yet, since the run is still trying
+    # to find out its outcome.
     if run.first_hold and run.first_hold[0] != CHECKED:
         kind, step, error = run.first_hold
         if delta > 0:
@@ -106,6 +120,7 @@ def _remove_cause(txn: Transaction, run_id: str, suffix: bytes = b"") -> None:
     assert entry is not None, "a counted run has no stored cause"
     txn.delete(_CAUSE_OF_RUN + run_id.encode() + suffix)
     txn.delete(_RUNS_OF_CAUSE + entry + run_id.encode())
+    # The entry is the cause, followed by eight bytes of time.
     key = _CAUSES + entry[:-8]
     if remaining := keyspace.number_of(txn.get(key)) - 1:
         txn.put(key, keyspace.u64(remaining))
@@ -135,6 +150,7 @@ def find_failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
     stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
     read = decode_lightly if run.is_large else decode
     events: Iterator[Any] = (read(data[keyspace.STAMP_BYTES :]) for _, data in stored)
+    # The last event is `RunEnded`, and a failure starts with the name of its error.
     name = str(next(events).value[0])
     for event in islice(events, EVENTS_SEARCHED):
         has_failed = isinstance(event, StepEnd) and not event.ok
@@ -154,6 +170,7 @@ def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
 
 def causes(reader: Reader, kind: str = "") -> Iterator[tuple[Cause, int]]:
     """Yield each cause with its number of runs, by kind; with ``kind``, only those of that kind."""
+    # The start of a packed `Cause` of that kind: each of the four other fields packs to one byte, which is cut off.
     prefix = pack_record([kind, *[None] * 4])[:-4] if kind else b""
     for key, data in reader.scan(_CAUSES + prefix):
         yield Cause(*unpack_record(key[len(_CAUSES) :])), keyspace.number_of(data)

@@ -1,12 +1,15 @@
 """Keep the generation number of a purged run's id for as long as the run may have descendants.
 
-The id of a child contains its parent's id and generation. If a new run with a reused id counted from 0 again, its
-children would get the ids of earlier ones, which may still be live.
+The id of a child contains its parent's id and *generation*, the number of the parent's history. Suppose that import-1
+starts the child ``import-1/0/watch``, which runs for a year. The parent ends and is purged, and a user starts a new
+import-1. If that run counted from 0 again, its child would get the id of the one that is still live.
 
-A top-level run gets a *counter* with its first child. The counter is empty until the run is purged. From then on it
-holds the last generation, and is due for a survey when the run's id becomes free. The group's leader looks for
-descendants in all groups (`raftoral.runtime.control.sweeps.generation_counters`), and drops the counter once none is
-left.
+So a top-level run gets a *counter* with its first child. The counter is empty until the run is purged. From then on it
+holds the last generation, and a new run with that id starts at the next one: its child is ``import-1/1/watch``.
+
+Counters must not pile up. When the run's id becomes free, its counter is due for a *survey*: the group's leader looks
+for descendants in all groups (`raftoral.runtime.control.sweeps.generation_counters`), and drops the counter once none
+is left. These times are in the group's *age*, its total uptime.
 """
 
 from __future__ import annotations
@@ -64,6 +67,7 @@ def drop(txn: Transaction, run_id: str) -> None:
 
 def add(txn: Transaction, run: Run) -> None:
     """Give a top-level run that requests a child its counter, if its rules have counters."""
+    # Only the id of a child has a slash.
     if "/" in run.id or txn.get(_key(run.id)) is not None:
         return
     if runs.rules_of(txn, run).counts_for_descendants:
@@ -105,6 +109,7 @@ def record_survey(txn: Transaction, command: commands.SurveyedCounters, age: int
     kept = {*command.kept}
     for run_id, generation in zip(command.run_ids, command.generations, strict=True):
         counter = _find(txn, run_id)
+        # Otherwise a new run has taken the id since the survey, whose result is then outdated.
         if counter is not None and counter.generation == generation:
             drop(txn, run_id)
             if run_id in kept:

@@ -1,7 +1,12 @@
-"""How a group leaves the new ids of some slots to groups that were added later, its *heirs*.
+"""How a Raft group leaves the new run ids of some slots to groups that were added later, its *heirs*.
 
-A group *seals* those slots. It keeps every id that it holds, and from then on creates no other in them. So "this id has
-left" is true for good, on whichever replica it is read.
+A run's id hashes to one of 1,024 *slots*, and each slot belongs to a group. Suppose that a cluster grows, and a slot of
+group 1 goes to the new group 3. No run moves, so order-7, which is in that slot, stays in group 1. A new order-9 in the
+same slot starts in group 3. If both groups could create an id, two starts of order-9 might make two runs.
+
+So group 1 *seals* the slot: it keeps every id that it has, and creates no other there. Once it has nothing of an id,
+that id *has left*, and can never return. So even a replica that lags may report that an id has left. A request that
+gets this result continues in the heir (`raftoral.runtime.base.locating`).
 """
 
 from __future__ import annotations
@@ -28,7 +33,10 @@ _SCHEDULED: Final = re.compile(r"[^/]*@\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z
 
 
 def may_leave(run_id: str) -> bool:
-    """Return False for any id that a schedule could give a run, whose lineage depends on its founding group."""
+    """Return False for an id of the form that schedules give their runs, such as ``nightly@2026-11-25T09:00:00Z``.
+
+    Such runs stay in their first group, because their keys in the application's database depend on its records.
+    """
     return _SCHEDULED.fullmatch(run_id) is None
 
 
@@ -52,6 +60,7 @@ def has_left(reader: Reader, run_id: str) -> bool:
 
 def holds(reader: Reader, run_id: RunId) -> bool:
     """Return whether a new run with this id would depend on anything that this group has."""
+    # A purged run may leave a reservation of its id, and the generation at which the next run must start.
     return (
         runs.find(reader, run_id) is not None
         or purged_runs.find(reader, run_id) is not None

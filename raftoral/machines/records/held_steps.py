@@ -1,11 +1,19 @@
-"""The records of the steps that need an operator's verdict, so that finding them needs no replay.
+"""The records of the steps that need an operator's decision, so that finding them needs no replay.
 
-A record is written when a step is held. A verdict or the step's end removes it. If the step ends in doubt, as by a
-cancellation, the record is kept as *ended*, also beyond the end of its run or generation. It is not *listed* while
-the step's saga keeps trying to find out the outcome. A compensation that has failed gets an ended record too, since
-the workflow may have caught that failure. So does a step that has kept a cancelled saga from compensating.
+order-7 charges a card, and the response is lost. The step is *in doubt*: it may have taken effect. If it must not be
+repeated, it is *held* until an operator gives a *verdict* on it. Its record can then pass through three states:
 
-Each function that writes returns the run with its `Run.first_hold`, for the caller to store.
+    open      The step is held. A verdict or the step's end removes the record.
+    ended     The order was cancelled, so the step has ended, but it is still in doubt. The customer may have paid,
+              so the record stays, also beyond the end of the run or of its generation (its current history).
+    checked   The order's saga keeps trying to find out the outcome, in a step at ``undo/charge#outcome``. The record
+              is not *listed* for operators meanwhile.
+
+A compensation that has failed gets an ended record too, since the workflow may have caught that failure. So does a step
+that has kept a cancelled saga from compensating.
+
+The run's own record summarizes these in `Run.first_hold`: the kind, the activity and the error of the first one, or
+nothing. Each function that writes returns the run with that summary, for the caller to store.
 """
 
 from __future__ import annotations
@@ -41,7 +49,10 @@ _LAST_RESOLVED: Final = b"L"
 
 
 class Hold(NamedTuple):
-    """A step that has needed a verdict ``since`` that time. ``keys`` is its generation, as in `Run.key_generation`."""
+    """A step that has needed a verdict ``since`` that time.
+
+    ``keys`` is its generation, as in `Run.key_generation`. ``once`` says whether it is ``at_most_once``.
+    """
 
     path: str
     keys: int
@@ -63,6 +74,7 @@ def find(reader: Reader, run: Run, name: str) -> Hold | None:
     """Return the record with this `Hold.name`, or None."""
     keys = [_open_key(run, name), _ended_key(run, run.key_generation, name)]
     path, _, generation = name.rpartition("@")
+    # ``charge@2`` names a step of generation 2. A longer number might not fit into a key.
     if generation.isdecimal() and len(generation) < 19:
         keys.append(_ended_key(run, int(generation), path))
     data = next(filter(None, map(reader.get, keys)), None) if run.first_hold else None
@@ -139,7 +151,10 @@ def on_attempt_failed(txn: Transaction, run: Run, path: str) -> Run:
 
 
 def on_checked_again(txn: Transaction, run: Run, hold: Hold) -> Run:
-    """Give a step its record back, unlisted, if ``hold`` had replaced it and its saga now retries it."""
+    """Mark a step as checked again, if ``hold`` is that of the step which tries to find out its outcome.
+
+    `add` has replaced the step's own record with ``hold``. The saga is about to try again, so the record comes back.
+    """
     if not (hold.in_doubt and hold.path.endswith(OUTCOME)):
         return run
     _put(txn, run, hold._replace(path=_subject(hold.path), has_ended=True, is_checked=True))
@@ -194,7 +209,7 @@ def on_run_ended(txn: Transaction, run: Run, *, keeps_compensations: bool) -> Ru
 
 
 def on_restored(txn: Transaction, run: Run) -> None:
-    """Put all held steps in doubt, since the lost cluster may have attempted them again."""
+    """Put all held steps in doubt, since the original cluster may have attempted them again after the backup."""
     for hold in [*of_run(txn, run)] if run.first_hold else ():
         _put(txn, run, hold._replace(in_doubt=True))
 
@@ -214,7 +229,7 @@ def rebuild(txn: Transaction, run: Run, events: Iterable[Event], now: int) -> Ru
 
 
 def _subject(path: str) -> str:
-    """Return the step whose outcome the step at ``path`` determines."""
+    """Return ``charge`` for ``undo/charge#outcome``, the step that finds out its outcome. Other paths stay."""
     return path.removeprefix(UNDO).removesuffix(OUTCOME) if path.endswith(OUTCOME) else path
 
 

@@ -1,7 +1,11 @@
-"""Small records that outlive the runs that they are about, and expire by the group's age.
+"""Small records that outlive the deleted runs that they are about, and then expire.
 
-`raftoral.machines.runs.deletion` writes them. A note is stored under a digest of its kind and its names, so it holds
-no id.
+A user deletes order-7 with its two children, and the response is lost. The repeated request should report three runs
+again, but nothing of them is left. A *note* keeps that number. `raftoral.machines.runs.deletion` has the whole
+protocol, and `receipt`, `lock` and `deleted_generations` below name the three kinds of note.
+
+A note is stored under a digest of its kind and its names, so it does not reveal the id of a deleted run. It expires by
+the Raft group's *age*, its total uptime, which a jump of the clock does not change.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """The index of runs by their parent, which is a run or a schedule.
 
-A group keeps it from its first `CountRuns` of format 9 on. Each such command also indexes a batch of the existing
-runs, in order of start time. Lists use the index once that is complete.
+With it, a list of the children of order-7 reads only those, and not every run of the Raft group. An entry is a key
+without a value: the hash of the parent's id, the run's start time, and the run's id.
+
+A group that was upgraded has runs from before the index. It keeps the index from its first `CountRuns` command of
+cluster format 9 on. Each such command also indexes a batch of the existing runs, in order of start time. Lists use the
+index once that *backfill* is complete.
 """
 
 from __future__ import annotations
@@ -32,6 +36,7 @@ def is_complete(reader: Reader) -> bool:
 
 def update(txn: Transaction, new: Run | None, old: Run | None) -> None:
     """Index ``new`` in place of ``old``."""
+    # Fast path: the key has not changed.
     if new and old and (new.parent, new.started_at) == (old.parent, old.started_at):
         return
     if txn.get(CURSOR) is None:
@@ -43,4 +48,5 @@ def update(txn: Transaction, new: Run | None, old: Run | None) -> None:
 
 
 def _key(run: Run) -> bytes:
+    # The encoded parent starts with its id.
     return keyspace.list_key(facet(unpack_record(run.parent)[0]), run.started_at, run.id)

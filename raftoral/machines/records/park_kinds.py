@@ -1,7 +1,15 @@
-"""The kinds of reason why a run cannot continue. `raftoral.owner.obstacles` says how an owner handles each.
+"""The kinds of reason why a run is *parked*: blocked until code or a person changes something.
 
-A reason's text is for people, and an encrypted run may not store it. So code decides by the kind, which is stored
-beside the text from format 8 on. Older records have only the sentence, which ``tests/golden/test_reasons.py`` pins.
+A parked run has a sentence for its operator, such as "a step computes for ...". Code must act on the cause too. For
+example, a replay of that run could hold up a node, while one that waits after a restore is harmless. But an encrypted
+run may not store its sentence as plain text. So code decides by a `Kind`, which is stored beside the text from cluster
+format 8 on. `raftoral.owner.obstacles` says how each is handled.
+
+Older records have only the sentence, from which `of_sentence` derives the kind. ``tests/golden/test_reasons.py`` pins
+those sentences.
+
+A run parks in one of two ways. Its *owner*, the node that executes it, reports a *fault*, such as a bug. Or every
+member has *refused* the run, for example for lack of its code, and it has no owner.
 """
 
 from __future__ import annotations
@@ -51,7 +59,7 @@ HARMFUL_TO_REPLAY: Final = frozenset({Kind.SLOW_CODE, Kind.CRASHING_CODE})
 AWAITING_RESUME: Final = frozenset({Kind.RESTORED_TIMER, Kind.RESTORED_SIGNAL, Kind.CLOSED})
 """The run is parked only before a timer, a signal or a step, and is otherwise healthy."""
 BEFORE_RESTORED_STEP: Final = frozenset({Kind.RESTORED_STEP, Kind.RESTORED_REPEAT})
-"""The lost cluster may have done the step: one that is ``at_most_once``, or one that only is not idempotent."""
+"""The original cluster may have done the step after the backup. It is ``at_most_once``, or just not idempotent."""
 AFTER_RESTORE: Final = AWAITING_RESUME | BEFORE_RESTORED_STEP | {Kind.RESTORED}
 
 UNREAD_OUTBOX: Final = "a timer is due, but an outbox is not being delivered: "

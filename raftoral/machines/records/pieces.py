@@ -1,6 +1,14 @@
-"""The pieces of commands that exceed one log entry. They are stored until their last piece, or until they expire.
+"""Stores the pieces of a command that exceeds one log entry, until its last piece arrives.
 
-A node sends one such command at a time, so its first piece replaces whatever that node has left in the group.
+A step returns several megabytes. That is more than one entry of a Raft group's log may hold. So the
+node proposes the command as an *upload* of numbered `Piece` commands. `add` stores each, and the last one makes `take`
+return the whole command, which is then applied:
+
+    U/<node>            when the upload expires, its random id, and the number of its pieces; eight bytes each
+    V/<node><number>    the data of one piece
+
+A node sends one upload at a time, so its first piece replaces whatever that node has left in the group. If the node
+dies halfway, its pieces expire. That time is in the group's *age*, its total uptime.
 """
 
 from __future__ import annotations

@@ -1,8 +1,15 @@
 """Tombstones of purged runs, which keep an id reserved after the run's history and result are deleted.
 
-A tombstone holds digests of the id, the workflow and the input, and the run's final status. It guarantees that an
-id names one run for the whole ``id_retention`` that the run started with. Children have no tombstones: only a
-message from the parent can start a child, and `raftoral.machines.send_queue` drops late duplicates of those.
+An application uses the id order-7 so that an order is charged only once. The run completes, and is *purged* (deleted)
+after its retention. Then a late webhook starts order-7 again. Without a trace of the first run, that would charge
+again.
+
+So a purged run leaves a small *tombstone*, with digests of the id, the workflow and the input, and the run's final
+status. It guarantees that an id names one run for the whole ``id_retention`` that the run started with. The digests
+tell a repeated start, whose result has expired, from a conflicting one.
+
+Children, whose ids have a slash, leave no tombstones: only a message from the parent can start a child, and
+`raftoral.machines.send_queue` drops late duplicates of those.
 """
 
 from __future__ import annotations
@@ -49,7 +56,10 @@ def work_digest(name: str, input_hash: bytes) -> bytes:
 
 
 def sent_digest(name: str, sent: str) -> bytes:
-    """Return the `work_digest` for the input in a `StartRun.sent`, or empty bytes if that is empty."""
+    """Return the `work_digest` for the input as its caller has sent it, before validation; empty if that is unknown.
+
+    ``sent`` is `StartRun.sent`, whose second half is the digest of that input.
+    """
     return work_digest(name, sent[runs.START_DIGEST_LENGTH // 2 :].encode()) if sent else b""
 
 
@@ -106,6 +116,7 @@ def release_expired(txn: Transaction, age: Millis, limit: int) -> int:
 
 
 def _delete(txn: Transaction, key: bytes) -> None:
+    """Delete a tombstone and its index entry. ``key`` is its ``free_at`` in eight bytes, and the digest of its id."""
     txn.delete(keyspace.FREE_IDS + key)
     txn.delete(keyspace.REMOVED_IDS + key[8:])
 

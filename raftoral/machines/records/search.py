@@ -1,6 +1,11 @@
 """The index of searchable checkpoints: each run's latest values, and the runs that have each value.
 
-A *checkpoint* (a "cell" in names here) is a replicated variable of a workflow, identified by its ``path``.
+A *checkpoint* (a "cell" in names here) is a replicated variable of a workflow, identified by its ``path``. Suppose that
+orders list ``stage`` in ``@durable(search=...)``, and an operator wants those whose stage is "packed". Reading every
+history would be too slow, so setting such a checkpoint writes two keys:
+
+    r/order-7/q/stage                            the value; it also finds the next key when the value changes
+    l/<hash of stage, "packed"><started>order-7  the entry that a filter scans
 
 Values are compared by the bytes of their plain data, so True does not match 1. A value that is too large is not
 indexed, and the group emits `Warned`.

@@ -1,4 +1,13 @@
-"""The parts of forks that exceed one log entry. They are stored until their `Adopt`, or until they expire."""
+"""Stores the parts of a fork that exceeds one log entry, until the fork is created.
+
+A *fork* is a new run that starts with a copy of another run's first events. It is usually in another Raft group than
+its source, so the events must travel through its log, and thousands of them do not fit into one entry. So `StageFork`
+commands first store them in parts, under a digest of the whole fork and the position of each part. The final `Adopt`
+names that digest, takes the parts and creates the run, which thus never exists with half a history.
+
+If no `Adopt` takes them, the parts expire. That time is in the group's *age*, its total uptime. A part's value is its
+expiry in eight bytes, followed by its events and their times.
+"""
 
 from __future__ import annotations
 

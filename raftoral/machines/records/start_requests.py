@@ -1,4 +1,10 @@
-"""The request of a parked start (`raftoral.machines.starts.parked_starts`): its `StartRun`, without the input."""
+"""Keeps the request of a *parked start*: a child or scheduled run that no deployed version accepts yet.
+
+`order` calls the child `invoice`, whose code is deployed ten minutes later. The child is created all the same, but
+*parked* (blocked), without a version or a node that executes it. When the code arrives, the child must start with the
+options that its parent gave, such as its queue. So its `StartRun` is stored here, without the input, which is in the
+run's history. `raftoral.machines.starts.parked_starts` explains the rest.
+"""
 
 from __future__ import annotations
 

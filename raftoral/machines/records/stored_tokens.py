@@ -1,8 +1,15 @@
-"""The forms in which a group stores a callback's token, so that a reader of its disk cannot present it.
+"""The forms in which a Raft group stores a callback's token, so that a reader of its disk cannot present it.
 
-The *hidden* form is the token with a zero secret, a dot, and the SHA-256 of the real token. That is all that a group
-needs. In the history of an encrypted run, a sealed text follows it, from which a replay gets the token itself. Other
-runs, and formats before 10, have the plain token.
+A *callback* is a step that waits for a result from outside. Its *token* names the step, and has a secret: anyone who
+presents it can complete the step. So an encrypted run must not have the token in plain text on disk. There are three
+forms:
+
+    plain       rcb9<step and secret>
+    hidden      rcb9<step and zeros>.<SHA-256 of the plain token>
+    encrypted   the hidden form, followed by the ciphertext of the plain token
+
+The hidden form is all that a group needs to check a token. The history of an encrypted run has the third form, from
+which a replay gets the token itself. Other runs, and cluster formats before 10, have the plain token.
 """
 
 from __future__ import annotations

@@ -1,11 +1,14 @@
-"""What a schedule's group remembers of the code that has declared the schedule.
+"""Decides whose settings a schedule has, when code and operators both write it.
 
-Three parties write a schedule: a `raftoral.Schedule` in the registry, a call of ``put_schedule``, and an operator.
-`raftoral.machines.declarations` decides between code and operator, as for a queue. The registry wins over calls, since
-a node of the previous release may still make its call at each start.
+Three parties *put* (store) a schedule: a `raftoral.Schedule` in the application's registry, a call of ``put_schedule``,
+and an operator. Code repeats its put at every start. Suppose that an operator moves `nightly` from 03:00 to 05:00. A
+restart of the same code must not move it back, but a release that declares 04:00 must take effect.
+`raftoral.machines.declarations` decides that, as for a queue. The registry wins over calls, since a node of the
+previous release may still make its call at each start.
 
-Group 0 decides which `raftoral.Schedule` is in force (`raftoral.machines.cluster.schedule_votes`). Each put or drop for
-such a decision carries its time, so a late one cannot undo a newer one.
+During a rollout, the registries of the nodes differ. Raft group 0 decides which `raftoral.Schedule` is in force
+(`raftoral.machines.cluster.schedule_votes`), and the schedule's own group then gets a put or a drop. Each carries the
+time of its decision, so a late one cannot undo a newer one. `Standing` keeps that time, also after a drop.
 """
 
 from __future__ import annotations
@@ -81,23 +84,27 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> boo
     # Most schedules without a record were put by code, before the upgrade.
     record = declarations.find(txn, key) or Record("", False, [current] if current else [])
     if command.source == OPERATOR:
+        # An edit overrides the code, unless it returns to the settings that the code has declared last.
         if record.known:
             declarations.store(txn, key, record._replace(is_overridden=new != record.known[-1]))
         return True
     if command.source == REGISTRY:
         is_repeated = command.decided_at == old.decided_at
+        # An outdated decision changes nothing, and a repeated one does not undo an operator's edit.
         if command.decided_at < old.decided_at or (is_repeated and record.is_overridden):
             return False
         set_standing(txn, command.schedule, Standing(command.decided_at, is_declared=True))
         return declarations.accept(txn, key, record, REGISTRY, new)
     if command.source != CALLER:
         raise UsageError(f"{command.source!r:.60} is not a source of schedules")
+    # The first recorded call has omitted settings that the schedule keeps. ``stated`` is the digest without those.
     if command.stated and not record.source:
         # The settings that it has omitted count as an edit from now on.
         declarations.store(txn, key, Record(CALLER, True, [*record.known, command.stated]))
         return not (record.is_overridden and new in record.known)
     if not old.is_declared:
         return declarations.accept(txn, key, record, CALLER, new)
+    # The registry declares this schedule. A call with settings that it has had is ignored, and any other is a mistake.
     if new not in (*record.known, current):
         raise UsageError(
             f"schedule {command.schedule} is declared by a `Schedule` in the application; change that. For an edit "

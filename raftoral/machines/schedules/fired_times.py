@@ -1,8 +1,11 @@
-"""Keeps a schedule from firing twice for one time after its group's time was set back.
+"""Keeps a schedule from firing twice for one time after its Raft group's time was set back.
 
-A schedule fires its times in order, so they form a few *spans* ``[first, last, next]``: it has fired every time from
-``first`` to ``last``, and ``next`` would continue the span. A pause, or times that were too old to catch up on,
-start a new span.
+A wrong clock jumps from 09:30 to 11:30, and an hourly schedule fires for 10:00 and 11:00. An operator sets the time
+back (`raftoral.machines.group_time`). When 10:00 really comes, its run must not start a second time.
+
+So each schedule records the times that it has fired. It fires them in order, so they form a few *spans* ``[first, last,
+next]``, such as ``[08:00, 11:00, 12:00]``: it has fired every time from ``first`` to ``last``, and ``next`` would
+continue the span. A pause, or times that were too old to catch up on, start a new span.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ def record(txn: Transaction, schedule: str, at: Millis, next_at: Millis) -> bool
     spans: list[list[int]] = [] if stored is None else unpack_record(stored)
     if any(first <= at <= last for first, last, _ in spans):
         return False
+    # Extend the span whose ``next`` is this time, or start a new one.
     first = min((span[0] for span in spans if span[2] == at), default=at)
     others = [span for span in spans if span[2] != at]
     txn.put(key, pack_record([*sorted(others)[1 - SPANS_MAX :], [first, at, next_at]]))

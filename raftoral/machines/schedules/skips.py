@@ -1,6 +1,10 @@
-"""Counts the times in a row that a schedule has skipped because of its overlap rule, for `attention`.
+"""Counts the times in a row that a schedule has skipped because its previous run was still live.
 
-One attempt hangs, so its run never ends, and the nightly job is skipped for a month. No run fails or is held meanwhile.
+One attempt hangs, so its run never ends, and the nightly job is skipped for a month. No run fails meanwhile, so nothing
+would alert an operator. With this count, `raftoral attention`, the list of what needs an operator, shows the schedule
+from its third skipped time on. `raftoral.machines.schedules.schedules` clears the count when a run starts, or the
+schedule is paused.
+
 Only schedules that are skipping have a key here, so that finding them reads no others.
 """
 
@@ -16,7 +20,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
 
 SKIPPING: Final = "skipping"
-"""The kind of the cause."""
+"""The kind of cause under which `attention` lists such a schedule."""
 
 SKIPS_MIN: Final = 3
 """From so many skipped times in a row, a schedule needs attention."""

@@ -1,1 +1,1 @@
-"""Topics: the events and subscribers of each key, and their delivery. docs/design/topics.md has the reasons."""
+"""Topics, which deliver events to runs by a business key. Start with `hubs`; docs/design/topics.md has the design."""

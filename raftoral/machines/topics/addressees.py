@@ -1,10 +1,12 @@
-"""Records the runs to which a hub has posted each kept event, its *addressees*.
+"""Records the runs to which each event of a topic was posted, its *addressees*.
 
-A payment for ``pay_2007`` is published to ``pay_2070``. A minute later, that key keeps one event and has no subscriber.
-So does every healthy key whose run has received its event and completed. Only this record tells them apart.
+A topic delivers events by a business key, and each key has a built-in run, its *hub*, which keeps them for a while
+(`raftoral.machines.topics.hubs`). Suppose that a payment for ``pay_2007`` is published to ``pay_2070`` by mistake. A
+minute later, that key keeps one event and has no subscriber. So does every healthy key whose run has received its event
+and completed. Only this record lets an operator tell them apart.
 
-It names the first few runs, and their own mailboxes know whether they have received the event. So no receipt is sent.
-An event from before format 10 has no record.
+It names the first few runs. Their own mailboxes know whether they have received the event, so the hub needs no message
+from them. An event from before cluster format 10 has no record.
 """
 
 from __future__ import annotations
@@ -52,6 +54,7 @@ def start(txn: Transaction, hub_id: str, number: int, run_ids: Sequence[str]) ->
 def add(txn: Transaction, hub_id: str, number: int, run_id: str) -> None:
     """Record that a kept event was posted to a later subscriber."""
     old = find(txn, hub_id, number)
+    # Without a record, its earlier addressees are unknown. With ``has_more``, the record is final.
     if old is None or old.has_more:
         return
     if run_id in old.first:

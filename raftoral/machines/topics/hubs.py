@@ -1,8 +1,24 @@
 """What a *hub*, the run of one key of a topic, stores: its kept events and its subscribers.
 
-The entry that adds an event also posts it to each subscriber, and the one that adds a subscriber posts it the kept
-events. The send queue keeps the order of the messages to one run, and no subscriber refuses one. So a hub has no
-cursors, and an event may leave it as soon as it is posted.
+A *topic* delivers events to runs by a business key. A payment provider's webhook knows only the payment ``pay_2007``,
+and not which order waits for it. It may even come before the order has subscribed:
+
+    10:00:00   The webhook publishes an event for the key. That starts its hub, which keeps the event.
+    10:00:02   order-7 subscribes. `add_subscriber` posts it the kept event.
+    10:05:00   A second event comes. `add_event` keeps it, and posts it to order-7 in the same log entry.
+
+To *post* is to store a message for the subscriber's Raft group, which the leader resends until it is handled
+(`raftoral.machines.send_queue`). The messages to one run keep their order, and no subscriber refuses one. So a hub
+needs no cursor for each subscriber, and an event may leave it as soon as it is posted. It stays for the topic's
+``keep`` only for later subscribers.
+
+The hub's own workflow code only keeps the time, and has the expired events dropped. `raftoral.machines.topic_delivery`
+applies the commands, `subscriptions` is the subscriber's side, and `receipts` and `addressees` find events that reached
+no run.
+
+A subscriber may want only the events ``since`` some time. So an event that comes late has the time of its first
+publication: from an *outbox*, a table in the application's database, or from an operator who repeats it after a
+restore.
 """
 
 from __future__ import annotations
@@ -68,9 +84,11 @@ class Hub(NamedTuple):
 
 
 class _Event(NamedTuple):
-    """``at`` is when the hub got it. ``written_at`` and ``is_resent`` are those of its `commands.SignalWithStart`.
+    """A kept event. ``at`` is when the hub got it, and ``delivered_id`` is its id in the subscribers' mailboxes.
 
-    It ``is_undated`` if an operator has sent it again after a restore, without its first time.
+    ``written_at`` is the time of its first publication if it has come late, or else 0. That field and ``is_resent`` are
+    those of its `commands.SignalWithStart`. It ``is_undated`` if an operator has sent it again after a restore, without
+    that time.
     """
 
     at: int
@@ -126,7 +144,8 @@ def add_event(
 ) -> Hub:
     """Keep an event and post it to all subscribers. Return the new totals.
 
-    While the cluster is closed after a restore, ``lost`` has the dates since the backup.
+    From a restore until the cluster is reopened, ``lost`` has the dates since the backup. An event that comes then may
+    have been published first at any of them.
     """
     txn, hub_id, payload = context.txn, command.run_id, command.payload
     hub, delivered_id = find(txn, hub_id), topic_ids.delivered_id(hub_id, command.signal_id)
@@ -151,6 +170,8 @@ def add_event(
     if receipts.must_read(txn, hub_id):
         receipts.mark(txn, hub_id, delivered_id)
     hub = hub._replace(end=hub.end + 1, size=hub.size + len(payload))
+    # The subscribers have been sent these events. ``dropped_at`` lets `_check_room` refuse a later one that would miss
+    # them.
     while hub.events > 1 and (hub.events > KEPT_EVENTS_MAX or hub.size > KEPT_BYTES_MAX):
         oldest = _event(txn, hub_id, hub.first)
         hub = _drop_oldest(txn, hub_id, hub, oldest)._replace(dropped_at=oldest.at)
@@ -194,6 +215,7 @@ def _forward(
 ) -> None:
     """Post an event, whose payload the send queue has as number ``shared``."""
     sent_at = event.written_at if event.is_resent else 0
+    # Until the hub's code has stated ``keep``, it is unknown whether the topic has ``must_read``.
     wants_receipt = context.supports("alerts") and (
         receipts.must_read(context.txn, hub_id) or not find(context.txn, hub_id).keep
     )
@@ -255,6 +277,7 @@ def set_must_read(txn: Transaction, hub_id: str, *, must_read: bool) -> None:
         receipts.stop(txn, hub_id)
         return
     hub = find(txn, hub_id)
+    # Only the events from before the code's first step have asked for receipts.
     asked = () if hub.keep else range(hub.first, hub.end)
     receipts.start(txn, hub_id, [_event(txn, hub_id, each).delivered_id for each in asked])
 
@@ -277,7 +300,10 @@ def note_id(context: CommandContext, hub_id: str, event_id: str) -> None:
 
 
 def take_expired_ids(context: CommandContext, hub: Run) -> list[str]:
-    """Return some ids that are older than ``keep`` and the retention together, and forget their times."""
+    """Return some ids of events that the hub need no longer recognize as duplicates, and forget their times.
+
+    Those are older than ``keep``, the delay of `next_expiry`, and the hub's retention together.
+    """
     keep, prefix = find(context.txn, hub.id).keep, keyspace.run_prefix(hub.id) + ID_TIMES
     until = context.log_time - keep - keep // 8 - hub.retention
     if not keep or until <= 0:
@@ -367,6 +393,7 @@ def _take_turn(context: CommandContext, hub_id: str) -> None:
 
 
 def _check_room(hub: Hub, hub_id: str, since: int) -> None:
+    """Refuse a new subscriber if the hub is full, or has dropped events that the subscriber wants."""
     if hub.subscribers >= SUBSCRIBERS_MAX:
         raise Refused(
             "limit_exceeded",

@@ -1,11 +1,15 @@
 """Finds the events of a topic with ``must_read`` that no run has received.
 
-A payment arrives after its order has expired, or during the order's last step. Its publisher is told of success, the
-event expires, and nobody refunds the buyer. That a hub has forwarded an event proves nothing, so a subscriber sends a
-*receipt* when its code receives one. The hub *marks* each event until then. If a marked event leaves the hub,
-`attention` lists the hub, until the receipts come or the hub is deleted.
+A payment arrives after its order has expired, or during the order's last step. Its publisher gets a success, the event
+expires, and the buyer is never refunded.
 
-A hub learns of ``must_read`` from the first step of its code. What it forwards before that asks for a receipt too.
+Each key of a topic has a built-in run, its *hub*, which keeps the events and forwards them to the subscribers
+(`raftoral.machines.topics.hubs`). That it has forwarded an event proves nothing, so a subscriber sends a *receipt* when
+its code receives one. The hub *marks* each event until then. If a marked event leaves the hub, `raftoral attention`
+lists the hub for an operator, until the receipts come or the hub is deleted.
+
+A hub learns of ``must_read`` only from the first step of its own code. The events that it forwards before that ask for
+a receipt too, which may even arrive before that step.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ SECTION: Final = b"Y/"
 """The section of a hub's keys: its marks by event id. The empty id is set if the topic has ``must_read``."""
 
 _KEPT, _EXPIRED, _READ_EARLY = b"k", b"x", b"r"
+"""The marks: the event awaits its receipt; it has left the hub without one; its receipt came before that first step."""
 
 
 def _key(hub_id: str, event_id: str = "") -> bytes:
@@ -71,5 +76,6 @@ def on_read(txn: Transaction, hub_id: str, event_id: str, *, is_early: bool) -> 
         txn.put(key, _READ_EARLY)
     elif (old := txn.get(key)) is not None:
         txn.delete(key)
+        # That was the last unread event for which the hub is listed.
         if old == _EXPIRED and all(each != _EXPIRED for _, each in txn.scan(_key(hub_id))):
             counters.remove_unread(txn, RunId(hub_id))

@@ -1,11 +1,15 @@
-"""A run's own records of the keys that it subscribes to. Only a run with `Run.subscribes` has any.
+"""A run's own records of the keys of topics that it subscribes to. Only a run with `Run.subscribes` has any.
 
-A subscription's *token* is the number of the message that has requested it. The hub sends it with each event, so
-a later run with the same id gets nothing that was meant for an earlier one.
+order-7 subscribes to the payment ``pay_2007``. That key has a built-in run, its *hub*, which from then on sends its
+events to the id order-7 (`raftoral.machines.topics.hubs`). Suppose that the order is replaced by a new run with the
+same id while an event is on its way. The new run has never subscribed, and must not get it.
+
+So a subscription has a *token*: the number of the message that has requested it. The hub sends the token with each
+event, and the run's Raft group accepts only an event whose token it finds here.
 
 A subscription lasts until the run unsubscribes, completes, or is replaced or purged. A run that has failed keeps it,
-since it may be retried. One that `Unsubscribe` has ended is remembered for the rest of its generation, because its
-events may be on their way.
+since it may be retried. One that `Unsubscribe` has ended is remembered for the rest of the run's current history,
+because its events may be on their way.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ OPEN, ENDED = b"T/", b"X/"
 """The sections of a subscriber's keys."""
 
 RENEWAL_PATH: Final = ""
-"""The path in a request that no step waits for."""
+"""The step's path in the request of `request_again`, for which no step waits."""
 
 
 class Subscription(NamedTuple):
