@@ -1,9 +1,17 @@
 """Judge a canary (a version that receives only a percentage of new runs) by its failure limit and its baseline.
 
-This module is pure; `raftoral.runtime.definitions.canaries` counts the runs.
+Version 4 gets 10 % of the new runs, and must be rolled back if more than 5 % of them fail. Its *baseline* is version 3,
+which gets the others. Comparing the failure rate with the limit is not enough:
 
-The *baseline* is the version that receives the other runs. A *parked* run has stopped until its code is corrected
-or a node can continue it; it counts as a failure.
+- Failures come at once, and successes perhaps after days. So among the ended runs, nearly all may be failures, in both
+  versions. The rate is therefore taken over all runs, including live ones.
+- Many live runs would then hide failures that come late in a run. `_fails_late` recognizes those by more failures
+  together with fewer completions than the baseline has.
+- If a payment service is down, both versions fail, and a rollback would not help.
+- The check is repeated regularly, which invites false alarms. So a difference must be 500 times likelier than none.
+
+A *parked* run, which is blocked until its code is corrected or a node can continue it, counts as a failure. This module
+is pure; `raftoral.runtime.definitions.canaries` counts the runs.
 """
 
 from __future__ import annotations

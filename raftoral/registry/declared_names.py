@@ -1,4 +1,17 @@
-"""Finds the names that an application's unions and enums have side by side; `raftoral.registry.names` records them."""
+"""Finds the names that an application's unions and enums have side by side; `raftoral.registry.names` records them.
+
+A run has stored a `Card`, and the next release reads that value as a `Voucher`. If the class was only renamed, that is
+right. If any release has had ``Card | Voucher``, they are different things, and the run must not continue with the
+wrong one. The same holds for the members of an enum. `raftoral.convert.names` decides that from *name sets*, which this
+module collects from the types of all workflows, messages and activities:
+
+    {"Card", "Voucher", "@union", "@activity pay"}      the classes of one union
+    {"Plan.PRO", "Plan.TEAM", ...}                      the members of one enum
+
+The names that start with ``@`` are *labels*, which say whose set it is. A *place* is a label for where a replay reads a
+value: an activity's result, a workflow's input and messages, or the result of any child. Labels keep a union in one
+place from blocking a rename in another.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +58,7 @@ def names_of(registry: Registry) -> Names:
                 member_names = (f"{part.__name__}.{name}" for name in members.values())
                 name_sets.add(frozenset((*member_names, *enum_labels(part).values())))
     for namesakes in enums.values():
+        # Two enums with one name are side by side too.
         if len(namesakes) > 1:
             name_sets.add(
                 frozenset(label for each in namesakes for label in enum_labels(each).values())
@@ -70,6 +84,7 @@ def _union_sets(
 ) -> Iterator[frozenset[str]]:
     """Yield the name sets of the unions among ``parts``, each with its places, and a set of all places with classes."""
     labels = {names: {UNION} for part in parts for names in _alternatives(part)}
+    # Fast path: the application has no union of its own classes.
     if not labels:
         return
     places = {PLACES}
@@ -90,7 +105,10 @@ def _union_sets(
 
 
 def _alternatives(kind: Any) -> list[frozenset[str]]:
-    """Return the sets of classes that can take each other's place in a union. Those of one tuple cannot."""
+    """Return the names of the classes that can take each other's place in a union: one set, or none.
+
+    The classes of ``tuple[A, B] | None`` cannot, since they are in the same member of the union.
+    """
     if typing.get_origin(kind) not in (typing.Union, types.UnionType):
         return []
     arms = [

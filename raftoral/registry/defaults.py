@@ -1,8 +1,14 @@
 """Records which arguments of a run equal their defaults, so that a release from before those parameters can run it.
 
-The record is a tag on the stored input, such as ``$defaults:2:fee,note``. It has the ``version`` of the function that
-wrote it: code of a lower version does not have such a parameter yet, whereas any other has removed or renamed it.
-The values are stored too, so a run keeps them when a default changes.
+Version 2 of `order` adds the parameter ``fee=0``. An input is stored with its defaults filled in, so that a run keeps
+them when a default changes. Then the release is rolled back, and a run is moved to version 1, which has no ``fee``. It
+would refuse that input, although the caller never passed a fee.
+
+So the stored input gets a *tag*, a mark beside its data, such as ``$defaults:2:fee,note``. It names those arguments,
+and the ``version`` of the function that wrote it. Code of a lower version does not have such a parameter yet, and
+ignores it. Any other code that lacks it has removed or renamed it, and still refuses the input.
+
+``rules`` are the run's ways of reading annotations and storing values.
 """
 
 from __future__ import annotations
@@ -25,6 +31,7 @@ def defaults_tag(
 ) -> str:
     """Return the tag for an input of a function, or "" if it needs none."""
     version = workflow.declared.version
+    # No code is older than version 1, and the runs of early releases store no tags.
     if version == 1 or not rules.values.is_exact:
         return ""
     names = [

@@ -1,4 +1,13 @@
-"""Checks the marks of the classes that a workflow or an activity uses, when it is registered."""
+"""Checks the marks of the classes that a workflow or an activity uses, when it is registered.
+
+Stored values have the names of their fields. So a class that renames or removes a field says so with a *mark*, such as
+``__stored_names__ = {"phone": "tel"}`` or ``__removed_fields__`` (`raftoral.convert.field_marks`). An invalid mark
+would otherwise show only when a live run reads such a value. So registration visits every class that a function's
+annotations or module can reach, and raises at once.
+
+It also describes each valid mark. The descriptions are part of the code's digest, so that a change of a mark makes a
+node replay its runs on the new code.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +43,7 @@ _OF_RECORDS: Final = (
 def check_marks(function: Callable[..., Any], seen: dict[int, object]) -> set[str]:
     """Raise `UsageError` for an invalid mark in the function's annotations or its module's classes.
 
-    ``seen`` has the types and namespaces that have passed, by id. Returns a description of the others' marks.
+    ``seen`` has the types and namespaces that have passed, by id. Returns a description of each new mark.
     """
     pending, visited = [*resolve(function).hints.values()], dict[int, object]()
     namespace = getattr(inspect.unwrap(function), "__globals__", {})

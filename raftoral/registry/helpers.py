@@ -1,6 +1,9 @@
 """The source of a Python workflow's helpers, which is stored only to show how two versions differ.
 
-A *helper* is any piece that is hashed besides the workflow itself: a function, class or constant.
+A *helper* is a function, class or constant that the workflow uses. Its digest is part of the version's hash. Suppose
+that versions 1 and 2 of `order` differ only in the helper `price`. A diff of the two workflow functions would be empty.
+So a definition also stores the text of its helpers, and `diff_lines` appends those whose digests differ. No run needs
+that text, so a deploy that would be too large drops it.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ def _helpers(definition: Definition) -> list[tuple[str, bytes, str]]:
     except DECODE_ERRORS as error:
         raise CorruptionError(f"the helpers of {definition} cannot be read: {error}") from None
     helpers = []
+    # The first piece is the workflow itself.
     for piece, digest in Reach.of(definition).pieces[1:]:
         owner = piece.rpartition(".")[0]
         name = owner if piece not in sources and owner in sources else piece

@@ -1,7 +1,11 @@
 """Finds a call's key in its arguments, at the path that its activity names: ``@activity(..., key="order.seller")``.
 
-The path starts with a parameter. Each further name is an attribute, or the key of a map: a call from `.rwf` has plain
-data. Messages name the path and types, and never a value.
+A queue can limit the calls that share a *key*, for example to two at once for each seller. With that path, every call
+of ``ship(order)`` gets the key ``order.seller``, and no step can forget it. `key_of` reads the key of one call, and
+`check` finds a misspelt path when the activity is registered.
+
+The path starts with a parameter. Each further name is an attribute, or the key of a map, since a call from a `.rwf`
+workflow has plain data. Messages name the path and types, and never a value.
 """
 
 from __future__ import annotations
@@ -56,12 +60,13 @@ parameters_of: Final = by_callable(_parameters_of)
 
 
 def parameters_in(offered: Iterable[tuple[str, int, bool]]) -> Parameters:
-    """Return the parameters of a function that only a worker has, from its `Offer`."""
+    """Return the parameters of a function that only a worker has, from the names and kinds that it has published."""
     return Parameters([name for name, kind, _ in offered if kind in _POSITIONAL], {})
 
 
 def key_of(call: Invocation, parameters: Parameters, path: str) -> str:
     """Return the key at ``path`` in a call's arguments. Raises `InvalidInput` if there is none."""
+    # The call of an unbound method has no argument for ``self``.
     names = parameters.positional[1:] if call.unbound else parameters.positional
     value: Any = {
         **parameters.defaults,
@@ -95,6 +100,7 @@ def check(activity: Activity[Any, Any]) -> None:
     for part in parts:
         if kind in (str, int, *_NO_KEYS) and kind is not dict:
             raise UsageError(f"{prefix} is wrong, since a {kind.__name__} has no field `{part}`")
+        # The annotations say nothing about the rest of the path, so only a call can tell.
         if not _is_record(kind):
             return
         fields = resolve(kind).hints

@@ -1,7 +1,9 @@
-"""Reads the allow comments of the application's modules while their files still are what was imported.
+"""Reads the application's ``# raftoral: allow`` comments early, while its files still are what was imported.
 
-``git pull`` or ``pip install`` replaces the files of a running node. A comment that is read only at the first slip
-would then be at another line, and a correct run would park.
+Such a comment exempts a line from a check for *slips*: code that is valid, but probably a mistake. Some of those checks
+happen only when a run reaches the line, perhaps days after the import. By then ``git pull`` or ``pip install`` may have
+replaced the files of the running node. The comment would be at another line, and a correct run would be blocked. So the
+registry has the comments read, and cached, when a workflow or an activity is registered.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from raftoral.replay.errors.frames import is_library
 
 
 def read_allow_comments(package: str) -> None:
-    """Read those of each loaded module that is no library, or that belongs to ``package``."""
+    """Read the comments of each loaded module that is no library, or that belongs to ``package``."""
     for name, module in sys.modules.copy().items():
         if type(module) is not ModuleType or (top := name.partition(".")[0]) == "raftoral":
             continue

@@ -1,4 +1,13 @@
-"""Compares the contracts in a `.rwf` file with the workflows of its application, for `check` and for editors."""
+"""Compares the contracts in a `.rwf` file with the workflows of its application, for `check` and for editors.
+
+A *contract* declares the types of a workflow that the file calls. If order.rwf passes `invoice` a ``total``, while
+invoice.rwf takes an ``amount``, a deploy is refused. The author should see that while typing, without a cluster. So
+this module finds each target in the project's own files and registry, and turns the differences into warnings at the
+contract. `raftoral.registry.child_calls` compares one call.
+
+A `Read` is a checked file, and a `Unit` one compiled workflow in it. A warning ``is_slip`` if it would refuse a deploy.
+A `Caution` would not.
+"""
 
 from __future__ import annotations
 
@@ -95,6 +104,7 @@ def project_units(
 
 
 def _compare(call: Call, units: Sequence[Unit], registry: Registry | None) -> list[str]:
+    """Return the differences between a call and the version that it names, or the newest if it names none."""
     in_rwf = {each.version: each for each in units}
     functions = registry.workflows if registry else {}
     versions = {*in_rwf, *(version for name, version in functions if name == call.name)}

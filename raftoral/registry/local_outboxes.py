@@ -1,4 +1,10 @@
-"""The outboxes of the nodes and workers that run in this process. A row for any other one would wait unnoticed."""
+"""Lists the outboxes that the nodes and workers of this process deliver.
+
+An *outbox* is a table in the application's database. A transaction writes a start or a signal there, and a node
+delivers it after the commit. Suppose that an application forgets to put its `Transactions` into its registry. Its rows
+would be written without an error, and would wait forever. So a write first checks this list
+(`raftoral.transactions.relay`). A process without a node cannot know, since its rows are delivered elsewhere.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +18,7 @@ if TYPE_CHECKING:
     from raftoral.replay.transactional import Attachment
 
 _by_holder: Final[dict[int, tuple[bool, list[Any]]]] = {}
+"""For the `id` of each running node or worker: whether it is a node, and its outboxes."""
 
 
 def add(holder: object, attachments: Iterable[Attachment], *, is_node: bool) -> None:
@@ -20,7 +27,7 @@ def add(holder: object, attachments: Iterable[Attachment], *, is_node: bool) -> 
 
 
 def remove(holder: object) -> None:
-    """Note that it has stopped."""
+    """Note that a node or a worker has stopped."""
     _by_holder.pop(id(holder), None)
 
 

@@ -1,7 +1,17 @@
-"""Group 0's record of the names that the application's releases have had side by side; see `raftoral.convert.names`.
+"""Stores which names of classes and enum members the application's releases have had side by side.
 
-A *name set* has the members of one enum, or the classes of one union. Stored keys and commands call it a group.
-`record` runs in the replicated ``apply``, and `raftoral.registry.declared_names` finds the names of a release.
+A run has stored ``Plan.PRO``, whose value is 2. In the current code, 2 is ``Plan.TEAM``. If the member was only
+renamed, the run may read it. If another plan has taken its number, the run would silently get the wrong plan. The
+current code cannot tell the two apart. But if any release has had both names at once, they are different things.
+
+So each release records its *name sets*: the members of one enum, or the classes of one union. They are kept in Raft
+group 0, which is on every node, and are never deleted:
+
+    names/group/<digest>     one name set, a name on each line; stored keys and commands call it a group
+    names/enums/<workflow>   the members of each enum with which a node has last started that workflow
+
+`raftoral.registry.declared_names` finds the names of a release, `record` stores them in the replicated ``apply``, and
+`raftoral.convert.names` decides by them when a value is read.
 """
 
 from __future__ import annotations

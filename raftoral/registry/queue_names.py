@@ -1,4 +1,8 @@
-"""Warns of the queues that a `.rwf` workflow names, and for which nothing sets limits."""
+"""Warns of the queues that a `.rwf` workflow names, and for which nothing sets limits.
+
+A step with ``limit "mial"`` compiles, since a queue's limits are set elsewhere. But a queue without limits grants
+nothing, so the step would wait until an operator notices. A `Unit` is a compiled workflow.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Finds the queue options of a start, a step or a child that do not have their stated effect."""
+"""Finds the queue options of a start, a step or a child that do not have their stated effect.
+
+A queue has ``per_key=1``, so that each customer's orders run one after another. A start that passes no key escapes that
+limit, and nothing fails: the orders just run at once. Each function here yields the warnings for such a mistake.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ def in_queue(
     The call has ``stated`` limits if it passes a `Queue`. ``current`` are those in force, if they are known.
     """
     if what != "step" and stated == Limits():
-        stated = None  # It only refers to the queue.
+        stated = None  # A `Queue` without limits only names the queue.
     if stated and registered and stated != registered.limits:
         effect = "replace" if what == "step" else "are ignored in favour of"
         yield (

@@ -1,7 +1,18 @@
 """Find the receivers of messages that one version of a Python workflow can reach.
 
+One function can serve several versions, and branch on the version of its run:
+
+    if run_version() < 2:
+        decision = yield from ReceiveSignal("approve", bool)
+    else:
+        decision = yield from ReceiveSignal("approve", Decision)
+
+Each such expression is a *receiver*. A node validates a signal before the run gets there (`raftoral.registry.mail`). If
+it accepted the types of all receivers, a run of version 2 could get a bool that it cannot read.
+
 This is constant propagation over the source, with `run_version` as a constant. A branch is skipped only if constants
-decide its condition, so the result may have too many receivers, but lacks none.
+decide its condition, so the result may have too many receivers, but lacks none. The lint's `Mail` has the receivers,
+the workflow's function (``entry``), and the functions that each syntax node may call (``uses``).
 """
 
 from __future__ import annotations
@@ -89,6 +100,7 @@ class _Walk:
 
     def call(self, function: Function, variables: _Variables) -> Any:
         """Visit a function, once for the same variables, and return its result."""
+        # A recursive call is visited without known variables, so that the walk ends.
         if function in self._stack:
             variables = {}
         key = function, frozenset((name, id(value)) for name, value in variables.items())
@@ -104,6 +116,7 @@ class _Walk:
         frame = _Frame(function, dict(variables), [])
         always_leaves = self._block(function.node.body, frame)
         self._stack.pop()
+        # The result is known only if exactly one ``return`` is reached, and control cannot run past it.
         if always_leaves and len(frame.results) == 1 and not function.is_generator:
             self._calls[key] = frame.results[0], variables
         return self._calls[key][0]
@@ -306,6 +319,7 @@ class _Walk:
         return result
 
     def _variable(self, name: str, frame: _Frame) -> Any:
+        # Another function may assign it at any time.
         if name in self._nonlocals:
             return UNKNOWN
         for scope in _scopes(frame.function):
@@ -387,5 +401,6 @@ def _bound_names(tree: ast.AST) -> Iterator[str]:
 
 
 def _forget(node: ast.AST, frame: _Frame) -> None:
+    """Make the variables that ``node`` binds unknown."""
     for name in _bound_names(node):
         frame.variables.pop((frame.function, name), None)

@@ -1,6 +1,9 @@
 """Proxies for clocks, randomness and I/O in a workflow's globals: they can be referenced, but not used.
 
-Using one raises `NotRepeatable`, unless a ``# raftoral: allow ...`` comment covers the line. A proxy holds the
+A workflow that calls ``time.time()`` would get another value in each replay. So `raftoral.registry.guard` runs it with
+a copy of its globals, in which these proxies replace such names.
+
+Using a proxy raises `NotRepeatable`, unless a ``# raftoral: allow ...`` comment covers the line. A proxy holds the
 ``real`` object, its ``dotted`` name such as ``time.time``, and the lint rule that forbids it.
 """
 
@@ -181,6 +184,7 @@ def _pass_or_refuse(dotted: str, rule: Rule | None) -> None:
     current = inspect.currentframe()
     assert current is not None
     assert current.f_back is not None
+    # The code that has used the proxy, above the proxy's own method.
     frame = current.f_back.f_back
     assert frame is not None
     file, line = frame.f_code.co_filename, frame.f_lineno

@@ -1,4 +1,9 @@
-"""What a registry knows of a `raftoral.Schedule`. That class needs calendars, which are in `raftoral.runtime`."""
+"""What a registry knows of a `raftoral.Schedule`.
+
+With that class, an application declares that a workflow runs at fixed times. A registry collects the schedules and
+checks their inputs. But the class needs calendars, which are in `raftoral.runtime`, a higher layer. So the registry
+uses only this base class.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""What refuses a new `.rwf` version although it compiles, because its runs would continue with a wrong value."""
+"""Finds the *slips* of a new `.rwf` version: code that compiles, but whose runs would continue with a wrong value.
+
+For example, a ``restart`` inside a saga silently drops its compensations. The checker only warns of that, but a deploy
+of a new version is refused, unless a comment allows the line.
+
+One slip shows only beside the previous version. If ``transfer(source, target)`` becomes ``transfer(target, source)``, a
+caller that passes a list would send the money the wrong way.
+"""
 
 from __future__ import annotations
 

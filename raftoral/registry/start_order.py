@@ -1,7 +1,11 @@
 """Decides which starts of a batch must keep their order.
 
-Thirty tasks post to one account, and their activity has ``key="account"``. A loop of single starts runs them in order,
-so a batch must too, although none of its starts names a queue or a key.
+A batch makes its starts concurrently. Suppose that thirty of them post to one account. Each starts a *task*, an
+activity that is its own workflow, and that activity has a queue and ``key="account"``. A loop of single starts runs
+them in order, so a batch must too, although none of its starts names a queue or a key.
+
+So each start has *subjects*, and starts that share one are made in order. A subject is a run's id, a key of a queue, or
+a whole queue.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ def subjects_of(
     subjects: list[Hashable] = [str(run_id)]
     if queue and key not in (None, ""):
         subjects.append((str(queue), str(key)))
+    # The text of limits starts with the concurrency. A queue that runs one at a time keeps the order of all its runs.
     if queue and (str(limits).startswith("1,") or _is_serial(loader, str(queue))):
         subjects.append((str(queue),))
     return subjects + [(each,) for each in _ordered_queues(loader, workflow)]
@@ -40,7 +45,7 @@ def _ordered_queues(loader: Loader, workflow: object) -> list[str]:
     name = getattr(workflow, "name", str(workflow))
     own = workflow.activity if isinstance(workflow, Task) else loader.registry.activities.get(name)
     if own is None:
-        # The task's code is on other nodes, whose offers have no limits.
+        # The task's code is on other nodes. They publish the name of its queue but not the limits, so assume an order.
         return [each.place.queue for each in loader.offers.by_name.get(name, ()) if each.place]
     place = own.place
     return [place.queue] if place and (place.key_path or _is_serial(loader, place.queue)) else []

@@ -1,4 +1,14 @@
-"""What an application's workflows name, although its registry lacks it."""
+"""Finds what an application's workflows name, although its registry lacks it.
+
+A step can call a function directly, as in ``Compute("price", price)``, without registering it. A replay still reads the
+stored result as that function's return type. So if a release changes only that annotation, its live runs may no longer
+replay. A node replays them on any code whose digest is new to it (`raftoral.runtime.definitions.checking`), and that
+digest would miss the change if it covered only the registry. `Unregistered` finds such functions, and digests their
+annotations.
+
+`refuse_namesake` handles a related mistake: a run executes whichever function is registered under its workflow's name,
+and not the one that its caller has passed.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +31,7 @@ if TYPE_CHECKING:
     from raftoral.registry.app import Registry
 
 TABLE_ITEMS_MAX: Final = 20_000
-"""How many items of global tables a start reads."""
+"""How many items of global dicts and lists are searched for functions. They may be large data."""
 
 
 class Unregistered:
