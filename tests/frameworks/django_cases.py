@@ -40,10 +40,10 @@ from raftoral import (
 )
 from raftoral.api import host_signals, roles, workers
 from raftoral.django import nodes, project, recording
-from raftoral.django.attempts import connections as attempt_connections
 from raftoral.django.database import Database
 from raftoral.replay.activity.context import attempt_context
 from raftoral.runtime.execution import threads
+from raftoral.runtime.execution.activities.django_setup import connections as attempt_connections
 from raftoral.testing import run
 from raftoral.transactions.standbys import NotReplicated
 from tests.frameworks import contract, deadlines, growing, old_tables

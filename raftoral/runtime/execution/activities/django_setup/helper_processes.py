@@ -11,8 +11,7 @@ import json
 import os
 from typing import Final
 
-from raftoral.django.attempts import overrides
-from raftoral.runtime.execution.activities.django_support import DATABASES_VARIABLE
+from raftoral.runtime.execution.activities.django_setup import DATABASES_VARIABLE, overrides
 
 _TEST_SETTINGS: Final = "_RAFTORAL_DJANGO_TEST"
 """Environment variable with `overrides.changed_settings`."""

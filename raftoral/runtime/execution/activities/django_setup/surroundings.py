@@ -23,7 +23,7 @@ from copy import copy
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.runtime.execution.activities.django_support import ProjectNotImported
+from raftoral.runtime.execution.activities.django_setup import ProjectNotImported
 
 if TYPE_CHECKING:
     from collections.abc import Callable

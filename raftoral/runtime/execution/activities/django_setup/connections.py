@@ -13,8 +13,8 @@ import sys
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.django.attempts import surroundings
 from raftoral.runtime.execution import threads
+from raftoral.runtime.execution.activities.django_setup import surroundings
 from raftoral.system.loggers import OwnLogger
 
 if TYPE_CHECKING:
