@@ -97,7 +97,9 @@ def test_a_signal_is_late_only_if_the_timer_ended_the_code(goes_on):
 
 
 @pytest.mark.parametrize("stored_by_0_4", [False, True])
-def test_a_retry_receives_accepted_updates_again_and_no_refused_one(stored_by_0_4):
+def test_a_retry_from_before_format_3_receives_accepted_updates_again_and_no_refused_one(
+    stored_by_0_4,
+):
     """Both a handler's rejection and the end of the run are final."""
     group = started()
     group.settle(ActivityEnded("step", pack(["f", [], {}]), False, FAILED, 1))

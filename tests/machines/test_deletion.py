@@ -143,7 +143,7 @@ def test_a_retry_after_the_survey_wins(ends_again):
     """The whole family stays, also if the retried run has ended again."""
     group = family("kid")
     late = command(group)
-    group.apply(commands.RetryRun(R, 0))
+    group.retry(R)
     if ends_again:
         group.settle(DONE)
     assert group.apply(late)[:2] == ["refused", "run_conflict"]
@@ -157,18 +157,18 @@ def test_a_locked_child_cannot_be_retried_until_the_lock_is_lifted_or_expires():
         lambda group: group.apply(commands.LockFamily(R, False)),
         lambda group: age(group, deletion.LOCK_MS + 10_000),
     ):
-        group, retry = family("kid"), commands.RetryRun(RunId("r/0/kid"), 0)
+        group = family("kid")
         group.apply(commands.LockFamily(R, True))
-        assert group.apply(retry)[:2] == ["refused", "unavailable"]
+        assert group.retry("r/0/kid")[:2] == ["refused", "unavailable"]
         unlock(group)
-        assert group.apply(retry)[0] == "ok"
+        assert group.retry("r/0/kid")[0] == "ok"
 
 
 def test_a_child_that_is_retried_before_a_late_message_survives_it():
     """Without a lock, the epoch still protects a live run."""
     group = family("kid", "other")
     group.apply(command(group))
-    group.apply(commands.RetryRun(RunId("r/0/kid"), 0))
+    group.retry(RunId("r/0/kid"))
     deliver(group)
     assert stored_ids(group) == {"r/0/kid"}
 

@@ -71,15 +71,18 @@ def stored(events: list[bytes]) -> Group:
 
 @pytest.mark.in_ci(3)
 @pytest.mark.long
+@pytest.mark.parametrize("has_plan", [True, False], ids=["today", "before_format_3"])
 @trees
-def test_the_code_follows_every_retry_and_goes_on_to_an_end(flow: Workflow[Any, Any]) -> None:
+def test_the_code_follows_every_retry_and_goes_on_to_an_end(
+    flow: Workflow[Any, Any], has_plan: bool
+) -> None:
     """What a retry keeps replays without a divergence, and the run can be brought to an end."""
     retried = 0
     for seed, events in enumerate(histories(flow)):
         group = stored(events)
-        result = group.apply(commands.RetryRun(RUN, 0))
+        result = group.retry(RUN) if has_plan else group.apply(commands.RetryRun(RUN, 0))
         if result[0] == "refused":
-            assert "compensated" in result[2]
+            assert ("never goes back past work" if has_plan else "compensated") in result[2]
             continue
         retried += 1
         kept = runs.history(group.state, RUN)
@@ -91,7 +94,7 @@ def test_the_code_follows_every_retry_and_goes_on_to_an_end(flow: Workflow[Any, 
         whole = gambler.run(kept[-1])
         assert isinstance(decode(whole[-1]), RunEnded | ContinuedAsNew)
         assert advance(RUN, start_of(flow), whole).yielded == ()
-    assert retried >= SEEDS / 2
+    assert retried >= (1 if has_plan else SEEDS / 2)
 
 
 @pytest.mark.in_ci(3)

@@ -54,7 +54,7 @@ FAILING = RunEnded("failed", FAILED)
 def retry(group: Group, generation: int | None = None) -> Any:
     """Retry the run."""
     now = group.run().generation if generation is None else generation
-    return group.apply(commands.RetryRun(R, now))
+    return group.retry(R, now)
 
 
 def failed(*events: history.Event) -> Group:
@@ -179,14 +179,34 @@ def test_only_what_ended_and_did_not_complete_is_retried() -> None:
     assert retry(group)[:2] == ["refused", "run_conflict"]
     group.settle(RunEnded("completed", 1))
     assert retry(group)[:2] == ["refused", "run_conflict"]
-    assert group.apply(commands.RetryRun(RunId("x"), 0))[:2] == ["refused", "unknown_run"]
+    assert group.retry(RunId("x"))[:2] == ["refused", "unknown_run"]
 
 
-def test_a_failure_of_the_code_itself_drops_the_end_only() -> None:
-    """If no step failed by it, everything settled stays and the code has another go."""
+def test_a_failure_of_the_code_itself_drops_a_failed_step_that_no_work_follows() -> None:
+    """What was done stays, and the step has another go although its error is not the run's."""
     group = failed(OK, BROKEN, RunEnded("failed", ["Other", "", {}]))
     retry(group)
-    assert group.kinds() == ["RunStarted", "ActivityEnded", "ActivityEnded"]
+    assert group.history()[1:] == [OK]
+
+
+@pytest.mark.parametrize(
+    ("events", "reason"),
+    [
+        ([OK, BROKEN, ActivityEnded("undo/a", b"call", True, None, 1)], "step `a`"),
+        ([BROKEN, SignalReceived("go#0", "s1", 1)], "step `go#0`"),
+        ([ChildRequested("kid", "r/0/kid", "w", 0, {}, "cancel", False), BROKEN], "child `kid`"),
+    ],
+    ids=["compensated", "received", "closed"],
+)
+def test_a_retry_never_goes_back_past_work(events: list[history.Event], reason: str) -> None:
+    """It is refused, and the run stays as it has ended."""
+    group = failed()
+    group.signal("go", "s1")
+    assert group.settle(*events, FAILING)[0] == "ok"
+    outcome, code, message = retry(group)
+    assert (outcome, code) == ("refused", "usage")
+    assert reason in message
+    assert (group.run().status, group.run().generation) == (runs.FAILED, 0)
 
 
 def test_a_cancelled_run_goes_on_as_if_nobody_had_asked() -> None:
@@ -202,51 +222,12 @@ def test_a_cancelled_run_goes_on_as_if_nobody_had_asked() -> None:
     assert group.kinds() == ["RunStarted", "ActivityEnded"]
 
 
-def test_what_was_compensated_is_not_taken_for_done() -> None:
-    """A step that was taken back is done again, with another key; what else is done is remembered."""
-    other = ActivityEnded("c", b"call", True, 3, 1)
-    undone = ActivityEnded("undo/a", b"call", True, None, 1)
-    group = failed(OK, other, BROKEN, undone, FAILING)
-    assert retry(group)[0] == "ok"
-    assert group.kinds() == ["RunStarted"]
-    run = group.run()
-    keys = {
-        path: reuse.key_generation(group.state, run, path, b"call")
-        for path in ("a", "undo/a", "b", "c")
-    }
-    assert keys == {"a": 1, "undo/a": 1, "b": 0, "c": 0}
-    assert reuse.key_generation(group.state, run, "b", b"another") == 1
-    known = {path: reuse.answer_of(group.state, run, path, b"call") for path in "abc"}
-    assert known == {"a": b"", "b": b"", "c": history.encode(other)}
-    assert reuse.answer_of(group.state, run, "c", b"another") == b""
-
-
 def test_compensations_that_failed_are_tried_again_first() -> None:
     """The history stays as it is, so that the code comes to its end, and the group says what is to be done."""
     undone = ActivityEnded("undo/a", b"call", False, FAILED, 1)
     group = failed(OK, BROKEN, undone, RunEnded("failed", ["CompensationFailed", "", {}]))
     assert retry(group)[0] == "ok"
     assert group.kinds()[1:] == ["ActivityEnded"] * 3 + ["CompensationsRetried"]
-
-
-def test_what_a_retry_drops_goes_back_to_the_mailbox() -> None:
-    """Signals and updates taken after the failed step are there again, in their order (7.2)."""
-    group = failed()
-    for number in range(3):
-        group.signal("go", f"s{number}", number)
-    group.apply(commands.Update(R, "add", "u1", pack(1)))
-    group.settle(SignalReceived("go#0", "s0", 0), BROKEN, SignalReceived("go#1", "s1", 1))
-    group.settle(UpdateAnswered("add#0", "u1", 1, True, "yes"), FAILING)
-    retry(group)
-    assert group.kinds() == ["RunStarted", "SignalReceived"]
-    assert mail.answer_of(group.state, R, "u1") is None
-    taken = [
-        SignalReceived("go#1", "s1", 1),
-        SignalReceived("go#2", "s2", 2),
-        UpdateAnswered("a", "u1", 1, True, "no"),
-    ]
-    assert group.settle(*taken)[0] == "ok"
-    assert group.signal("go", "s3")[0] == "ok"
 
 
 def test_timers_and_callbacks_are_there_again() -> None:
@@ -276,73 +257,10 @@ def test_a_completed_callback_stays_completed() -> None:
     assert group.kinds() == ["RunStarted", "CallbackOpened", "CallbackEnded"]
 
 
-def test_an_open_child_is_asked_for_again_and_an_ended_one_is_not() -> None:
-    """The child that was waited for has been closed; it is to go on, under its id."""
-    group = failed()
-    group.ask("done")
-    group.ask("open")
-    asked = group.run().length
-    told = commands.ChildEnded(R, 0, "done", Index(group.index - 1), True, pack("x"))
-    assert group.apply(told) == ["ok", "told"]
-    group.settle(BROKEN, FAILING)
-    assert asked == 3
-    retry(group)
-    children = [event for event in group.history() if isinstance(event, ChildRequested)]
-    assert [child.id for child in children] == ["r/0/done", "r/0/open"]
-    begins = [each for each in group.waiting().values() if isinstance(each, send_queue.Begin)]
-    assert [(begin.run_id, begin.then, begin.policy) for begin in begins] == [
-        ("r/0/open", "cancel", "join"),
-        ("r/0/open", "", "resume"),
-    ]
-    first, again = group.waiting()
-    assert carry(group, first)[:2] == ["ok", "started"]
-    group.apply(commands.MessagesDone([first]))
-    assert not group.said(), "its parent waits for it again, so it is not stopped"
-    assert carry(group, again)[:2] == ["ok", "joined"]
-
-
 def carry(group: Group, number: int) -> Any:
     """Deliver a message of the send queue."""
     data = command_of(group.waiting()[number])
     return group.apply(commands.Delivered(1, number, min(group.waiting()), data))
-
-
-def test_a_child_goes_on_with_its_parent() -> None:
-    """Retried with its parent, a child keeps what it has done; one that is still ending is waited for."""
-    group = failed()
-    group.ask("kid")
-    kid = RunId("r/0/kid")
-    carry(group, 1)
-    group.apply(commands.MessagesDone([1]))
-    group.settle(OK, run_id=kid)
-    group.settle(BROKEN, FAILING)
-    carry(group, 2)
-    assert group.run(kid).cancel_asked
-    retry(group)
-    assert carry(group, 3)[:2] == ["refused", "unavailable"]
-    group.settle(RunEnded("cancelled", ["Cancelled", "", {}]), run_id=kid)
-    for _ in range(2):  # A copy of the message changes nothing more.
-        assert carry(group, 3)[:2] == ["ok", "joined"]
-        assert (group.run(kid).status, group.run(kid).generation) == (runs.RUNNING, 1)
-    assert group.kinds(kid) == ["RunStarted", "ActivityEnded"]
-
-
-def test_a_child_that_is_asked_for_something_else_begins_anew() -> None:
-    """What the parent did again came out otherwise, so the old child is not what it wants."""
-    group = failed()
-    group.ask("kid")
-    kid = RunId("r/0/kid")
-    carry(group, 1)
-    group.apply(commands.MessagesDone([1]))
-    group.settle(RunEnded("completed", 1), run_id=kid)
-    group.apply(commands.Terminate(R, "x"))
-    retry(group)
-    number = max(group.waiting())
-    begin = group.waiting()[number]
-    assert isinstance(begin, send_queue.Begin)
-    other = commands.decode(command_of(replace(begin, input=pack({"n": 2}))))
-    assert group.apply(other)[:2] == ["ok", "started"]
-    assert group.run(kid).generation == 1
 
 
 def test_what_a_child_told_after_the_failure_is_kept() -> None:
@@ -379,7 +297,7 @@ def test_a_retried_child_is_told_again() -> None:
     group.apply(commands.Delivered(1, 1, 1, command_of(group.waiting()[1])))
     group.settle(BROKEN, FAILING, run_id=kid)
     assert sorted(group.waiting()) == [1, 2]
-    assert group.apply(commands.RetryRun(kid, 0))[0] == "ok"
+    assert group.retry(kid)[0] == "ok"
     assert sorted(group.waiting()) == [1]
     group.settle(RunEnded("completed", "at last"), run_id=kid)
     group.apply(commands.Delivered(1, 3, 1, command_of(group.waiting()[3])))
@@ -391,6 +309,116 @@ def test_a_retry_counts_against_the_bound_of_live_runs(monkeypatch: pytest.Monke
     group = failed(FAILING)
     monkeypatch.setattr("raftoral.machines.starts.starting.LIVE_RUNS_MAX", 0)
     assert retry(group)[:2] == ["refused", "unavailable"]
+
+
+# ------------------------------------------------------------------ a retry in an old log may go back past work
+def old_retry(group: Group) -> Any:
+    """Apply a retry from before format 3, which has no plan."""
+    return group.apply(commands.RetryRun(R, group.run().generation))
+
+
+def test_a_retry_from_before_format_3_does_not_take_what_was_compensated_for_done() -> None:
+    """A step that was taken back is done again, with another key; what else is done is remembered."""
+    other = ActivityEnded("c", b"call", True, 3, 1)
+    undone = ActivityEnded("undo/a", b"call", True, None, 1)
+    group = failed(OK, other, BROKEN, undone, FAILING)
+    assert old_retry(group)[0] == "ok"
+    assert group.kinds() == ["RunStarted"]
+    run = group.run()
+    keys = {
+        path: reuse.key_generation(group.state, run, path, b"call")
+        for path in ("a", "undo/a", "b", "c")
+    }
+    assert keys == {"a": 1, "undo/a": 1, "b": 0, "c": 0}
+    assert reuse.key_generation(group.state, run, "b", b"another") == 1
+    known = {path: reuse.answer_of(group.state, run, path, b"call") for path in "abc"}
+    assert known == {"a": b"", "b": b"", "c": history.encode(other)}
+    assert reuse.answer_of(group.state, run, "c", b"another") == b""
+
+
+def test_a_retry_from_before_format_3_puts_what_it_drops_back_into_the_mailbox() -> None:
+    """Signals and updates taken after the failed step are there again, in their order (7.2)."""
+    group = failed()
+    for number in range(3):
+        group.signal("go", f"s{number}", number)
+    group.apply(commands.Update(R, "add", "u1", pack(1)))
+    group.settle(SignalReceived("go#0", "s0", 0), BROKEN, SignalReceived("go#1", "s1", 1))
+    group.settle(UpdateAnswered("add#0", "u1", 1, True, "yes"), FAILING)
+    old_retry(group)
+    assert group.kinds() == ["RunStarted", "SignalReceived"]
+    assert mail.answer_of(group.state, R, "u1") is None
+    taken = [
+        SignalReceived("go#1", "s1", 1),
+        SignalReceived("go#2", "s2", 2),
+        UpdateAnswered("a", "u1", 1, True, "no"),
+    ]
+    assert group.settle(*taken)[0] == "ok"
+    assert group.signal("go", "s3")[0] == "ok"
+
+
+def test_a_retry_from_before_format_3_asks_again_for_an_open_child_and_not_for_an_ended_one() -> (
+    None
+):
+    """The child that was waited for has been closed; it is to go on, under its id."""
+    group = failed()
+    group.ask("done")
+    group.ask("open")
+    asked = group.run().length
+    told = commands.ChildEnded(R, 0, "done", Index(group.index - 1), True, pack("x"))
+    assert group.apply(told) == ["ok", "told"]
+    group.settle(BROKEN, FAILING)
+    assert asked == 3
+    old_retry(group)
+    children = [event for event in group.history() if isinstance(event, ChildRequested)]
+    assert [child.id for child in children] == ["r/0/done", "r/0/open"]
+    begins = [each for each in group.waiting().values() if isinstance(each, send_queue.Begin)]
+    assert [(begin.run_id, begin.then, begin.policy) for begin in begins] == [
+        ("r/0/open", "cancel", "join"),
+        ("r/0/open", "", "resume"),
+    ]
+    first, again = group.waiting()
+    assert carry(group, first)[:2] == ["ok", "started"]
+    group.apply(commands.MessagesDone([first]))
+    assert not group.said(), "its parent waits for it again, so it is not stopped"
+    assert carry(group, again)[:2] == ["ok", "joined"]
+
+
+def test_a_retry_from_before_format_3_lets_a_child_go_on_with_its_parent() -> None:
+    """Retried with its parent, a child keeps what it has done; one that is still ending is waited for."""
+    group = failed()
+    group.ask("kid")
+    kid = RunId("r/0/kid")
+    carry(group, 1)
+    group.apply(commands.MessagesDone([1]))
+    group.settle(OK, run_id=kid)
+    group.settle(BROKEN, FAILING)
+    carry(group, 2)
+    assert group.run(kid).cancel_asked
+    old_retry(group)
+    assert carry(group, 3)[:2] == ["refused", "unavailable"]
+    group.settle(RunEnded("cancelled", ["Cancelled", "", {}]), run_id=kid)
+    for _ in range(2):  # A copy of the message changes nothing more.
+        assert carry(group, 3)[:2] == ["ok", "joined"]
+        assert (group.run(kid).status, group.run(kid).generation) == (runs.RUNNING, 1)
+    assert group.kinds(kid) == ["RunStarted", "ActivityEnded"]
+
+
+def test_a_retry_from_before_format_3_replaces_a_child_that_is_asked_for_something_else() -> None:
+    """What the parent did again came out otherwise, so the old child is not what it wants."""
+    group = failed()
+    group.ask("kid")
+    kid = RunId("r/0/kid")
+    carry(group, 1)
+    group.apply(commands.MessagesDone([1]))
+    group.settle(RunEnded("completed", 1), run_id=kid)
+    group.apply(commands.Terminate(R, "x"))
+    old_retry(group)
+    number = max(group.waiting())
+    begin = group.waiting()[number]
+    assert isinstance(begin, send_queue.Begin)
+    other = commands.decode(command_of(replace(begin, input=pack({"n": 2}))))
+    assert group.apply(other)[:2] == ["ok", "started"]
+    assert group.run(kid).generation == 1
 
 
 # ------------------------------------------------------------------ fork

@@ -16,7 +16,6 @@ from raftoral.machines.commands import (
     Park,
     Pause,
     Resume,
-    RetryRun,
     Terminate,
 )
 from raftoral.machines.context import CommandContext
@@ -126,7 +125,9 @@ def test_a_retried_run_waits_for_a_new_permit() -> None:
     """Neither its old pause nor a grant for its old place counts."""
     group = Holds()
     old = group.run("b").queue[0]
-    group.do(pause(B), Terminate(B, ""), RetryRun(B, 0), Grant(B, old))
+    group.do(pause(B), Terminate(B, ""))
+    group.retry(B)
+    group.do(Grant(B, old))
     assert queued_runs.is_waiting(group.run("b"))
     group.do(Terminate(A, ""), Terminate(C, ""))
     assert group.run("b").status == "running"

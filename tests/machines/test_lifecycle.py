@@ -159,7 +159,7 @@ def test_a_late_copy_stops_no_run_that_was_retried() -> None:
         answer = group.apply(stop)
         if group.run().live:
             group.settle(RunEnded("cancelled", ["Cancelled", "", {}]))
-        assert group.apply(commands.RetryRun(R, 0)) == ["ok", "retried", 1]
+        assert group.retry(R) == ["ok", "retried", 1]
         before = group.kinds()
         assert group.apply(stop) == answer
         assert group.run().status == runs.RUNNING
@@ -174,7 +174,7 @@ def test_a_copy_of_what_was_refused_is_refused() -> None:
     late = commands.Pause(R, "", "q1")
     refusal = group.apply(late)
     assert refusal[:2] == ["refused", "run_ended"]
-    group.apply(commands.RetryRun(R, 0))
+    group.retry(R)
     assert group.apply(late) == refusal
     assert group.run().status == runs.RUNNING
 

@@ -13,7 +13,6 @@ from raftoral.ids import Index, Millis, NodeId, RunId
 from raftoral.machines.commands import (
     AskPermits,
     Cancel,
-    RetryRun,
     TendQueues,
     Terminate,
 )
@@ -160,7 +159,7 @@ def test_runs_begin_in_their_turn_and_keep_their_permit_to_their_end() -> None:
     group.carry()
     assert [key for key, _ in group.state.scan(b"q/")] == [b"q/q/q"]
     group.begin("d")
-    group.apply(RetryRun(RunId("a"), 0))
+    group.retry(RunId("a"))
     group.carry()
     assert group.run("a").status == "paused"
     group.settle(RunEnded("completed", 1), run_id="d")

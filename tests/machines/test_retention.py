@@ -259,7 +259,7 @@ def test_nothing_else_finds_a_removed_run_or_takes_its_id() -> None:
     """Signals and retries say that it is gone, and a fork needs another id."""
     group = removed(FAILING)
     assert group.signal("go", "s1")[:2] == ["refused", "result_expired"]
-    assert group.apply(commands.RetryRun(R, 0))[:2] == ["refused", "result_expired"]
+    assert group.retry(R)[:2] == ["refused", "result_expired"]
     group.start("source")
     events = runs.history(group.state, RunId("source"))
     fork = (R, RunId("source"), 1, 0, "w", Version(1), "m", Index(0), events)

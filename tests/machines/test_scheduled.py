@@ -79,7 +79,7 @@ def test_a_retried_run_counts_again():
     """Until it ends once more."""
     group = daily("skip")
     end(group, TODAY, RunEnded("failed", FAILED))
-    group.apply(commands.RetryRun(TODAY, 0, thorough=True))
+    group.retry(TODAY)
     carry(group)
     assert next_day(group) == 1
     end(group, TODAY)

@@ -229,7 +229,7 @@ def test_a_run_that_did_not_complete_waits_for_a_retry(group, status):
     assert send(group, "c")[:2] == ["refused", "run_ended"]
     assert send(group, "b")[1] == "seen"
     assert state(group) == (status, 0, ["b"])
-    assert group.apply(commands.RetryRun(R, 0))[0] == "ok"
+    assert group.retry(R)[0] == "ok"
     group.settle(DONE)
     assert state(group) == ("running", 2, ["b"])
 

@@ -21,6 +21,7 @@ from raftoral.machines.starts.transitions import (
 )
 from raftoral.replay.history import ContinuedAsNew, RunEnded
 from raftoral.replay.rules import CURRENT
+from raftoral.testing.retrying import with_cut
 from tests.machines.checks import section_of
 from tests.machines.group import FAILED, Group, R
 
@@ -87,7 +88,7 @@ def test_a_cell_decides_what_a_handler_keeps(monkeypatch, request, transition, c
     end, command = WAYS[transition]
     group.settle(end)
     if command:
-        group.apply(command)
+        group.apply(with_cut(group.state, command))
     assert group.run().generation == 1
     assert [group.run().forked_from == "x@1", group.state.get(key) is not None] == [
         cell is KEEP
@@ -106,7 +107,7 @@ def test_runs_that_queue_again_in_one_millisecond_keep_their_order(way, cluster_
         first = group.run(run_id).queue
         if way == "retry":
             group.apply(commands.Terminate(run_id, ""))
-            group.apply(commands.RetryRun(run_id, 0, thorough=True))
+            group.retry(run_id)
         elif way == "restart":
             group.apply(commands.Resume(run_id))
             group.settle(RunEnded("completed", 1), run_id=run_id)
