@@ -4,7 +4,11 @@ import asyncio
 
 import pytest
 from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, Tool, ToolApproved
-from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.messages import (
+    ModelResponse,
+    TextPart,
+    ToolCallPart,
+)
 from pydantic_ai.models.function import FunctionModel
 
 from raftoral import UsageError
@@ -18,10 +22,10 @@ def respond(messages, _info):
     return ModelResponse([first if len(messages) == 1 else TextPart("done")])
 
 
-def desk(function, name="refund"):
+def desk(function, name="refund", model=respond):
     """Return an agent whose only tool needs approval."""
     return Agent(
-        FunctionModel(respond),
+        FunctionModel(model),
         name="desk",
         tools=[Tool(function, name=name, requires_approval=True)],
         output_type=[str, DeferredToolRequests],
@@ -58,7 +62,18 @@ def test_the_run_parks_until_the_call_fits_again(changed, name):
     assert paid == [5]
 
 
-@pytest.mark.parametrize("verdict", [False, ToolApproved(override_args={"euros": 1})])
-def test_the_model_is_told_of_a_denial_and_of_wrong_arguments_in_the_approval(verdict):
-    """No release is at fault there."""
-    approve(desk(lambda amount: None), {}, verdict)
+@pytest.mark.parametrize(
+    ("verdict", "text"), [(False, "denied"), (ToolApproved(override_args={"euros": 1}), "euros")]
+)
+def test_the_model_is_told_of_a_denial_and_of_wrong_arguments_in_the_approval(verdict, text):
+    """No release is at fault there, so the run does not park."""
+    paid, requests = [], []
+
+    def record(messages, info):
+        requests.append(messages[-1])
+        return respond(messages, info)
+
+    approve(desk(lambda amount: paid.append({"amount": amount}), model=record), {}, verdict)
+    ((part,),) = [each.parts for each in requests]
+    assert (part.tool_call_id, paid) == ("r", [])
+    assert text in str(part.content)
