@@ -1,6 +1,8 @@
-"""The aiohttp `Wire` for `AsyncClient` and web processes. On asyncio it uses a tenth of httpx's CPU time.
+"""The aiohttp `Wire` for `AsyncClient` and web processes.
 
-A `Wire` is the interface through which the clients send HTTP requests (`raftoral.client.wire`).
+A `Wire` is the interface through which the clients send HTTP requests (`raftoral.client.wire`). This one saves CPU time
+on asyncio. Through httpx2, `AsyncClient` took 1.5 times as much for single calls, and 3.2 times as much with 30 calls
+in flight (medians of three runs, on a busy machine).
 """
 
 from __future__ import annotations
