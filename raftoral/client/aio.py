@@ -1,8 +1,8 @@
 """The aiohttp `Wire` for `AsyncClient` and web processes.
 
-A `Wire` is the interface through which the clients send HTTP requests (`raftoral.client.wire`). This one saves CPU time
-on asyncio. Through httpx2, `AsyncClient` took 1.5 times as much for single calls, and 3.2 times as much with 30 calls
-in flight (medians of three runs, on a busy machine).
+Through httpx2, `AsyncClient` took 1.5 times the CPU time for single calls, and 3.2 times with 30 calls in flight.
+
+A `Wire` is the interface through which the clients send HTTP requests (`raftoral.client.wire`).
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ class AiohttpWire:
         pool = self._pools.get((loop, to))
         if pool is not None and pool.process == os.getpid() and not pool.session.closed:
             return pool
+        # A key is (loop, address). Drop the pools of loops that have stopped, and refuse a loop from before a fork.
         for key, other in self._pools.copy().items():
             if other.process == os.getpid():
                 if not key[0].is_running():
