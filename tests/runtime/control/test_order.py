@@ -364,6 +364,33 @@ async def test_a_replacing_run_takes_a_signal_that_the_old_one_has_read():
         assert (view.result, view.unread) == (7, [])
 
 
+@activity
+async def undeclared() -> None:
+    """Fail until it is mended."""
+    if BROKEN:
+        raise KeyError
+
+
+@durable
+def held_once():
+    """Take a step that is held, and then wait."""
+    yield from Compute("step", undeclared)
+    yield from ReceiveSignal("done")
+
+
+@virtual
+async def test_a_keyed_start_joins_a_run_that_was_held():
+    """That run has requested its permit again, under another kind of name."""
+    BROKEN.add(0)
+    async with virtual_node(Registry.of(held_once, Queue("q", per_key=1))) as node:
+        await node.start_run(held_once, id="r", queue="q", key="k")
+        await asyncio.sleep(5)
+        BROKEN.clear()
+        await node.resolve("r", "step", "again")
+        await asyncio.sleep(5)
+        assert (await node.start_run(held_once, id="r", queue="q", key="k")).id == "r"
+
+
 @virtual
 async def test_a_keyed_start_returns_once_its_queue_has_it(monkeypatch):
     """So a later run of that key cannot pass it on the way there."""
