@@ -45,6 +45,9 @@ class _Watched:
 @contextmanager
 def watching(words: Sequence[str]) -> Iterator[None]:
     """Print the hint after the command line ``words``, if its output needs it."""
+    if sys.stdout is None or sys.stderr is None:  # The shell has closed it.
+        yield
+        return
     advised: set[str] = set()
     out: Any = _Watched(sys.stdout, advised)
     err: Any = _Watched(sys.stderr, advised)

@@ -67,7 +67,7 @@ def arrival_at(reader: Reader, run_id: RunId, inlet: Inlet) -> mail.Arrival | No
     """Like `arrival`, for a wait that the code has yet to reach. Only the start of its name may be known."""
     if inlet.is_prefix:
         kind = mail.SIGNAL if inlet.kind == SIGNAL else mail.UPDATE
-        return mail.oldest_with_prefix(reader, run_id, kind, inlet.name, inlet.others)
+        return mail.oldest_named(reader, run_id, kind, inlet.takes)
     return mail.oldest_arrival(reader, run_id, _mailbox_at(inlet))
 
 

@@ -1,5 +1,6 @@
 """`except` catches a step's failure by the class that the step declares."""
 
+import asyncio
 import copy
 import enum
 import pickle
@@ -359,14 +360,24 @@ def test_a_childs_failure_reaches_only_the_handler_of_its_own_class(way):
     assert run(parent, way, real=True, children=[lookup, charge_task.task]).result == way
 
 
+@durable
+def grandparent():
+    """Have no such handler itself."""
+    return (yield from CallWorkflow("parent", parent, "task"))
+
+
 @virtual
 async def test_a_start_is_refused_while_its_handler_could_not_run(monkeypatch):
-    """That is until the upgrade from 2.0 is finished."""
+    """That is until the upgrade from 2.0 is finished. A child waits for that."""
     monkeypatch.setattr(Starts, "rules", lambda _: rules.RELEASE_2_0)
-    async with virtual_node(Registry.of(parent, lookup, charge_task)) as node:
+    async with virtual_node(Registry.of(grandparent, parent, lookup, charge_task)) as node:
         with pytest.raises(UsageError, match="upgrade --finish"):
             await node.start(parent, "task")
-        await node.start(lookup, True)
+        await node.start(grandparent, id="g")
+        await asyncio.sleep(10)
+        assert "upgrade --finish" in (await node.show("g/0/parent")).reason
+        monkeypatch.undo()
+        assert (await node.reaches("g", "completed", 30)).result == "task"
 
 
 def test_a_mock_may_give_only_the_name():

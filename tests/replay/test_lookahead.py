@@ -1,11 +1,13 @@
 """The look-ahead finds the waits with which a branch can end, and a built key fits a header."""
 
+import enum
+
 import pytest
 
 import raftoral
 from raftoral import Compute, Log, ReceiveSignal, Topic, Update
 from raftoral.replay.activity.context import ActivityContext
-from raftoral.replay.bytecode.lookahead import last_inlets, may_end
+from raftoral.replay.bytecode.lookahead import awaited_names, last_inlets, may_end
 from raftoral.replay.rules import CURRENT, RELEASE_2_0
 
 NAME, PREFIX, BY_CLAIM = "global", "withdraw-", {7: "withdraw-"}
@@ -148,8 +150,8 @@ def _typed():
     ("branch", "prefixes"),
     [
         *((each, {"withdraw-"}) for each in (_formatted, _added, _for_helper)),
-        *((each, {"withdraw-"}) for each in (_by_method, _assigned, _built)),
-        *((each, {""}) for each in (_from_call, _looked_up, _joined)),
+        *((each, {"withdraw-"}) for each in (_by_method, _assigned, _built, _from_call)),
+        *((each, {""}) for each in (_looked_up, _joined)),
         *((each, set()) for each in (_typed, _literal, _by_argument, _in_a_loop, _either)),
     ],
 )
@@ -157,6 +159,26 @@ def test_a_computed_name_is_known_by_its_prefix(branch, prefixes):
     """A name that is not computed has none."""
     next(generator := branch())
     assert {each.name for each in last_inlets(generator) if each.is_prefix} == prefixes
+
+
+class Names(enum.Enum):
+    """Is no `str`."""
+
+    NOTE = "note"
+
+
+def _elsewhere(claim=7):
+    yield from ReceiveSignal(f"go-{claim}")
+    yield from ReceiveSignal(Names.NOTE.value)
+    yield from _joined()
+
+
+def test_an_unknown_name_is_none_that_the_code_awaits_elsewhere():
+    """Otherwise an early or a repeated signal would delay a cancel."""
+    next(generator := _elsewhere())
+    (inlet,) = {each for each in last_inlets(generator) if each.is_prefix and not each.name}
+    inlet = inlet._replace(others=awaited_names(generator))
+    assert [*map(inlet.takes, ["go-7", "note", "withdraw-7"])] == [False, False, True]
 
 
 def _forever():

@@ -72,7 +72,7 @@ from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome, SignalRecei
 from raftoral.values.limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from raftoral.ids import Millis
     from raftoral.kv import Reader, Transaction
@@ -707,13 +707,12 @@ def oldest_arrival(reader: Reader, run_id: RunId, mailbox: str) -> Arrival | Non
     return None if oldest is None else Arrival(oldest.at, oldest.log_index)
 
 
-def oldest_with_prefix(
-    reader: Reader, run_id: RunId, kind: _Kind, prefix: str, others: Container[str]
+def oldest_named(
+    reader: Reader, run_id: RunId, kind: _Kind, accepts: Callable[[str], bool]
 ) -> Arrival | None:
-    """Return the oldest arrival of an unread message whose name has the ``prefix``, and is none of the ``others``."""
-    unread = (seen for _, seen in kind.pending(reader, run_id) if seen.name not in others)
-    found = (Arrival(seen.at, seen.log_index) for seen in unread if seen.name.startswith(prefix))
-    return min(found, default=None)
+    """Return the oldest arrival of an unread message whose name a function ``accepts``; None if there is none."""
+    unread = (seen for _, seen in kind.pending(reader, run_id) if accepts(seen.name))
+    return min((Arrival(seen.at, seen.log_index) for seen in unread), default=None)
 
 
 def has_had_any(reader: Reader, run_id: RunId) -> bool:

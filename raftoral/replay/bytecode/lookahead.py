@@ -24,6 +24,7 @@ from __future__ import annotations
 import dis
 import re
 from bisect import bisect_right
+from enum import Enum
 from functools import lru_cache
 from inspect import CO_GENERATOR
 from itertools import takewhile
@@ -60,7 +61,7 @@ class Inlet(NamedTuple):
 
     ``outbox`` says that a signal may come through the outbox table of the application's database.
     If the wait is in a `Parallel`, ``beside`` has the possible inlets of each wait there. All of those need a message.
-    If ``is_prefix``, the code computes the name, and ``name`` is what it starts with. It is none of the ``others``.
+    If ``is_prefix``, the code computes the name, and ``name`` is what it starts with. The ``others`` do not take it.
     """
 
     kind: str
@@ -68,7 +69,13 @@ class Inlet(NamedTuple):
     outbox: bool = False
     beside: tuple[tuple[Inlet, ...], ...] = ()
     is_prefix: bool = False
-    others: frozenset[str] = frozenset()
+    others: frozenset[Inlet] = frozenset()
+
+    def takes(self, name: str) -> bool:
+        """Return whether a message with this name may be for this inlet."""
+        if not self.is_prefix:
+            return name == self.name
+        return name.startswith(self.name) and not any(each.takes(name) for each in self.others)
 
 
 class _Load(NamedTuple):
@@ -261,7 +268,9 @@ def _values(
         if loads[n - 1] == _OPERANDS or loads[n : n + 1] == (_FORMAT,):
             yield from map(_Prefix, _prefixes(loads[n - 1 :], names, variables))
         if type(value) in (FunctionType, MethodType) and not _flow_of(value):
-            yield _Prefix("")  # It may compute the name that a helper gets.
+            # It may compute the name that a helper gets.
+            is_plain = type(value) is FunctionType
+            yield from map(_Prefix, _prefixes_of_result(value) if is_plain else [""])
         if (value is ReceiveSignal or value is Update) and loads[n:]:
             is_argument = loads[n].opname in _VARIABLES and loads[n].argument not in variables
             yield _Name(None if is_argument else _prefixes(loads[n:], names, variables))
@@ -286,13 +295,25 @@ def _prefixes(
         value = _loaded(load, value, names, variables)
     if issubclass(type(value), str):
         return [re.split(r"[{%]", value)[0]] if is_operand else []
+    if type(value) is FunctionType and not _flow_of(value) and not is_operand:
+        return _prefixes_of_result(value)
     return [] if type(value) is Topic and not is_operand else [""]
 
 
-def awaited_names(generator: object) -> frozenset[str]:
-    """Return the names of the waits anywhere in a generator's functions and their helpers, unless they are computed."""
+def _prefixes_of_result(function: FunctionType) -> list[str]:
+    """Return what the texts start with that a function returns, as one with ``return f"withdraw-{claim}"`` does."""
+    found = []
+    for loads in _graph_of(function.__code__).returned():
+        # As an operand, a whole name is its own prefix, and a further call is not followed.
+        operand = loads if loads[:1] == (_OPERANDS,) else (_OPERANDS, *loads)
+        found += _prefixes(operand, function.__globals__, {})
+    return found or [""]
+
+
+def awaited_names(generator: object) -> frozenset[Inlet]:
+    """Return the waits anywhere in a generator's functions and their helpers whose names or prefixes are known."""
     frames = _frames(generator)
-    found: set[str] = set()
+    found: set[Inlet] = set()
     todo: list[tuple[CodeType, Mapping[str, Any]]] = (
         [] if isinstance(frames, Declared) else [(each.f_code, each.f_globals) for each in frames]
     )
@@ -300,8 +321,10 @@ def awaited_names(generator: object) -> frozenset[str]:
     for code, names in todo:  # The list grows during iteration.
         for loads in _graph_of(code).loads.values():
             values = [*_values(loads, names, {}, HELPERS_DEEP)]
-            if not any(type(each) is _Name and each.prefixes for each in values):
-                found.update(each.name for each in _inlets(values) if not each.is_prefix)
+            # Among the texts of an expression that computes a name are the parts of that name.
+            computes = any(type(each) is _Name and each.prefixes for each in values)
+            known = (each for each in _inlets(values) if each.name)
+            found.update(each for each in known if each.is_prefix or not computes)
             for helper in filter(None, map(_flow_of, values)):
                 if helper.__code__ not in seen:
                     seen.add(helper.__code__)
@@ -326,6 +349,8 @@ def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping
         return read_global(names, argument)
     if opname != "LOAD_ATTR":
         return variables.get(argument)
+    if argument == "value" and issubclass(type(last), Enum):
+        return stored_attribute(last, "_value_")
     return (
         read_member(last, argument)
         if type(last) is ModuleType
@@ -408,6 +433,11 @@ class _Graph:
                 operands = [it for it in found[operand:] if it[1] is not _OPERANDS]
                 found[operand:] = [(at, _OPERANDS), *operands]
         return tuple(load for _, load in found)
+
+    def returned(self) -> list[tuple[_Load, ...]]:
+        """Return the loads in the expression of each ``return``."""
+        returns = (n for n, each in enumerate(self._all) if each.opname == "RETURN_VALUE")
+        return [*map(self._loads_of, returns)]
 
     def assigned(self, reachable: set[int]) -> dict[str, list[_Load]]:
         """Return the loads of the values that some instructions assign, by variable. An effect's result is unknown."""

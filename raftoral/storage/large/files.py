@@ -80,6 +80,9 @@ class Files:
         return content
 
     def _read(self, path: Path) -> bytes:
+        if self._spare is None:  # Another thread has taken its place during an earlier shortage.
+            with self._spare_lock:
+                self._keep_spare()
         try:
             return path.read_bytes()
         except OSError as error:
