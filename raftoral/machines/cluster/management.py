@@ -115,7 +115,7 @@ class Deployed:
 
 @dataclass(frozen=True, slots=True)
 class TopologyChanged:
-    """A node joined, changed its address or is leaving, or a group's target members or the nodes' code changed."""
+    """The cluster's nodes, groups or format changed, or what its nodes and workers offer or declare."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -98,7 +98,7 @@ def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cu
 
 
 def evidence_of(events: Sequence[Event]) -> Evidence:
-    """Return the causes and timeouts of a run that has recorded none, and cannot be replayed to find them.
+    """Infer, without a replay, the causes and timeouts of a run that has recorded none.
 
     A failure is a cause only if it is the single one that equals the run's error.
     """
