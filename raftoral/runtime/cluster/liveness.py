@@ -1,7 +1,7 @@
 """Failure detection: distinguish dead peers from busy ones.
 
 Node 2 is charging a card, and falls silent for three seconds because a library holds the GIL. By default, its groups
-start to elect other leaders after half a second. But if they also gave its runs away, another node would charge again.
+start to elect other leaders after half a second. But if they also gave its runs away, another node might charge again.
 
 A short silence triggers an election, because a needless election is cheap. A *takeover* moves a peer's workflow runs
 to other nodes, which repeats activities and fails `at_most_once` steps. So it needs stronger evidence: a refused

@@ -2,7 +2,7 @@
 
 An *interceptor* is a hook of the application, for example for tracing. One that sends its spans in batches would lose
 the last batch when the process exits. So a stopping node calls its ``flush``. That may hang on the network, so the wait
-is bounded by what is left of the *grace*: the time that a stop gives running activities to finish.
+is limited, and depends on what is left of the *grace*: the time that a stop gives running activities to finish.
 """
 
 from __future__ import annotations

@@ -12,9 +12,9 @@ its result or with a *bar*: its failure, which keeps any late attempt from commi
 before it takes such a step. A row is *unreached* if it has a result, and the run has not come to its step, like that of
 `ship`. The run is *parked* (blocked for an operator) rather than contradict the rows:
 
-- While a row is unreached, a step without a row does not start, and the run does not end. The lost cluster cannot have
-  got past a step without a row, so the unreached row is from another path. That does not follow between parallel
-  branches, or between compensations.
+- While a row is unreached, a transactional step without a row does not start, and only a cancelled run ends. The lost
+  cluster cannot have got past such a step, so the unreached row is from another path. That does not follow between
+  parallel branches, or between compensations.
 - A timer is *beaten* if an unreached row is from before it was due, since the timer cannot have led to that row. It
   then fires only after a resume.
 - A step that the lost cluster has cancelled or terminated does not start, because its bar would report that as a

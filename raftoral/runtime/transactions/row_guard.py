@@ -6,9 +6,9 @@ A transactional step commits a *row* with its result, together with its SQL. Sup
     10:00:01   A standby takes over that lacks this commit.
     10:00:02   The run would commit its credit, and so create money.
 
-So before a step starts, the run's earlier rows must be found. An attempt looks for those of its own table inside its
-transaction, so that no failover fits between the check and its commit. Rows in other tables get a *look-up* just before
-the attempt. If a row is missing, the run is *parked*: blocked until an operator decides.
+So before a transactional step or a compensation, the run's earlier rows must be found. An attempt looks for those of
+its own table inside its transaction, so that no failover fits between the check and its commit. Rows in other tables
+get a *look-up* just before the attempt. If a row is missing, the run is *parked*: blocked until an operator decides.
 
 Looking for all rows at each step would take quadratic time. But a database loses only its newest commits. So the row of
 a step *vouches* for the rows that the step has found, and later steps look for that row alone.

@@ -16,9 +16,9 @@ A message starts a run (`Begin`), carries a command for one (`Say`), is a step o
 event of a topic (`Forward`). A *lane* delivers the messages for one receiving group, in batches. Messages from a group
 to itself take the same route.
 
-Marking a message as done costs a log entry. Nothing waits for that after the start or the end of a child, or after an
-event. So those are marked *lazily*, many at a time. The start of a short child is removed by its end, and needs no
-entry at all.
+Marking a message as done costs a log entry. Usually nothing waits for that after the start or the end of a child, or
+after an event. So those are marked *lazily*, many at a time. The start of a short child is removed by its end, and
+needs no entry at all.
 
 Invariants:
 

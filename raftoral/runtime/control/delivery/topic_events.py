@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 async def prepare(asks: Asks, group: GroupId, message: send_queue.Forward) -> bytes:
-    """Return the command that delivers an event. This runs no application code."""
+    """Return the command that delivers an event. This needs no workflow code."""
     encryption = asks.routing.encryption
     payload = send_queue.shared_payload(asks.routing.state(group), message)
     if payload is None:

@@ -4,7 +4,7 @@ A subscription runs for a year. Its child `setup` ended on the first day, and th
 week. The child is kept for as long as the subscription is live. But that run may be in another Raft group, which the
 child's group cannot read while it applies a purge (`raftoral.machines.runs.retention`).
 
-So the leader of the child's group reads the ancestors first. Its `Forget` command lists each due child as ``kept`` or
+So the leader of the child's group reads the ancestors first. Its `Forget` command lists due children as ``kept`` or
 ``released``. It does that only when the child's retention is over, so a parent that ends sooner costs nothing.
 """
 
