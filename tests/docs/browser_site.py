@@ -38,6 +38,7 @@ def page(browser):  # noqa: F811
         ("dependency injection xylophone", "docs/write/python.html#dependency-injection"),
         ("run a task every hour", "docs/write/schedules.html"),
         ("nightly job", "docs/write/schedules.html"),
+        ("quickstart", "docs/tutorial/tutorial.html"),  # only in keywords.js
         ("start_run", "docs/api/nodes.html#raftoral.Node.start_run"),
         ("<b>cancel</b> vs termin*", "docs/write/runs.html#cancel-vs-terminate"),
     ],

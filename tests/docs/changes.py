@@ -8,7 +8,7 @@ PAGE = ROOT / "docs/ship/changes.md"
 
 RWF = "workflow offer version {0} () -> int {{\n signal go()\n await go\n return {0}\n}}"
 
-RWF_ROW = "a `.rwf` workflow"
+RWF_ROW = "I changed a `.rwf` workflow"
 
 
 class Row(NamedTuple):
@@ -30,67 +30,67 @@ EXTRA = 'sent += yield from mail("extra", "x")'
 SIGN = 'text += yield from Compute(f"sign-{step}", send, "!")'
 
 ROWS = {
-    "an activity's body": Row({"return text": "return text.upper()"}, {}, "abC", "ABC"),
-    "a retry policy or a timeout": Row({"retry(2)": "retry(8)", "14d": "7d"}, {}, "abc", "abc"),
-    "a timeout or a deadline, by adding or removing one": Row(
+    "I changed an activity's body": Row({"return text": "return text.upper()"}, {}, "abC", "ABC"),
+    "I changed a retry policy or a timeout": Row({"retry(2)": "retry(8)", "14d": "7d"}, {}, "abc", "abc"),
+    "I added or removed a timeout or a deadline": Row(
         {'.timeout("14d")': ""}, {}, "abc", "abc"
     ),
-    "the `limit` of a `ForEach`": Row({"limit=2": "limit=1"}, {}, "abc", "abc"),
-    "a log line": Row({SECOND: f'yield from Log("hi"); {SECOND}'}, {}, "abc", "abc"),
-    "the name of a helper or a variable": Row({"mail": "post", "sent": "texts"}, {}, "abc", "abc"),
-    "the name of an activity's function": Row(
+    "I changed the `limit` of a `ForEach`": Row({"limit=2": "limit=1"}, {}, "abc", "abc"),
+    "I changed a log line": Row({SECOND: f'yield from Log("hi"); {SECOND}'}, {}, "abc", "abc"),
+    "I renamed a helper or a variable": Row({"mail": "post", "sent": "texts"}, {}, "abc", "abc"),
+    "I renamed an activity's function": Row(
         {"send": "post"}, {"@activity\n": '@activity("send")\n'}, "abc", "abc"
     ),
-    "the name of a step or a scope": Row(
+    "I renamed a step or a scope": Row(
         {'"second"': '"next"'},
         {**VERSION_2, '"next"': '"second" if run_version() < 2 else "next"'},
         "abc",
         "abc",
     ),
-    "the name of a signal or an update": Row(
+    "I renamed a signal or an update": Row(
         {'"go"': '"proceed"'},
         {**VERSION_2, '"proceed"': '"go" if run_version() < 2 else "proceed"'},
         "abc",
         "abc",
         "proceed",
     ),
-    "the name of a workflow's function": Row(
+    "I renamed a workflow's function": Row(
         {"def trial": "def probation", "[trial]": "[probation]"}, {}, "abc", "abc"
     ),
-    "the arguments of a step": Row(
+    "I changed the arguments of a step": Row(
         {"send, text)": "send, text * 2)"},
         {".retry(2)": ".retry(2).allow_changed_arguments()"},
         "abcc",
         "aabbcc",
     ),
-    "the steps, by adding one": Row(
+    "I added a step": Row(
         {SECOND: f"{EXTRA}\n    {SECOND}"},
         {**VERSION_2, EXTRA: f"if run_version() >= 2: {EXTRA}"},
         "abc",
         "axbc",
     ),
-    "the steps, by removing one": Row(
+    "I removed a step": Row(
         {SECOND: "pass"}, {**VERSION_2, "pass": f"if run_version() < 2: {SECOND}"}, "abc", "ac"
     ),
-    "the steps of a helper that versions share": Row(
+    "I changed the steps of a shared helper": Row(
         {"return (yield": f"{SIGN}\n    return (yield"},
         {**VERSION_2, SIGN: f"if run_version() >= 2: {SIGN}"},
         "abc",
         "a!b!c!",
     ),
-    "the parameters": Row(
+    "I added a parameter": Row(
         {": Customer": ": Customer, end: str", '"c"': "end"},
         {**VERSION_2, "end: str": 'end: str = "z"'},
         "abz",
         "abz",
     ),
-    "a model, by adding a field": Row(
+    "I added a field to a model": Row(
         {"name: str": "name: str; end: str", '"c"': "customer.end"},
         {"end: str": 'end: str = "z"'},
         "abz",
         "abz",
     ),
-    "the name of a model's field": Row(
+    "I renamed a model's field": Row(
         {"name: str": "title: str"},
         {"title: str": 'title: str; __stored_names__ = {"title": "name"}'},
         "abc",
@@ -98,7 +98,7 @@ ROWS = {
     ),
 }
 
-SINCE_ROW = "`since`, to delete an old path"
+SINCE_ROW = "I raised `since`, to delete an old path"
 
 
 def first_table(text):

@@ -1,10 +1,10 @@
 """Runs the code blocks of README and `docs/`: ``python -m tests.docs.check [PAGE...]``.
 
 A page is one session of bash in a new folder. Its Python blocks are one program, and a block with a ``title`` is
-saved as that file, or applied to it if it is a diff. A command must succeed, unless it ends in ``# exits with N``,
-and print the lines that stand under it, where ``...`` is anything. What follows a prompt there is typed into it.
-Blocks of ``text`` are output, not code. Comments before a block say ``before: COMMAND``, ``run by TEST`` or ``not
-run: WHY``.
+saved as that file, or applied to it if it is a diff. A saved file is also run, unless it is in a project's folder. A
+command must succeed, unless it ends in ``# exits with N``, and print the lines that stand under it, where ``...`` is
+anything. What follows a prompt there is typed into it. Blocks of ``text`` are output, not code. Comments before a
+block say ``before: COMMAND``, ``run by TEST`` or ``not run: WHY``.
 """
 
 from __future__ import annotations
@@ -134,6 +134,8 @@ def run_page(blocks: list[Block], folder: Path) -> None:
             if block.language == "diff":
                 file = Path(shell.run("pwd").strip(), block.title)
                 file.write_text(block.applied_to(file.read_text()))
+            elif "/" in block.title:
+                Path(shell.run("pwd").strip(), block.title).write_text(block.text)
             elif block.title:
                 (folder / block.title).write_text(block.text)
                 shell.run(

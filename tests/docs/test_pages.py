@@ -70,6 +70,13 @@ def test_every_anchor_is_a_heading() -> None:
     assert not broken, "\n".join(broken)
 
 
+def test_the_keywords_of_the_search_belong_to_sections() -> None:
+    """The search would silently ignore those of a heading that has changed."""
+    listed = re.findall(r'"docs/(\S+)":', (ROOT / "tests/docs/theme/keywords.js").read_text())
+    assert listed
+    assert [each for each in listed if not moved.exists(each.replace(".html", ".md"))] == []
+
+
 @pytest.mark.long
 def test_every_address_of_the_last_release_still_leads_somewhere() -> None:
     """Each of its pages and headings exists, or docs/moved.toml has its new place."""

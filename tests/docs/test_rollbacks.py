@@ -48,7 +48,7 @@ CHANGES = {
         )
         for name, row in ROWS.items()
     },
-    "a timeout or a deadline, by adding or removing one": Edit(
+    "I added or removed a timeout or a deadline": Edit(
         (
             {
                 "True)": 'True).timeout("9d")',
@@ -57,11 +57,11 @@ CHANGES = {
             },
         )
     ),
-    "the parameters": Edit(
+    "I added a parameter": Edit(
         (VERSION_2, {"Customer) -> Flow": 'Customer, end: str = "") -> Flow'}), NEW_VERSION
     ),
-    "a model, by adding a field": FIELD,
-    "the name of a model's field": RENAMED_FIELD,
+    "I added a field to a model": FIELD,
+    "I renamed a model's field": RENAMED_FIELD,
     SINCE_ROW: Edit(({"since=1": "since=2"},), before=(VERSION_2,)),
 }
 MODELS = {

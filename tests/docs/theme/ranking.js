@@ -91,10 +91,14 @@ function phraseOf(text) {
   return ` ${text.toLowerCase().split(lunr.tokenizer.separator).join(" ").trim()} `;
 }
 
+function searchedText(section) {
+  return `${section.text} ${KEYWORDS[section.location] ?? ""}`;
+}
+
 // Return the weight of a section that has the query's words in a row.
 function phraseWeight(section, phrase) {
   if (phraseOf(section.title).includes(phrase)) return 1.2;
-  return phraseOf(section.text).includes(phrase) ? 1.1 : 1;
+  return phraseOf(searchedText(section)).includes(phrase) ? 1.1 : 1;
 }
 
 function createIndex(sections) {
@@ -102,7 +106,7 @@ function createIndex(sections) {
     this.pipeline.remove(lunr.trimmer); // It knows only ASCII.
     this.b(0.5); // A short section is less often the better one than lunr assumes.
     this.field("title", { boost: 3 });
-    this.field("text");
+    this.field("text", { extractor: searchedText });
     this.field("page", { boost: 1.2 });
     this.field("code", { boost: 0.3 });
     sections.forEach((section, id) => this.add({ id, ...section }));
