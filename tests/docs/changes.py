@@ -31,10 +31,10 @@ SIGN = 'text += yield from Compute(f"sign-{step}", send, "!")'
 
 ROWS = {
     "I changed an activity's body": Row({"return text": "return text.upper()"}, {}, "abC", "ABC"),
-    "I changed a retry policy or a timeout": Row({"retry(2)": "retry(8)", "14d": "7d"}, {}, "abc", "abc"),
-    "I added or removed a timeout or a deadline": Row(
-        {'.timeout("14d")': ""}, {}, "abc", "abc"
+    "I changed a retry policy or a timeout": Row(
+        {"retry(2)": "retry(8)", "14d": "7d"}, {}, "abc", "abc"
     ),
+    "I added or removed a timeout or a deadline": Row({'.timeout("14d")': ""}, {}, "abc", "abc"),
     "I changed the `limit` of a `ForEach`": Row({"limit=2": "limit=1"}, {}, "abc", "abc"),
     "I changed a log line": Row({SECOND: f'yield from Log("hi"); {SECOND}'}, {}, "abc", "abc"),
     "I renamed a helper or a variable": Row({"mail": "post", "sent": "texts"}, {}, "abc", "abc"),

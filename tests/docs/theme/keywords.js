@@ -1,9 +1,9 @@
-// Words by which readers look for a section, and which its text does not need. The search counts them as part of that text.
+// Words by which readers look for a section, and which its text does not need. The search adds them to that text.
 // A word that means the same on every page belongs to the SYNONYMS of ranking.js.
 "use strict";
 
 const KEYWORDS = {
-  "docs/tutorial/tutorial.html": "get started, quickstart, install",
+  "docs/tutorial/tutorial.html": "getting started, quickstart, install",
   "docs/write/tasks.html": "background job, standalone activity, fire and forget",
   "docs/write/python.html#control-flow-conditions-loops-and-dependencies-between-steps": "DAG, sequence",
   "docs/write/python.html#start-a-workflow-and-get-its-result": "fire and forget",

@@ -91,8 +91,10 @@ function phraseOf(text) {
   return ` ${text.toLowerCase().split(lunr.tokenizer.separator).join(" ").trim()} `;
 }
 
+// Keywords count twice: they name the section's subject, which a word in its text may not.
 function searchedText(section) {
-  return `${section.text} ${KEYWORDS[section.location] ?? ""}`;
+  const keywords = KEYWORDS[section.location] ?? "";
+  return `${section.text} ${keywords} ${keywords}`;
 }
 
 // Return the weight of a section that has the query's words in a row.
