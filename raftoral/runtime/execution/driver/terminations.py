@@ -1,8 +1,8 @@
 """Deals with the steps that were open when their run was terminated: lists them as in doubt, or bars them.
 
 An operator terminates `order-1` while it charges a card. The run ends at once, and the attempt has left no event, so
-the history does not show that the card may have been charged. Each step that was open therefore gets one of two
-treatments:
+the history does not show that the card may have been charged. There are two treatments for the steps that were
+open:
 
 - An ordinary step that may have done its work is *listed* as in doubt, for the operator
   (`raftoral.machines.runs.unrecorded_doubts`).

@@ -1,6 +1,6 @@
 """Formats the reasons why a node cannot replay a run.
 
-Such a reason is stored with the run when it parks, and is what an operator reads. There are two causes:
+Such a reason is stored with the run when it parks, and is what an operator reads. Two causes are worded here:
 
 - A *divergence*: the workflow's code yields other steps than its history records, as after an edit that swaps two
   calls.
