@@ -4,7 +4,7 @@ Suppose that a hundred activities each return 400 KB at once. Small entries and 
 disk's sync and the connections with those entries. If all were proposed together, every other step would wait behind 40
 MB, and late heartbeats could cause an election.
 
-So a node has at most 512 KiB of large entries in flight, and waits with the next while its disk is behind. All members
+So a node has about 512 KiB of large entries in flight, and delays the next while its disk is behind. All members
 store the same bytes, so its own disk stands for theirs.
 """
 

@@ -1,4 +1,4 @@
-"""Deduplicate user requests by id, so that each takes effect once however late a duplicate arrives.
+"""Deduplicate user requests by id, so that each takes effect once even if a duplicate arrives late.
 
 Setting a state is idempotent only until the next change:
 
@@ -10,7 +10,7 @@ So each request carries an id chosen by the caller, and its result is stored wit
 changed. A duplicate gets the stored result and changes nothing. A different request with a used id is refused, since a
 success would claim an effect that it does not have.
 
-The results of one object are a list of ``[digest of the id, result, digest of the operation and its arguments]``. Old
+An object's last 64 results are kept as ``[digest of the id, result, digest of the operation and its arguments]``. Old
 records lack the last item.
 """
 

@@ -13,8 +13,6 @@ two lists: the *target* members, which it has chosen, and the *placement*, which
     group 7 removes node 3                  1, 2, 4    1, 2, 4       3
     node 3 deletes its data (`Closed`)      1, 2, 4    1, 2, 4
 
-Group 0 never sees the state of a run.
-
 Keys::
 
     C          the cluster

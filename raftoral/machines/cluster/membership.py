@@ -1,6 +1,6 @@
 """Applies the commands that change which nodes are in the cluster, and in which groups.
 
-These functions run in the state machine of group 0, the Raft group with the cluster's metadata. They change only each
+These functions run in the state machine of group 0, the Raft group with the cluster's metadata. They choose each
 group's *target* members. The group's leader then adds and removes members through its own log
 (`raftoral.runtime.cluster.members`), and reports them. A group is *stable* while its report equals its target.
 `raftoral.machines.cluster.management` lists the keys, such as ``g/`` for the target voters.

@@ -5,8 +5,8 @@ A customer withdraws an order at 11:00, and its timer is due at 12:00. At 13:00 
 which requests were lost, and when all of them have been sent again.
 
 So the cluster starts closed: it repeats nothing by itself, and takes changes only from an operator, who finally reopens
-it. Only another restore closes it again. This module stores that state in group 0, the Raft group with the cluster's
-metadata, and `raftoral.runtime.control.gate` refuses the applications' changes.
+it. Another restore or recovery closes it again. This module stores that state in group 0, the Raft group with the
+cluster's metadata, and `raftoral.runtime.control.gate` refuses the applications' changes.
 
 Storage key: ``O`` the time of the reopening, or 0 until then. A cluster that a release before 2.0 has restored lacks
 the key, like one that was never restored.

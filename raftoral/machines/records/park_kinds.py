@@ -8,7 +8,7 @@ format 8 on. `raftoral.owner.obstacles` says how each is handled.
 Older records have only the sentence, from which `of_sentence` derives the kind. ``tests/golden/test_reasons.py`` pins
 those sentences.
 
-A run parks in one of two ways. Its *owner*, the node that executes it, reports a *fault*, such as a bug. Or every
+Most runs park in one of two ways. Its *owner*, the node that executes it, reports a *fault*, such as a bug. Or every
 member has *refused* the run, for example for lack of its code, and it has no owner.
 """
 

@@ -7,7 +7,7 @@ callback with that token. The run then fails, and a retry drops the event with t
   run could wait forever.
 - If it was compensated and is executed again, the courier gets a new request. The old result must not be reused.
 
-No event says which step has handed out a token, so this module searches for the token in everything that leaves the
+No event says which step has handed out a token, so this module searches for the token in values that leave the
 run: the arguments of activities, the inputs of children, checkpoints, and responses to updates.
 `raftoral.machines.retry.outcomes` and `raftoral.machines.retry.truncation` act on the result.
 

@@ -2,8 +2,8 @@
 
 An order ends, and is to be kept for seven days. If the clock decided that, a node whose clock jumps a year ahead would
 purge every finished run. So retention is measured by the Raft group's *age*, which is how long the group has been up.
-Its leader proposes `Forget` every ten seconds, and each adds the elapsed time, but at most a minute. Downtime hardly
-counts either.
+While anything can expire, its leader proposes `Forget` every ten seconds. Each adds the elapsed time, but at most a
+minute, so downtime hardly counts either.
 
 Each ended history of a run, or *generation*, has an entry in the *expiry index*, which is sorted by the age at which it
 is due. The last generation expires last, and takes the run with it. A small *tombstone* then keeps the id reserved

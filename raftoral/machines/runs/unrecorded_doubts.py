@@ -1,7 +1,7 @@
 """Lists the steps in doubt that only a replay shows, and carries a termination over to the run's retry.
 
-`terminate` ends a run while it charges a card. The charge is *in doubt*: it may have gone through. But an attempt
-leaves no event when it starts, so the Raft group does not know of it, and a retry would charge again. Two things
+`terminate` ends a run while it charges a card. The charge is *in doubt*: it may have gone through. But this attempt
+has left no event, so the Raft group does not know of it, and a retry would charge again. Two things
 prevent that:
 
 - Each member that can replay the run reports such steps (`note`), and the group lists them for an operator, once.

@@ -1,6 +1,6 @@
 """Starts a *fork*: a new run whose history starts with a copy of the first events of another run, its *source*.
 
-``raftoral fork order-7 --at 12`` reruns an order from its twelfth event on, under a new id, and keeps the results of
+``raftoral fork order-7 --at 12`` reruns an order after its twelfth event, under a new id, and keeps the results of
 the earlier steps. The new id may belong to another Raft group, which cannot read the source. So the command, `Adopt`,
 carries the events themselves. `raftoral.runtime.control.retry.retry_and_fork` has checked that the fork is safe.
 
