@@ -85,6 +85,7 @@ def test_names_that_a_system_lacks_stay_in_one_module():
         if path != "raftoral/system/platforms.py":
             found |= {f"{path} {name}" for name in banned.intersection(names_in(file))}
     guarded = {
+        "raftoral/client/unix_wire.py socket.AF_UNIX",  # Only for the socket of a local node.
         "raftoral/transactions/hints.py socket.AF_UNIX",
         "raftoral/transport/users.py socket.AF_NETLINK",
         "raftoral/storage/wal.py os.posix_fallocate",
