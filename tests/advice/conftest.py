@@ -29,3 +29,9 @@ def start(folder, monkeypatch):
             return node
 
         yield start
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_mended():
+    """Tests reuse the ids of runs, so an earlier one must not have mended this one's step."""
+    stuck.mended.clear()
