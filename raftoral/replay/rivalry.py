@@ -115,7 +115,7 @@ def rivals_of(replay: Replay, own: MessageWait) -> Rivals | None:
             elif isinstance(wait, AskWait) and wait.effect.name == topic_ids.SUBSCRIBE:
                 is_subscribing |= topic_ids.is_hub_id(wait.effect.target)
         if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
-            ahead |= {_narrowed(inlet, rival) for inlet in _ahead_of(rival)}
+            ahead |= {_narrowed(inlet, rival, inlet_of(own)) for inlet in _ahead_of(rival)}
     return Rivals(open_now, ahead, is_subscribing) if open_now or ahead else None
 
 
@@ -171,7 +171,7 @@ def _ahead_of(branch: Branch) -> set[Inlet]:
     return last_inlets(branch.generator, inner)
 
 
-def _narrowed(inlet: Inlet, branch: Branch) -> Inlet:
+def _narrowed(inlet: Inlet, branch: Branch, contender: Inlet) -> Inlet:
     """Exclude from an inlet with an unknown name the names for which the workflow waits elsewhere.
 
     Such an inlet, as of ``ReceiveSignal(claim.signal())``, would otherwise match every signal.
@@ -182,7 +182,9 @@ def _narrowed(inlet: Inlet, branch: Branch) -> Inlet:
     while branch.join is not None:
         branch = branch.join.parent
         others |= awaited_names(branch.generator)
-    return inlet._replace(others=others)
+    # The contender's whole name is known. Its prefix, as of `claim-7-approve`, would also hide `claim-7-withdraw`.
+    kept = (each for each in others if not (each.is_prefix and each.takes(contender.name)))
+    return inlet._replace(others=frozenset(each for each in kept if each.kind == inlet.kind))
 
 
 def _is_contest(join: Join) -> bool:

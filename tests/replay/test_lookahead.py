@@ -181,6 +181,30 @@ def test_an_unknown_name_is_none_that_the_code_awaits_elsewhere():
     assert [*map(inlet.takes, ["go-7", "note", "withdraw-7"])] == [False, False, True]
 
 
+class _Query:
+    def __get__(self, instance, owner):
+        raise RuntimeError("no application context")
+
+
+class _Order:
+    query = _Query()
+
+
+def _stored_name():
+    return _Order.query.first()
+
+
+def test_no_descriptor_of_a_class_runs():
+    """The name is then unknown."""
+
+    def branch():
+        yield from step()
+        yield from ReceiveSignal(_stored_name())
+
+    next(generator := branch())
+    assert {each.name for each in last_inlets(generator) if each.is_prefix} == {""}
+
+
 def _forever():
     while True:
         yield from _last()

@@ -26,7 +26,7 @@ import re
 from bisect import bisect_right
 from enum import Enum
 from functools import lru_cache
-from inspect import CO_GENERATOR
+from inspect import CO_GENERATOR, getattr_static
 from itertools import takewhile
 from types import FunctionType, GeneratorType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -260,6 +260,7 @@ def _values(
 ) -> Iterator[Any]:
     """Yield what an expression names, with a `_Helper` after each generator function."""
     value: Any = None
+    has_helper = False
     for n, (opname, argument) in enumerate(loads, 1):
         value = _loaded(loads[n - 1], value, names, variables)
         # `loads[n]` is the next load. Reading `pending.token` only passes a callback's token on, and is no wait for it.
@@ -267,7 +268,8 @@ def _values(
             yield value
         if loads[n - 1] == _OPERANDS or loads[n : n + 1] == (_FORMAT,):
             yield from map(_Prefix, _prefixes(loads[n - 1 :], names, variables))
-        if type(value) in (FunctionType, MethodType) and not _flow_of(value):
+        has_helper = has_helper or _flow_of(value) is not None
+        if has_helper and type(value) in (FunctionType, MethodType) and not _flow_of(value):
             # It may compute the name that a helper gets.
             is_plain = type(value) is FunctionType
             yield from map(_Prefix, _prefixes_of_result(value) if is_plain else [""])
@@ -349,6 +351,10 @@ def _loaded(load: _Load, last: Any, names: Mapping[str, Any], variables: Mapping
         return read_global(names, argument)
     if opname != "LOAD_ATTR":
         return variables.get(argument)
+    if issubclass(type(last), type) and not issubclass(last, Enum):
+        # A class's descriptor is application code, such as an ORM's `Order.query`, and must not run.
+        member = getattr_static(last, argument, None)
+        return member.__func__ if type(member) in (staticmethod, classmethod) else member
     if argument == "value" and issubclass(type(last), Enum):
         return stored_attribute(last, "_value_")
     return (

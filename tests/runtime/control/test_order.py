@@ -364,6 +364,30 @@ async def test_a_replacing_run_takes_a_signal_that_the_old_one_has_read():
         assert (view.result, view.unread) == (7, [])
 
 
+def _joined_name(claim):
+    yield from Compute("remind", work, 20).best_effort()
+    yield from ReceiveSignal("-".join(["claim", claim, "withdraw"]))
+
+
+@durable
+def prefixed(claim: str):
+    """Race two signals whose computed names start alike."""
+    won = yield from Race(
+        "race", yes=ReceiveSignal(f"claim-{claim}-approve"), no=_joined_name(claim)
+    )
+    return won.name
+
+
+@virtual
+async def test_the_prefix_of_the_later_message_hides_no_earlier_one():
+    """The busy branch's name is unknown."""
+    async with virtual_node(Registry.of(prefixed, work)) as node:
+        await started(node, prefixed, "7")
+        await node.signal("r", "claim-7-withdraw")
+        await node.signal("r", "claim-7-approve")
+        assert (await node.reaches("r", "completed", 30)).result == "no"
+
+
 @activity
 async def undeclared() -> None:
     """Fail until it is mended."""
