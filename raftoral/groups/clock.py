@@ -36,6 +36,9 @@ JUMP_MS: Final = 60_000
 JUMP_HOLD_S: Final = 60.0
 """How long a jump must last, and how long a silent node's clock still counts towards the median."""
 
+_HALF_SPEED: Final = 500
+"""The slowest rate of a group's clock, in its milliseconds per real second."""
+
 _BOOTTIME: Final = boottime_clock()
 
 
@@ -93,7 +96,7 @@ class GroupClock:
     def now(self) -> Millis:
         """Return the group's time. On the leader, this is the timestamp for an entry proposed now."""
         now = self._boottime()
-        lower_bound = self._known + (now - self._since) * 500
+        lower_bound = self._known + (now - self._since) * _HALF_SPEED
         time = max(lower_bound, self._median(now, lower_bound - self.offset) + self.offset)
         if self._is_leader:
             self._known, self._since = time, now
@@ -114,7 +117,7 @@ class GroupClock:
         if stamp <= self._known:
             return
         now = self._boottime()
-        if stamp > self._known + (now - self._since) * 500:
+        if stamp > self._known + (now - self._since) * _HALF_SPEED:
             self._known, self._since = stamp, now
 
 
@@ -174,11 +177,12 @@ class PeerClocks:
         if median - self._steady <= JUMP_MS:
             self._steady, self._jump = median, None
             return
-        since, lower_bound = self._jump or (now, median)
-        self._jump = since, min(lower_bound, median)
+        since, lowest = self._jump or (now, median)
+        lowest = min(lowest, median)
+        self._jump = since, lowest
         if now - since >= JUMP_HOLD_S:
             # The jump has lasted. Follow it only as far as the lowest median that it has had.
-            self._steady, self._jump = self._jump[1], None
+            self._steady, self._jump = lowest, None
 
     def median(self, now: float, lower_bound: float) -> float:
         """Return the target time for a group at the boot time ``now``, which is in seconds.

@@ -35,7 +35,7 @@ class Pacer:
     def __init__(self, is_disk_behind: Callable[[], bool], monotonic: Callable[[], float]) -> None:
         self._is_disk_behind = is_disk_behind
         self._monotonic = monotonic
-        self._line = asyncio.Lock()
+        self._admission = asyncio.Lock()
         self._has_shrunk = asyncio.Event()
         self._in_flight = 0
         self._paused_until = 0.0
@@ -47,7 +47,7 @@ class Pacer:
     @asynccontextmanager
     async def turn(self, size: int) -> AsyncIterator[None]:
         """Wait until an entry of ``size`` bytes may be proposed. It is in flight until the block ends."""
-        async with self._line:
+        async with self._admission:
             # With nothing in flight, any size is admitted, or an entry above the window would wait forever.
             while self._in_flight and self._in_flight + size > WINDOW_BYTES:
                 self._has_shrunk.clear()

@@ -126,7 +126,8 @@ class Waiters:
         """
         former = self._by_index.get(index)
         if former is not None:
-            former[1].fail(_unknown_error("another leader reused its log index"))
+            _, former_waiter = former
+            former_waiter.fail(_unknown_error("another leader reused its log index"))
         self._by_index[index] = (term, waiter)
 
     def pop(self, index: Index) -> tuple[Term, Waiter] | None:
@@ -143,12 +144,13 @@ class Waiters:
             for key, (entry_term, _) in self._by_index.items()
             if key > index and entry_term < term
         ]
-        return [self._by_index.pop(key)[1] for key in superseded]
+        return [waiter for _, waiter in map(self._by_index.pop, superseded)]
 
     def fail_through(self, index: Index, error: RaftoralError) -> None:
         """Fail all waiters up to and including ``index``."""
         for key in [key for key in self._by_index if key <= index]:
-            self._by_index.pop(key)[1].fail(error)
+            _, waiter = self._by_index.pop(key)
+            waiter.fail(error)
 
     def fail_all(self, error: RaftoralError) -> None:
         """Fail all waiters."""
@@ -163,7 +165,8 @@ class Waiters:
             for index, (_, waiter) in self._by_index.items()
             if type(waiter) is Proposal and waiter.deadline <= now
         ]:
-            self._by_index.pop(index)[1].fail(_unknown_error("it did not commit in time"))
+            _, expired = self._by_index.pop(index)
+            expired.fail(_unknown_error("it did not commit in time"))
 
     def __len__(self) -> int:
         return len(self._by_index)

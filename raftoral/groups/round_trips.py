@@ -77,7 +77,8 @@ class RoundTrips:
         if others and now - self._shared_probe_at >= PROBE_EVERY_S:
             self._shared_probe_at = now
             # The shared probe goes to the peer that has gone longest without one.
-            self._start_probe(min(others)[1], now)
+            _, longest_unprobed = min(others)
+            self._start_probe(longest_unprobed, now)
 
     def _start_probe(self, node: NodeId, now: float) -> None:
         link = self._links[node]

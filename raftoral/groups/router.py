@@ -167,16 +167,17 @@ def _split_into_frames(body: list[Any]) -> list[Frame]:
     """Split ``[(group, message), ...]`` into frames."""
     if len(body) == 1:
         return [Frame(Kind.RAFT, MANAGEMENT, body)]
-    cuts, size = [0], 0
+    starts, size = [0], 0
     for position, (_, message) in enumerate(body):
         length = _MESSAGE_BYTES + len(message.context)
         for entry in message.entries:
             length += len(entry.data) + ENTRY_OVERHEAD_BYTES
         if size and size + length > _FRAME_PAYLOAD:
-            cuts.append(position)
+            starts.append(position)
             size = 0
         size += length
-    ends = [*cuts[1:], len(body)]
+    ends = [*starts[1:], len(body)]
     return [
-        Frame(Kind.RAFT, MANAGEMENT, body[start:end]) for start, end in zip(cuts, ends, strict=True)
+        Frame(Kind.RAFT, MANAGEMENT, body[start:end])
+        for start, end in zip(starts, ends, strict=True)
     ]

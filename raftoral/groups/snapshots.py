@@ -190,7 +190,14 @@ class Snapshots:
         transfer = self._next_transfer
         self._next_transfer += 1
         self._outgoing[transfer] = _Outgoing(
-            group, message.to, group.raw.term, export, _encode_parts(message, export), now, now, now
+            group,
+            message.to,
+            group.raw.term,
+            export,
+            _encode_parts(message, export),
+            progress_at=now,
+            sent_at=now,
+            next_send_at=now,
         )
         self._set_bulk()
         self._pump(transfer)
@@ -358,7 +365,7 @@ class Snapshots:
             transfer,
             message,
             group.store.importer(meta),
-            self._monotonic(),
+            progress_at=self._monotonic(),
         )
         return _AckStatus.CONTINUE
 
@@ -409,7 +416,7 @@ class Snapshots:
         for transfer in [n for n, each in self._outgoing.items() if each.group is group]:
             self._release(transfer)
         self._catching_up = [each for each in self._catching_up if each.group is not group]
-        for key in [each for each in self._queued if each[0] == group.gid]:
+        for key in [(gid, to) for gid, to in self._queued if gid == group.gid]:
             del self._queued[key]
         self._drop_incoming(group.gid)
 

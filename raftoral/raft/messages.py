@@ -88,8 +88,13 @@ class ConfState:
         """Decode the wire form. Raises `PeerError` if it is malformed."""
         if not isinstance(wire, list) or len(wire) != 5:
             raise PeerError("a configuration must be a list of 5 items")
+        voters, learners, outgoing, learners_next, auto_leave = wire
         return cls(
-            _nodes(wire[0]), _nodes(wire[1]), _nodes(wire[2]), _nodes(wire[3]), _flag(wire[4])
+            _nodes(voters),
+            _nodes(learners),
+            _nodes(outgoing),
+            _nodes(learners_next),
+            _flag(auto_leave),
         )
 
 

@@ -63,7 +63,8 @@ class Inflights:
         """Free the messages whose last entry is at most ``index``."""
         window = self._window
         while window and window[0][0] <= index:
-            self._bytes -= window.popleft()[1]
+            _, size = window.popleft()
+            self._bytes -= size
         if self.full:
             self.full = len(window) >= self.count_max or 0 < self.bytes_max <= self._bytes
 

@@ -85,19 +85,21 @@ class Tracer:
                 self._event("ApplyConfChange", core, conf=stored, prop=_applied(core.membership))
             return
         self._event(name, core)
-        if name in ("Ready", "BecomeFollower") and (name == "Ready" or core.id not in self._stored):
+        is_first_start = name == "BecomeFollower" and core.id not in self._stored
+        if name == "Ready" or is_first_start:
             self._stored[core.id] = _conf(core.membership)
 
     def sent(self, core: Core, message: Message) -> None:
         """Write that ``message`` was queued. An append also records the sender's own progress."""
         if message.type not in _EVENTS or self._is_omitted(core.id, message.to, message):
             return
-        is_append = _EVENTS[message.type][0] == "MsgApp"
+        etcd_type, event = _EVENTS[message.type]
+        is_append = etcd_type == "MsgApp"
         own = core.progress.get(core.id) if is_append else None
         extra: dict[str, Any] = {}
         if own is not None:
             extra["prop"] = {"match": own.match, "next": own.next}
-        self._event(f"Send{_EVENTS[message.type][1]}", core, msg=_message(message), **extra)
+        self._event(f"Send{event}", core, msg=_message(message), **extra)
 
     def received(self, core: Core, message: Message) -> None:
         """Write that ``message`` was received. Call this before the message changes any state."""
@@ -110,7 +112,8 @@ class Tracer:
         ):
             self._omitted.add((core.id, message.from_, message.term))
             return
-        self._event(f"Receive{_EVENTS[message.type][1]}", core, msg=_message(message))
+        _, event = _EVENTS[message.type]
+        self._event(f"Receive{event}", core, msg=_message(message))
 
     def _is_omitted(self, voter: NodeId, candidate: NodeId, message: Message) -> bool:
         """Return whether ``message`` is the response to an omitted vote request."""
@@ -156,8 +159,9 @@ def _message(message: Message) -> dict[str, Any]:
         commit = min(commit, Index(message.index + count))
     elif message.type is MessageType.APPEND_RESPONSE and message.index == NO_INDEX:
         reject = True  # An acknowledgement of index 0 only reports a higher term.
+    etcd_type, _ = _EVENTS[message.type]
     return {
-        "type": _EVENTS[message.type][0],
+        "type": etcd_type,
         "term": message.term,
         "from": str(message.from_),
         "to": str(message.to),

@@ -132,9 +132,11 @@ class BackupReader:
 
     def _chunks(self, next_part: list[tuple[bytes, bytes]]) -> Iterator[bytes]:
         """Yield the chunks of one group, then append the part that follows them to ``next_part``."""
-        while (part := self._read_part())[0] == _CHUNK:
-            yield part[1]
-        next_part.append(part)
+        kind, body = self._read_part()
+        while kind == _CHUNK:
+            yield body
+            kind, body = self._read_part()
+        next_part.append((kind, body))
 
     def _read_part(self) -> tuple[bytes, bytes]:
         """Return the kind and body of the next part. The final part's checksum is verified."""

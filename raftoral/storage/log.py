@@ -3,8 +3,8 @@
 `StoredLog` tracks which entries exist and which still have to be written, and never returns a corrupt entry. The
 caller decides what to append or compact, and when to write.
 
-An `Entry` is the tuple (term, index, kind, data), and is read by position here. `records.seal_entry` encodes one
-with a checksum.
+An `Entry` has a term, an index, a kind and data. `records.seal_entry` encodes one with a checksum, and
+`records.unseal_entry` verifies and decodes it. Nothing is encrypted here.
 
 Source: Raft paper, sections 5 and 7.
 """
@@ -64,7 +64,7 @@ class StoredLog:
         self.reset(base, base_term)
         for entry in self._stored_entries(self.first, NUMBER_MAX):
             self._recent = [entry]
-            self._recent_first = self.last = self._stored = entry[1]
+            self._recent_first = self.last = self._stored = entry.index
         self._unwritten = Index(self.last + 1)
 
     # -------------------------------------------------------------- reading
@@ -79,7 +79,7 @@ class StoredLog:
         Raises `CompactedError` below that and `MissingError` above.
         """
         if index >= self._recent_first and index <= self.last:
-            return self._recent[index - self._recent_first][0]
+            return self._recent[index - self._recent_first].term
         if index == self.base:
             return self.base_term
         if index < self.base:
@@ -90,7 +90,7 @@ class StoredLog:
         data = self._disk.get(key)
         if data is None:
             records.raise_damaged(key, self._disk.path)
-        return records.unseal_entry(key, data, self._disk.path)[0]
+        return records.unseal_entry(key, data, self._disk.path).term
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
         """Return the entries in [low, high), limited to ``bytes_max`` but at least one.
@@ -116,7 +116,7 @@ class StoredLog:
         expected = low
         for key, data in self._disk.scan(start, end):
             entry = records.unseal_entry(key, data, path)
-            if entry[1] != expected:
+            if entry.index != expected:
                 break
             yield entry
             expected += 1
@@ -130,12 +130,12 @@ class StoredLog:
     # -------------------------------------------------------------- changing
     def append(self, entries: Sequence[Entry]) -> None:
         """Append the contiguous, non-empty ``entries``, replacing any at or after the first one's index."""
-        first = entries[0][1]
+        first = entries[0].index
         assert first <= self.last + 1, (first, self.last)
         if first <= self.last:
             self._truncate(first)
         self._recent += entries
-        self.last = entries[-1][1]
+        self.last = entries[-1].index
         assert self.last == self._recent_first + len(self._recent) - 1, "entries leave a gap"
 
     def compact(self, index: Index) -> None:
@@ -172,8 +172,8 @@ class StoredLog:
                 )
             self._stored_first = Index(self.base + 1)
         for entry in self._recent[self._unwritten - self._recent_first :]:
-            key = prefix + entry[1].to_bytes(8, "big")
-            is_large = len(entry[3]) >= self._disk.large_bytes
+            key = prefix + entry.index.to_bytes(8, "big")
+            is_large = len(entry.data) >= self._disk.large_bytes
             put(key, (records.seal_large_entry if is_large else records.seal_entry)(key, entry))
         if self.last < self._stored:
             batch.delete_range(
@@ -192,7 +192,7 @@ def _limit_size(entries: Iterable[Entry], bytes_max: int) -> list[Entry]:
     prefix: list[Entry] = []
     size = 0
     for entry in entries:
-        size += len(entry[3]) + ENTRY_OVERHEAD_BYTES
+        size += len(entry.data) + ENTRY_OVERHEAD_BYTES
         if size > bytes_max and prefix:
             break
         prefix.append(entry)

@@ -104,7 +104,7 @@ class RangeCache:
 
     def __init__(self) -> None:
         self._fronts: dict[tuple[bytes, bool], Front] = {}
-        self._shapes: dict[bytes, set[tuple[int, bool]]] = {}
+        self._prefix_shapes: dict[bytes, set[tuple[int, bool]]] = {}
         """The lengths and directions of the fronts' prefixes, by their first byte."""
         self._scans: tuple[dict[bytes, int], dict[bytes, int]] = ({}, {})
         """Scan counts of uncached prefixes: one dict for short prefixes, and one for long ones."""
@@ -115,7 +115,7 @@ class RangeCache:
 
     def write(self, writes: Mapping[bytes, bytes | None]) -> None:
         """Update the fronts with the writes of a batch."""
-        if not (shapes := self._shapes):
+        if not (shapes := self._prefix_shapes):
             return
         for key, value in writes.items():
             for length, reverse in shapes.get(key[:1], ()):
@@ -158,17 +158,18 @@ class RangeCache:
 
     def _retain(self, names: list[tuple[bytes, bool]]) -> None:
         """Keep only the fronts in ``names``, each a (prefix, reverse), and halve their use counts to age them."""
-        before, self._fronts, self._shapes = self._fronts, {}, {}
+        before, self._fronts, self._prefix_shapes = self._fronts, {}, {}
         for name in names:
             front = before.pop(name)
             front.uses //= 2
-            self._register(name[0], front)
+            prefix, _ = name
+            self._register(prefix, front)
         for front in before.values():
             front.writes += 1  # Invalidate the front for suspended scans.
 
     def _register(self, prefix: bytes, front: Front) -> None:
         self._fronts[prefix, front.reverse] = front
-        self._shapes.setdefault(prefix[:1], set()).add((len(prefix), front.reverse))
+        self._prefix_shapes.setdefault(prefix[:1], set()).add((len(prefix), front.reverse))
 
 
 def _scan_with_front(

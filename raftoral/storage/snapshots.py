@@ -56,8 +56,9 @@ class SnapshotExport:
         """Yield non-empty chunks of up to 256 KiB. Iterating again restarts from the beginning."""
         assert self._view is not None, "the export is closed"
         self._hash = sha256()
+        pairs = self._view.scan(self._machine, tag_end(self._machine))
         # Strip the 5-byte prefix of each key: the group id and the range's tag.
-        for chunk in encode_chunks(self._view.scan(self._machine, tag_end(self._machine)), 5):
+        for chunk in encode_chunks(pairs, skip=5):
             self._hash.update(chunk)
             yield chunk
 

@@ -38,9 +38,11 @@ def _inodes(port: int) -> Iterator[str]:
             continue
         for line in lines:
             fields = line.split()
-            # Field 1 is the local `ADDRESS:PORT` in hexadecimal, 3 the state, and 9 the inode.
-            if fields[3] == _LISTENING and int(fields[1].rpartition(":")[2], 16) == port:
-                yield fields[9]
+            local_address, state, inode = fields[1], fields[3], fields[9]
+            # The address is in hexadecimal: 127.0.0.1:7400 is `0100007F:1CE8`.
+            _, _, hex_port = local_address.rpartition(":")
+            if state == _LISTENING and int(hex_port, 16) == port:
+                yield inode
 
 
 def _has_socket(process: Path, sockets: set[str]) -> bool:

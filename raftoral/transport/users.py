@@ -90,15 +90,15 @@ def user_of(client: tuple[str, int], server: tuple[str, int]) -> int | None:
 
     Returns None if the system does not report it, or if the socket is closed, which the kernel attributes to root.
     """
-    family = socket.AF_INET6 if ":" in client[0] else socket.AF_INET
+    (client_host, client_port), (server_host, server_port) = client[:2], server[:2]
+    family = socket.AF_INET6 if ":" in client_host else socket.AF_INET
     try:
-        addresses = [socket.inet_pton(family, host) for host in (client[0], server[0])]
+        addresses = [socket.inet_pton(family, host) for host in (client_host, server_host)]
     except OSError:  # Not an IP address: some servers report their name.
         return None
     request = _QUERY.pack(family, socket.IPPROTO_TCP, 0, _ANY_STATE)
-    request += _ENDPOINTS.pack(client[1], server[1], *addresses) + _REST.pack(
-        0, _NO_COOKIE, _NO_COOKIE
-    )
+    request += _ENDPOINTS.pack(client_port, server_port, *addresses)
+    request += _REST.pack(0, _NO_COOKIE, _NO_COOKIE)
     size = _HEADER.size + len(request)
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _SOCK_DIAG) as kernel:
@@ -106,7 +106,8 @@ def user_of(client: tuple[str, int], server: tuple[str, int]) -> int | None:
             response = kernel.recv(4096)
     except OSError, AttributeError:  # Other systems have no netlink.
         return None
-    if _HEADER.unpack_from(response)[1] != _BY_FAMILY:
+    _, response_type, _, _, _ = _HEADER.unpack_from(response)
+    if response_type != _BY_FAMILY:
         return None
     _, state, _, _, _, _, _, user = _RESPONSE.unpack_from(response, _HEADER.size)
     return user if state == _ESTABLISHED else None

@@ -102,9 +102,7 @@ class FileView:
 
     def __init__(self, inner: View, disk: FileDisk, release: Callable[[], object]) -> None:
         self._inner, self._disk = inner, disk
-        self._release = weakref.finalize(
-            self, release
-        )  # As the engines do, for a view that is never closed.
+        self._release = weakref.finalize(self, release)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None."""
@@ -183,7 +181,8 @@ class FileDisk:
         self._readers[this] = self._uses.changes, inf
         try:
             for pair in self.inner.scan(low, min(high, _HIDDEN), reverse=reverse):
-                yield (pair[0], self.whole(*pair)) if pair[1][:_MARK_BYTES] == mark else pair
+                key, stored = pair
+                yield (key, self.whole(key, stored)) if stored[:_MARK_BYTES] == mark else pair
         finally:
             del self._readers[this]
 
@@ -333,9 +332,8 @@ class FileDisk:
         changes = self._uses.changes
         self.sweep()  # First, since the engine needs room.
         if keys and self._has_stored_mark:
-            self.inner.compact(
-                (_USES + keys[0], _USES + keys[1])
-            )  # These keys have the ids of runs.
+            low, high = keys
+            self.inner.compact((_USES + low, _USES + high))
         size = self.inner.compact(keys)
         self._compacted = max(self._compacted, changes)
         self.sweep()

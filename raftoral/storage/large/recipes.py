@@ -24,7 +24,7 @@ LARGE_BYTES: Final = 128 * 1024
 EDGE_BYTES: Final = 1024
 """So much of each end of a value stays in its recipe. An entry's framing is shorter."""
 
-_PROBE_BYTES: Final = 32
+_SEARCHED_BYTES: Final = 32
 
 
 class File(NamedTuple):
@@ -45,7 +45,7 @@ def cut(
     done = 0
     for file, content in offered.items():
         # Two edges lie between the files of consecutive pieces, and the state adds framing before the first.
-        at = value.find(content[:_PROBE_BYTES], done, done + 4 * EDGE_BYTES)
+        at = value.find(content[:_SEARCHED_BYTES], done, done + 4 * EDGE_BYTES)
         if at >= 0 and value.startswith(content, at):
             recipe += value[done:at], file
             done = at + len(content)

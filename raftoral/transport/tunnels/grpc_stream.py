@@ -54,7 +54,9 @@ class GrpcStream(Carrier):
         """The part of a message that waits for room in the flow control window."""
         self._stream = 0
         """The id of the stream while it is open."""
-        self._http = http = H2Connection(H2Configuration(url is not None, "latin-1"))
+        self._http = http = H2Connection(
+            H2Configuration(client_side=url is not None, header_encoding="latin-1")
+        )
         # A proxy that shares its connections must see this limit in the first SETTINGS frame.
         http.local_settings.max_concurrent_streams = 1
         http.local_settings.acknowledge()

@@ -77,7 +77,7 @@ class Tunnel(asyncio.Protocol):
         """Pass the payload on to the inner connection."""
         if not self._inner.is_accepted and not self._inner.has_dialled:
             if not self._handshake_bytes and (scheme := SCHEME_BY_FIRST_BYTE.get(data[:1])):
-                self._carrier = load_scheme(scheme).carrier(None)
+                self._carrier = load_scheme(scheme).carrier(url=None)
             self._handshake_bytes += len(data)
         if self._carrier is None:
             self._inner.data_received(data)
