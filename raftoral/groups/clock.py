@@ -81,7 +81,11 @@ class GroupClock:
         median: Callable[[float, float], float],
         applied: Millis,
     ) -> None:
-        """``applied`` is the timestamp of the last applied entry. For ``median``, see `PeerClocks.median`."""
+        """``applied`` is the timestamp of the last applied entry.
+
+        ``median`` is `PeerClocks.median`: given the boot time and the least that the group's time can be, it returns
+        the time that the nodes' wall clocks agree on.
+        """
         self.applied = applied
         self.offset = 0
         """By how many milliseconds this clock is meant to be ahead of the median."""
@@ -97,7 +101,9 @@ class GroupClock:
         """Return the group's time. On the leader, this is the timestamp for an entry proposed now."""
         now = self._boottime()
         lower_bound = self._known + (now - self._since) * _HALF_SPEED
+        # Follow the median, but if that is behind, keep advancing at half speed until it has caught up.
         time = max(lower_bound, self._median(now, lower_bound - self.offset) + self.offset)
+        # A leader may put this time into an entry, so it must not return a lower one later.
         if self._is_leader:
             self._known, self._since = time, now
         return Millis(int(time))
@@ -114,6 +120,7 @@ class GroupClock:
     def observe(self, stamp: Millis) -> None:
         """Record that an entry with timestamp ``stamp`` was applied."""
         self.applied = stamp
+        # The timestamp matters only if it exceeds the lower bound of `now`. This first test needs no clock reading.
         if stamp <= self._known:
             return
         now = self._boottime()
@@ -135,6 +142,7 @@ class PeerClocks:
         self._monotonic = clock.monotonic
         self._boottime = clock.boottime
         self._last_contact: dict[NodeId, float] = {}
+        """When each peer was last heard from, in monotonic seconds."""
         self._walls: dict[NodeId, float] = {}
         """Each peer's wall clock, as an offset. `_own`, `_median` and `_steady` are offsets too."""
         self._own = self._own_offset()
@@ -145,7 +153,9 @@ class PeerClocks:
         """The start time of the current jump, and the lowest median since then."""
 
     def _own_offset(self) -> float:
-        # In this order, a suspend between the two readings looks like a forward jump, which is ignored.
+        """Return our wall clock minus our boot time, in milliseconds."""
+        # Read the boot time first. A suspend between the two readings then looks like a brief forward jump, which
+        # `update_median` ignores. In the other order, it would look like a step back, which is followed at once.
         boottime = self._boottime()
         return self._clock.wall() - boottime * 1_000
 
@@ -170,10 +180,12 @@ class PeerClocks:
     def update_median(self) -> None:
         """Recompute the median, including our own clock. Call this on every heartbeat."""
         now = self._monotonic()
+        # Forget the clocks of the nodes that have been silent for a minute.
         for node in self._walls.keys() - self.heard_within(JUMP_HOLD_S):
             del self._walls[node]
         self._own = self._own_offset()
         median = self._median = median_low([self._own, *self._walls.values()])
+        # A step back, or a small step forward, is no jump and is followed at once.
         if median - self._steady <= JUMP_MS:
             self._steady, self._jump = median, None
             return
@@ -185,9 +197,10 @@ class PeerClocks:
             self._steady, self._jump = lowest, None
 
     def median(self, now: float, lower_bound: float) -> float:
-        """Return the target time for a group at the boot time ``now``, which is in seconds.
+        """Return the time that a group should have at the boot time ``now``, which is in seconds.
 
-        The group's time is at least ``lower_bound``. Jumps are measured from it.
+        ``lower_bound`` is the least that the group's time can be. The result is the median, unless that is more than
+        `JUMP_MS` ahead of it. Then it is the median without its recent jump.
         """
         base = now * 1_000 + self.dev_offset
         median = base + self._median

@@ -1,4 +1,8 @@
-"""Tuning parameters of a `Host`, which drives all Raft groups of one node."""
+"""Tuning parameters of a `Host`, which drives all Raft groups of one node.
+
+A *tick* is the unit of Raft's timers. With the defaults, a leader sends heartbeats every 100 ms, and a follower that
+hears none starts an election after 0.5 to 1 s.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +28,18 @@ class HostConfig:
     log_bytes_max: int = 16 * 1024 * 1024
     """Compact a log that has grown by more than this since its last compaction, keeping at most half its entries."""
     large_entry_bytes: int = 32 * 1024
-    """Trim a log past a larger entry once every member has it, so that the disk need not keep its value twice."""
+    """An entry above this size is removed from the log as soon as every member has it and this one has applied it.
+
+    Its value is in the state machine by then, and the disk would otherwise keep it twice.
+    """
 
     message_bytes_max: int = 256 * 1024
     """Limit on the entries of one append message."""
     inflight_bytes_max: int = 256 * 1024
-    """A leader pauses a follower's appends at this many unacknowledged bytes, so that all groups fit a peer's queue."""
+    """A leader pauses a follower's appends at this many unacknowledged bytes.
+
+    All groups share one bounded send queue per peer, and their appends must fit into it together.
+    """
     uncommitted_bytes_max: int = 16 * 1024 * 1024
     """A leader drops proposals that would take its uncommitted entries above this size."""
 
@@ -43,7 +53,10 @@ class HostConfig:
     snapshot_bytes_per_s: int = 32 * 1024 * 1024
     """Rate limit for each snapshot transfer, so that it does not slow down commits."""
     clock_off_max_ms: int = 10_000
-    """A node whose wall clock is further than this from the median of all nodes does not lead."""
+    """A node whose wall clock is further than this from the median of all nodes avoids leading.
+
+    A leader timestamps the entries, and the timers of workflows fire by those timestamps.
+    """
     slow_disk_tenure_ms: int = 5_000
     """Minimum time as leader before handing over because of a slow disk or a wrong clock."""
     slow_disk_pause_ms: int = 30_000
@@ -53,7 +66,8 @@ class HostConfig:
     def far_beat_ticks(self) -> int:
         """Ticks between heartbeats of nodes that are not voters in any common group.
 
-        This is ten normal heartbeat intervals, but at most a third of ``silence_max_ms``.
+        Such nodes need heartbeats mainly to detect a dead connection. So this is ten normal intervals, but at most a
+        third of ``silence_max_ms``, so that one late heartbeat does not close the connection.
         """
         third = self.silence_max_ms // (3 * self.tick_ms)
         return max(self.heartbeat_ticks, min(10 * self.heartbeat_ticks, third))

@@ -4,8 +4,8 @@ Suppose that a hundred activities each return 400 KB at once. Small entries and 
 disk's sync and the connections with those entries. If all were proposed together, every other step would wait behind 40
 MB, and late heartbeats could cause an election.
 
-So a node has about 512 KiB of large entries in flight, and delays the next while its disk is behind. All members
-store the same bytes, so its own disk stands for theirs.
+So a node has about 512 KiB of large entries in flight, and delays the next while its disk is behind with its writes.
+All members of a group store the same bytes, so the node takes its own disk as a measure of theirs.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ WINDOW_BYTES: Final = 512 * 1024
 """How many bytes of paced entries a node has in flight."""
 
 PAUSE_AFTER_S: Final = 0.06
-"""After a longer sync, paced entries wait for as long as it took."""
+"""After a sync that takes longer than this, the caller of `Pacer.pause` delays large entries for as long again."""
 
 PAUSE_MAX_S: Final = 1.0
 """The longest that an entry waits for the disk. A full disk never catches up, and must not stop the runs in flight."""
@@ -36,7 +36,9 @@ class Pacer:
         self._is_disk_behind = is_disk_behind
         self._monotonic = monotonic
         self._admission = asyncio.Lock()
+        """Held by the entry that is admitted next. The others wait for the lock in order."""
         self._has_shrunk = asyncio.Event()
+        """Set when an entry has left `_in_flight`, the bytes of the admitted entries."""
         self._in_flight = 0
         self._paused_until = 0.0
 

@@ -48,6 +48,7 @@ COMMAND_BYTES_MAX: Final = 512 * 1024
 """The largest command in one entry. It fits in one frame with its timestamp, its format and the enclosing message."""
 
 _FRAME_PAYLOAD: Final = 512 * 1024
+"""The most bytes of commands or results that share one *frame*, a message between two nodes."""
 _DROPPED: Final = b""
 """Sent instead of a result if the entry will never commit."""
 _UNKNOWN: Final = b"\xc0"
@@ -163,6 +164,7 @@ class Waiters:
         for index in [
             index
             for index, (_, waiter) in self._by_index.items()
+            # The other waiters stand for proposals of peers, which keep their own deadlines.
             if type(waiter) is Proposal and waiter.deadline <= now
         ]:
             _, expired = self._by_index.pop(index)
@@ -177,7 +179,7 @@ class _Wants(IntEnum):
     """What the sender of a PROPOSE frame needs once its entries have committed."""
 
     ANNOUNCEMENT = 0
-    """All members are sent the commit index."""
+    """All members are sent the new commit index."""
     RESULTS = 1
     """The sender is no member, so it is also sent the results."""
     OWN_COMMIT = 2
@@ -210,6 +212,7 @@ class Forwarded:
 
     def __init__(self) -> None:
         self._sent: dict[int, _Sent] = {}
+        """By proposal id. Ids count up, and `_last_id` is the last one used."""
         self._last_id = 0
 
     def frames(
@@ -225,6 +228,7 @@ class Forwarded:
                 wants = _Wants.OWN_COMMIT
             else:
                 wants = _Wants.ANNOUNCEMENT
+            # The frame names only the first id. The other proposals have the following ones.
             body = [int(batch[0].kind), int(wants), first, [each.payload for each in batch]]
             for number, proposal in enumerate(batch):
                 self._sent[first + number] = _Sent(proposal, group, node, wants_result)
@@ -238,14 +242,18 @@ class Forwarded:
 
     def on_proposed(self, sender: NodeId, frame: Frame, *, is_member: bool) -> list[Appended]:
         """Process a PROPOSED frame, and return the proposals that must now wait for the local log."""
+        # The leader has appended `accepted` proposals, from the id `first` and the log position (index, term) on. It
+        # has rejected the next `refused` ones, with the error that `code`, `leader` and `reason` describe.
         first, accepted, refused, index, term, code, leader, reason = fields_of(
             frame, int, int, int, int, int, str, int, str
         )
+        # The counts bound the loops below, so a peer must not be able to make them huge.
         if not 0 <= accepted + refused <= self._last_id or min(accepted, refused) < 0:
             raise PeerError("the peer responded to more proposals than it was sent")
         appended = []
         for number in range(accepted):
             sent = self._sent.get(first + number)
+            # The proposal has an outcome already, such as a timeout, or it was sent to another node.
             if sent is None or sent.node != sender:
                 continue
             if is_member:
@@ -319,6 +327,7 @@ def _batches(proposals: Sequence[Proposal]) -> Iterator[list[Proposal]]:
     batch: list[Proposal] = []
     remaining = _FRAME_PAYLOAD
     for proposal in proposals:
+        # The 8 bytes allow for the encoding around each command.
         remaining -= len(proposal.payload) + 8
         if batch and (remaining < 0 or proposal.kind is not batch[0].kind):
             yield batch
@@ -374,10 +383,11 @@ def proposed_frame(
 
 
 class RemoteResults:
-    """Results for non-member nodes, collected during a round and sent together."""
+    """On a leader, the results for proposers that are not members of the group, collected to be sent together."""
 
     def __init__(self) -> None:
         self.due: dict[NodeId, list[tuple[int, bytes]]] = {}
+        """For each such node, its (proposal id, encoded result) pairs."""
 
     def waiter(self, origin: NodeId, number: int) -> Waiter:
         """Return a waiter that queues the result of proposal ``number`` for node ``origin``."""
@@ -398,6 +408,7 @@ class RemoteResults:
                     yield origin, frame_of(Kind.APPLIED, *body)
                     body, size = [], 0
                 body += (number, result)
+                # The 16 bytes allow for the id, and for the encoding around the result.
                 size += len(result) + 16
             yield origin, frame_of(Kind.APPLIED, *body)
 
@@ -416,6 +427,7 @@ class _RemoteWaiter(NamedTuple):
         )
 
     def fail(self, error: RaftoralError) -> None:
+        # Only a dropped entry is certain not to commit. After any other error, the proposer must not assume so.
         outcome = _DROPPED if isinstance(error, ProposalDropped) else _UNKNOWN
         self.results.add(self.origin, self.number, outcome)
 

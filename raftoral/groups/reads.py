@@ -30,9 +30,13 @@ class Reads:
     """The pending reads of one group on one member."""
 
     def __init__(self, nonce: bytes) -> None:
-        """``nonce`` distinguishes our responses from those meant for an earlier process of this node."""
+        """``nonce`` is random, and starts each context.
+
+        Otherwise a late response to an earlier process of this node could confirm a read with an outdated index.
+        """
         self._nonce = nonce
         self._count = 0
+        """The number of requests so far, which makes each context unique."""
         self.queued: list[asyncio.Future[None]] = []
         """The reads that have not been submitted to the Raft core yet."""
         self._sent: dict[bytes, list[asyncio.Future[None]]] = {}
@@ -52,7 +56,7 @@ class Reads:
         self.queued.append(future)
 
     def send(self, read_index: Callable[[bytes], None]) -> None:
-        """Submit the queued reads to the core as a single ReadIndex request."""
+        """Submit the queued reads as a single ReadIndex request. ``read_index`` is the Raft core's method for that."""
         queued, self.queued = self.queued, []
         self._count += 1
         context = self._nonce + self._count.to_bytes(8, "big")
@@ -67,6 +71,7 @@ class Reads:
         """Record the index that each confirmed read must wait for."""
         for index, context in states:
             futures = self._sent.pop(context, None)
+            # A repeated request may get several responses, and only the first finds its reads.
             if futures is not None:
                 self._indexed.append((index, futures))
 
@@ -85,7 +90,10 @@ class Reads:
         self._indexed = remaining
 
     def on_beat(self, read_index: Callable[[bytes], None], repeat_after: int) -> None:
-        """Drop the requests that no caller waits for, and repeat the others every ``repeat_after`` heartbeats."""
+        """Drop the requests that no caller waits for, and repeat the others every ``repeat_after`` heartbeats.
+
+        This is called once per heartbeat interval while reads are pending.
+        """
         ages, self._ages = self._ages, {}
         for context, futures in [*self._sent.items()]:
             if all(future.done() for future in futures):
@@ -93,6 +101,7 @@ class Reads:
                 continue
             age = ages.get(context, 0) + 1
             if age >= repeat_after:
+                # While no leader is known, the age keeps growing, so the next heartbeat tries again.
                 with suppress(NotLeader):
                     read_index(context)
                     age = 0

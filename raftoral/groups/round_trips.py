@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftoral.transport.base import Transport
 
 PROBE_METHOD: Final = "cluster.id"
-"""Every release serves this call."""
+"""A cheap call that every release of Raftoral serves. Its result is not used."""
 PROBE_EVERY_S: Final = 5.0
 PROBE_TIMEOUT_S: Final = 600.0
 """Long enough for a full queue on a thin link. A lost connection ends a probe earlier."""
@@ -58,11 +58,12 @@ class RoundTrips:
         self._links: dict[NodeId, _Link] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._shared_probe_at = -math.inf
+        """When a peer that is no partner last got the probe that those peers share."""
         self._needed_since = -math.inf
-        """The time after which `is_delivered` needs a probe to every peer."""
+        """A peer whose last probe is not newer than this gets one like a partner. `is_delivered` raises it."""
 
     def tick(self, find_partners: Callable[[], Container[NodeId]]) -> None:
-        """Send the probes that are due. Finding the partners visits every group, so it waits until one is."""
+        """Send the probes that are due. ``find_partners`` visits every group, so it is called only if one is due."""
         now, others, partners = self._monotonic(), [], None
         for node in self._transport.connected():
             link = self._links.get(node) or self._links.setdefault(node, _Link())
@@ -70,6 +71,7 @@ class RoundTrips:
                 continue
             if partners is None:
                 partners = find_partners()
+            # A new connection passes the second test, since both times start at minus infinity.
             if node in partners or link.probed_at <= self._needed_since:
                 self._start_probe(node, now)
             else:
@@ -89,12 +91,14 @@ class RoundTrips:
         task.add_done_callback(self._tasks.discard)
 
     async def _probe(self, node: NodeId, link: _Link, sent_at: float) -> None:
+        """Call ``node``, and record the round trip when it responds."""
         try:
             with suppress(UsageError):  # A refusal is a response too.
                 await self._transport.call(node, PROBE_METHOD, None, PROBE_TIMEOUT_S)
         except RaftoralError:
-            return
+            return  # No response came, so there is nothing to measure.
         link.seconds, link.delivered_until = self._monotonic() - sent_at, sent_at
+        # Frames arrive in order, so the earlier probes have arrived too.
         link.pending = [each for each in link.pending if each > sent_at]
 
     def peer_lost(self, node: NodeId) -> None:
@@ -107,7 +111,10 @@ class RoundTrips:
             task.cancel()
 
     def to(self, node: NodeId) -> float:
-        """Return the seconds of a round trip to ``node``: the last one, or the one in flight if that is longer."""
+        """Return the seconds of a round trip to ``node``.
+
+        This is the last measurement, or the age of the oldest probe without a response if that is longer.
+        """
         link = self._links.get(node)
         if link is None:
             return 0.0
@@ -119,9 +126,10 @@ class RoundTrips:
         return seconds + trips * min(longest, ALLOWANCE_MAX_S)
 
     def is_delivered(self, *, seconds_ago: float) -> bool:
-        """Return whether all connected peers have read what this node sent until ``seconds_ago``.
+        """Return whether all connected peers have read everything that this node sent more than ``seconds_ago`` ago.
 
-        The peers for which that is unknown get a probe.
+        A node that has left a group asks this before it reports so, since its old messages must not arrive after it has
+        rejoined. The peers for which the answer is unknown get a probe at a later `tick`.
         """
         until = self._monotonic() - seconds_ago
         self._needed_since = max(self._needed_since, until)

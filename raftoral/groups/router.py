@@ -1,8 +1,11 @@
 """Pack outgoing Raft messages into frames, and deliver incoming ones to their groups.
 
-Two nodes may share a dozen Raft groups, and a frame for each message would cost a dozen times the overhead. So the
-messages of all groups to one peer share as few frames as possible. A frame's body is a list such as ``[(3, append), (7,
-heartbeat)]``, where each number is a group.
+A *frame* is the unit that one node sends to another. Two nodes may share a dozen Raft groups, and a frame for each
+message would cost a dozen times the overhead. So the messages of all groups to one peer share as few frames as
+possible. A frame's body is a list such as ``[(3, append), (7, heartbeat)]``, where each number is a group. The frame's
+own group field is then unused, and holds `MANAGEMENT`, which is 0.
+
+``group.raw`` is a group's Raft protocol state. Its method ``step`` processes one message, without I/O.
 
 A message whose sender does not match its connection never reaches a group. A message for a group that is not on this
 node is counted and dropped, since Raft retransmits whatever matters.
@@ -42,10 +45,11 @@ class Router:
         self._node = node
         self._transport = transport
         self._out: dict[NodeId, list[tuple[GroupId, Message]]] = {}
+        """For each peer, the messages that the next `send` sends."""
         self._deferred: dict[NodeId, list[tuple[GroupId, Message]]] = {}
         """Deferred heartbeat responses. They are sent with the next message to the peer, or at the next heartbeat."""
         self.flush_deferred = False
-        """Whether the deferred responses must be sent now."""
+        """Whether the deferred responses must be sent now. The router's owner sets this on each heartbeat tick."""
         self.unknown_groups: Counter[GroupId] = Counter()
         """The number of messages received for each group that is not on this node."""
 
@@ -59,8 +63,8 @@ class Router:
             if message.type is _SNAPSHOT:
                 snapshots.append(message)
                 continue
-            # A plain response to a heartbeat is not urgent. One with a context confirms a read, which a caller waits
-            # for.
+            # A plain response to a heartbeat is not urgent. One with a context confirms a read, for which a caller is
+            # waiting.
             is_deferred = message.type is _HEARTBEAT_RESPONSE and not message.context
             out = self._deferred if is_deferred else self._out
             body = out.get(message.to)
@@ -78,6 +82,7 @@ class Router:
         """Send the queued messages. Return the (group, peer) of each one that could not be sent."""
         lost: list[tuple[GroupId, NodeId]] = []
         out, self._out = self._out, {}
+        # Visit the peers that have only deferred responses too.
         if self.flush_deferred:
             for to in self._deferred:
                 out.setdefault(to, [])
@@ -90,10 +95,11 @@ class Router:
         return lost
 
     def send_heartbeats(self, led: Iterable[Group], followed: Iterable[Group]) -> None:
-        """Keep leaders in office while this node's loop is too busy for its regular heartbeats.
+        """Keep leaders in office while this node's event loop is too busy for its regular heartbeats.
 
-        The followers of the groups in ``led`` get a heartbeat without a commit index. The leaders of ``followed`` get a
-        response to heartbeats that may still be unread, or they would step down.
+        The followers of the groups in ``led`` get a heartbeat without a commit index. The leaders of the groups in
+        ``followed`` get a heartbeat response, although this node may not have read their heartbeats yet. A leader that
+        gets no responses from a majority would step down.
         """
         out, self._deferred = self._deferred, {}
         for group in led:
@@ -128,15 +134,18 @@ class Router:
             group = groups.get(gid)
             if group is None:
                 self.unknown_groups[gid] += 1
+            # A member that has applied nothing is still waiting for its first snapshot; see `_requires_log`.
             elif group.store.applied or not _requires_log(message):
                 raw = group.raw
                 # An idle group's heartbeat response can wait for the next tick, which saves a pass over the group.
                 is_idle = message.type is _HEARTBEAT and _is_redundant(raw, message)
                 raw.step(message)
                 if message.reject_hint and message.type is _HEARTBEAT:
-                    # In a heartbeat, this field says how far every member has the log; see `Group.shared_notices`.
+                    # Raft does not use this field in a heartbeat. The leader puts into it the last index that every
+                    # member has, up to which this member may drop large entries from its log.
                     group.shared_index = message.reject_hint
                     is_idle = False
+                # Most heartbeat responses cause no work either, so they mark the group only if it has output.
                 if not is_idle and (message.type is not _HEARTBEAT_RESPONSE or raw.has_ready()):
                     stepped[gid] = group
 
@@ -164,7 +173,7 @@ def _requires_log(message: Message) -> bool:
 
 
 def _split_into_frames(body: list[Any]) -> list[Frame]:
-    """Split ``[(group, message), ...]`` into frames."""
+    """Split ``[(group, message), ...]`` into frames of about `_FRAME_PAYLOAD` bytes at most, keeping the order."""
     if len(body) == 1:
         return [Frame(Kind.RAFT, MANAGEMENT, body)]
     starts, size = [0], 0

@@ -9,9 +9,10 @@ and hold up every heartbeat behind it. A transfer is therefore a sequence of num
     1  CHUNK, 2  CHUNK, ...      -->  CONTINUE for each, or GAP if one is missing
     n  END: the digest           -->  DONE, once it has replaced its state
 
-This module tracks transfers in both directions, and which log entries their receivers will need.
+This module tracks transfers in both directions, and which log entries their receivers will need. The sender reads an
+*export*, a frozen view of the group's state. The receiver writes to an *importer*, beside its current state.
 
-- Chunks use a separate connection and a small window, so they delay nothing else and use little memory.
+- Chunks use a separate, *bulk* connection, and few are in flight. So they delay nothing else and use little memory.
 - Transfers are rate-limited, to leave most of the machine's capacity for commits.
 - As long as both nodes keep running, a lost chunk or connection costs only the unacknowledged parts.
 - A slow transfer is not a stalled one: while a part is arriving, the receiver reports that at every heartbeat.
@@ -54,6 +55,7 @@ WINDOW_PARTS: Final = 4
 """Maximum number of unacknowledged parts in flight, each at most 256 KiB."""
 OUTGOING_MAX: Final = 2
 INCOMING_MAX: Final = 4
+"""How many transfers a node sends, and how many it receives, at a time."""
 AHEAD_SECONDS: Final = 0.005
 """How far a transfer may run ahead of its rate limit. Timers cannot honour shorter pauses."""
 _SEND_ATTEMPTS: Final = 4
@@ -97,10 +99,13 @@ class _Outgoing:
     next_send_at: float
     """When the rate limit allows the next part to be sent."""
     is_paused: bool = False
+    """Whether a timer is set that continues the transfer at `next_send_at`."""
     connection: object = None
+    """The bulk connection on which the last parts were sent."""
     acknowledged: int = 0
+    """How many parts the receiver has, which is also the number of the first unacknowledged one."""
     sent: int = 0
-    """The number of the first unacknowledged part, and of the first not yet sent on this connection."""
+    """The number of the next part to send. Setting it back to `acknowledged` repeats the unacknowledged parts."""
     unacknowledged: deque[tuple[_Part, bytes]] = field(default_factory=deque)
     """The parts that were read from disk but are not acknowledged yet."""
 
@@ -128,7 +133,11 @@ class _Incoming:
 
 @dataclass(slots=True)
 class _CatchUp:
-    """A follower that has installed its snapshot and still needs the entries up to ``goal``."""
+    """A follower that has installed its snapshot, has the log up to ``match``, and needs the entries up to ``goal``.
+
+    Those entries were appended during the transfer. If the leader compacted them now, the follower would need another
+    snapshot, and on a busy group might never catch up.
+    """
 
     group: Group
     to: NodeId
@@ -149,7 +158,7 @@ class Snapshots:
         bytes_per_second: int,
         first_transfer: int,
     ) -> None:
-        """``call_later`` runs a callback after some seconds and then flushes, unless the node has stopped.
+        """``call_later`` runs a callback after some seconds and sends what it has queued, unless the node has stopped.
 
         Transfers are numbered from ``first_transfer``, which must differ from the numbers that earlier processes
         of this node used.
@@ -160,10 +169,11 @@ class Snapshots:
         self._stall_seconds = stall_seconds
         self._bytes_per_second = bytes_per_second
         self._outgoing: dict[int, _Outgoing] = {}
+        """By the number of the transfer."""
         self._catching_up: list[_CatchUp] = []
         self._incoming: dict[GroupId, _Incoming] = {}
         self._queued: dict[tuple[GroupId, NodeId], tuple[Group, Message]] = {}
-        """The transfers that wait for a free slot, oldest first."""
+        """By group and receiver, the transfers that wait because `OUTGOING_MAX` are running, oldest first."""
         self._arriving_from: set[NodeId] = set()
         """The nodes from which bytes of an incomplete part have arrived since the last `tick`."""
         self._next_transfer = first_transfer
@@ -203,9 +213,10 @@ class Snapshots:
         self._pump(transfer)
 
     def _start_queued(self) -> None:
-        """Start queued transfers while there are free slots."""
+        """Start queued transfers while fewer than `OUTGOING_MAX` are running."""
         while self._queued and len(self._outgoing) < OUTGOING_MAX:
             group, message = self._queued.pop(next(iter(self._queued)))
+            # This node has lost that leadership while the transfer waited.
             if not group.raw.is_leader or group.raw.term != message.term:
                 continue
             if message.to in self._transport.connected():
@@ -230,6 +241,7 @@ class Snapshots:
         if transfer == _ARRIVING:
             self._record_progress(sender)
         outgoing = self._outgoing.get(transfer)
+        # The transfer has ended already, or this acknowledgement belongs to none.
         if outgoing is None or outgoing.to != sender:
             return
         if status == _AckStatus.DONE:
@@ -243,11 +255,13 @@ class Snapshots:
             while outgoing.acknowledged < number:
                 outgoing.acknowledged += 1
                 outgoing.unacknowledged.popleft()
+            # After a gap, send everything again from the first missing part.
             outgoing.sent = number if status == _AckStatus.GAP else max(outgoing.sent, number)
             self._pump(transfer)
         self._start_queued()
 
     def _record_progress(self, receiver: NodeId) -> None:
+        """Note that bytes are reaching ``receiver``. Its transfers share one connection, so none of them is stalled."""
         for outgoing in self._outgoing.values():
             if outgoing.to == receiver:
                 outgoing.progress_at = self._monotonic()
@@ -256,6 +270,7 @@ class Snapshots:
         """Send parts until the window is full, the rate limit is reached or none are left."""
         outgoing = self._outgoing[transfer]
         connection = self._transport.bulk(outgoing.to)
+        # The unacknowledged parts may have been lost with the previous connection, so send them again.
         if connection is not outgoing.connection:
             outgoing.connection, outgoing.sent = connection, outgoing.acknowledged
         # The receiver may refuse the header, so no chunk is sent before it is acknowledged.
@@ -265,6 +280,7 @@ class Snapshots:
             if outgoing.next_send_at > now + AHEAD_SECONDS:
                 self._pause(transfer, outgoing.next_send_at - now)
                 return
+            # All parts that were read have been sent, so read the next from the disk.
             if outgoing.sent == outgoing.acknowledged + len(outgoing.unacknowledged):
                 part = next(outgoing.parts, None)
                 if part is None:
@@ -272,6 +288,7 @@ class Snapshots:
                 outgoing.unacknowledged.append(part)
             kind, data = outgoing.unacknowledged[outgoing.sent - outgoing.acknowledged]
             body = [transfer, outgoing.sent, int(kind), data]
+            # If the connection's queue is full, the next acknowledgement or `tick` tries again.
             if not self._transport.send(
                 outgoing.to, Frame(Kind.SNAPSHOT, outgoing.group.gid, body)
             ):
@@ -283,6 +300,7 @@ class Snapshots:
             )
 
     def _pause(self, transfer: int, seconds: float) -> None:
+        """Continue a transfer after ``seconds``, unless a timer for that is set already."""
         outgoing = self._outgoing[transfer]
         if not outgoing.is_paused:
             outgoing.is_paused = True
@@ -302,6 +320,7 @@ class Snapshots:
         self._catching_up.append(_CatchUp(group, to, match, goal, self._monotonic()))
 
     def _abort(self, transfer: int) -> None:
+        """End a failed transfer and tell the core, which then tries again."""
         outgoing = self._release(transfer)
         outgoing.group.raw.report_snapshot(outgoing.to, ok=False)
 
@@ -326,6 +345,7 @@ class Snapshots:
         elif kind == _Part.BEGIN:
             status = self._receive_begin(group, sender, transfer, data)
         else:
+            # This node does not know the transfer, as after its restart or a stall. The sender must start anew.
             status = _AckStatus.FAILED
         incoming = self._incoming.get(group.gid)
         received = incoming.received if incoming is not None else 0
@@ -357,6 +377,7 @@ class Snapshots:
         if not group.raw.wants_snapshot(message):
             group.raw.step(message)  # The core's response gives the leader our position.
             return _AckStatus.DONE
+        # A new transfer replaces any earlier one of this group.
         self._drop_incoming(group.gid)
         if len(self._incoming) >= INCOMING_MAX:
             return _AckStatus.FAILED
@@ -372,6 +393,8 @@ class Snapshots:
     def _receive_part(
         self, group: Group, incoming: _Incoming, number: int, kind: int, data: bytes
     ) -> _AckStatus:
+        """Store a chunk, or at the END part install the snapshot. Return the status to acknowledge."""
+        # An earlier number is a repeat, which is only acknowledged. A later one means that parts were lost.
         if number != incoming.received:
             return _AckStatus.CONTINUE if number < incoming.received else _AckStatus.GAP
         incoming.received += 1
@@ -386,15 +409,19 @@ class Snapshots:
         return _AckStatus.CONTINUE
 
     def _install(self, group: Group, digest: bytes) -> _AckStatus:
-        """Replace the group's state and step the snapshot into the core, with nothing in between."""
+        """Replace the group's state, and pass the SNAPSHOT message to the core.
+
+        Nothing may run in between, or the core would work with a log that the store has already replaced.
+        """
         incoming = self._incoming.pop(group.gid)
+        # Ask again, since the term may have changed or the log may have caught up during the transfer.
         if not group.raw.wants_snapshot(incoming.message):
             incoming.importer.abort()
         else:
             try:
                 incoming.importer.finish(digest)
             except PeerError:
-                return _AckStatus.FAILED
+                return _AckStatus.FAILED  # The chunks are incomplete or do not match the digest.
         group.raw.step(incoming.message)
         return _AckStatus.DONE
 
@@ -421,7 +448,7 @@ class Snapshots:
         self._drop_incoming(group.gid)
 
     def tick(self) -> None:
-        """Resend unacknowledged parts and abort stalled transfers."""
+        """Resend unacknowledged parts and abort stalled transfers. This is called once per heartbeat interval."""
         now = self._monotonic()
         if self._arriving_from:
             self._report_arriving(now)
@@ -431,6 +458,7 @@ class Snapshots:
                 self._abort(transfer)
                 continue
             silent_since = max(outgoing.sent_at, outgoing.progress_at)
+            # After a quarter of the stall timeout in silence, assume that the parts in flight are lost.
             if now - silent_since > self._stall_seconds / _SEND_ATTEMPTS:
                 outgoing.sent = outgoing.acknowledged
             self._pump(transfer)
@@ -458,7 +486,8 @@ def _is_catching_up(receiver: _CatchUp, now: float, stalled_before: float) -> bo
     progress = receiver.group.raw.status().progress.get(receiver.to)
     if progress is None:
         return False
-    # Appends in flight may be queued after those of other groups. A lost connection clears them.
+    # Appends in flight count as progress too, since they may be queued behind those of other groups. That cannot last
+    # for ever, because a lost connection clears them.
     if progress.match > receiver.match or progress.inflight:
         receiver.match, receiver.progress_at = max(receiver.match, progress.match), now
     return receiver.match < receiver.goal and receiver.progress_at >= stalled_before
@@ -469,6 +498,7 @@ def _decode_begin(data: bytes) -> tuple[Term, SnapshotMeta]:
     try:
         term, *meta = unpack_record(data)
     except CorruptionError, ValueError:
+        # The check below rejects term 0.
         term, meta = 0, []
     if type(term) is not int or not 0 < term <= NUMBER_MAX:
         raise PeerError("the peer started a snapshot with a malformed header")
@@ -476,6 +506,7 @@ def _decode_begin(data: bytes) -> tuple[Term, SnapshotMeta]:
 
 
 def _encode_parts(message: Message, export: SnapshotExport) -> Iterator[tuple[_Part, bytes]]:
+    """Yield the kind and the data of each part of a transfer, reading the export as it goes."""
     assert message.snapshot is not None, "a SNAPSHOT message carries a snapshot"
     yield _Part.BEGIN, pack_record([message.term, *meta_to_wire(message.snapshot.meta)])
     for chunk in export:

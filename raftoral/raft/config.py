@@ -47,17 +47,20 @@ def _discard(_: str) -> None:
 class Config:
     """The id and limits of a Raft member. Times are in ticks, sizes in bytes of entry data.
 
+    - ``election_ticks``: the shortest time without a leader after which a member starts an election.
+    - ``heartbeat_ticks``: the time between a leader's heartbeats.
     - ``first_beat``: initial phase of the heartbeat timer, in ticks since the last heartbeat. Groups of one node
       that send heartbeats on the same ticks can share frames.
     - ``random_below``: given n, returns a random number from 0 to n - 1. The election timeout is ``election_ticks``
       plus that many ticks.
     - ``inflight_bytes_max``: limit on unacknowledged bytes per follower; 0 disables it.
-    - ``empty_probes``: repeat an unacknowledged probe without the data of its entries, which may still be in flight.
+    - ``empty_probes``: a *probe* is the one append with which a leader finds where a follower's log matches its own.
+      If set, an unacknowledged probe is repeated without the data of its entries, which may still be in flight.
     - ``kept_bytes_max``: size of the applied entries that stay in memory, for sending to followers.
     - ``batch``: send entries once per `Ready` instead of with each proposal.
-    - ``pipelined``: allow taking a `Ready` before the previous one is processed; see `RawNode`.
+    - ``pipelined``: allow the host to take a `Ready` while it still writes or applies the previous one.
     - ``check_changes``: validate membership changes when they are proposed. Hosts that validate when they apply
-      can turn this off; `RawNode.apply_conf_change` then rejects illegal changes.
+      can turn this off; an illegal change is then rejected when it is applied.
     - ``log_line``: called with one log line per change of role or membership.
     - ``trace``: records every step.
     """
@@ -81,6 +84,7 @@ class Config:
     check_quorum: bool = True
     """Whether a leader steps down after an election timeout without responses from a quorum."""
     pre_vote: bool = True
+    """Whether a member first asks if it could win, so that a hopeless election raises no term and deposes no leader."""
     batch: bool = True
     pipelined: bool = False
     check_changes: bool = True

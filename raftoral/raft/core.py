@@ -5,9 +5,10 @@ most, and a member has one of four roles::
 
     follower --timeout--> pre-candidate --a majority would vote--> candidate --a majority has voted--> leader
 
-A member that learns of a newer term, or of its term's leader, becomes a follower. The first round changes no term, so a
+A member that learns of a newer term, or of its term's leader, becomes a follower. A pre-candidate changes no term, so a
 member that was cut off cannot depose a working leader. An entry of the leader's term is *committed* once a majority has
-stored it, and with it all earlier ones. No member votes for a candidate with an older log, so later leaders have them.
+stored it, and with it all earlier ones. No member votes for a candidate whose log is older than its own, so every later
+leader has the committed entries.
 
 `Core` holds the term, vote, role, log and membership, and the messages queued for the next `Ready`. It does no
 I/O and uses no clock or random source of its own: ticks, random numbers and messages are passed in. The handlers
@@ -72,8 +73,11 @@ class Core:
 
         self.membership = Membership()
         self.conf = self.membership.conf_state()
+        """The same membership in its stored form."""
         self.progress: dict[NodeId, Progress] = {}
+        """For each member, this one included, how much of the log it is known to have. Only a leader advances this."""
         self.votes: dict[NodeId, bool] = {}
+        """In a campaign, whether each node that has responded has granted its vote."""
         self.transferee: NodeId = NO_NODE
         """The target of the leadership transfer in progress, or `NO_NODE`."""
         self.removal_index = NO_INDEX
@@ -81,13 +85,16 @@ class Core:
         self.pending_conf_index = NO_INDEX
         """The last index that may hold a membership change. No further change is accepted until it is applied."""
         self.uncommitted_bytes = 0
+        """On the leader, about how much entry data it has appended but not applied. It limits new proposals."""
         self.reads = ReadQueue()
+        """On the leader, the reads that wait for a majority to confirm that it still leads."""
 
         self.messages: list[Message] = []
         self.messages_after_sync: list[Message] = []
         self.loopback: list[Message] = []
         """This member's responses to itself. Like any other response, they count only after the sync."""
         self.read_states: list[ReadState] = []
+        """The confirmed reads for the next `Ready`, each with the index that must be applied before it is served."""
         self.appends_due = False
         """In batch mode, whether the next `Ready` must send appends."""
         self.commit_due = False
@@ -96,15 +103,18 @@ class Core:
         """The last index whose commit a follower may be waiting for. Later commits need no separate message."""
 
         self.election_elapsed = 0
+        """Ticks since this member heard from its leader, voted or campaigned. A leader times its quorum check by it."""
         self.heartbeat_elapsed = config.first_beat
-        """Ticks since the last heartbeat. Runs in every role, so that the phase is preserved."""
+        """Ticks since the last heartbeat. It runs in every role, so that a node's groups send theirs on one tick."""
         self.election_timeout = 0
+        """The ticks after which this member campaigns. They are random, so that members rarely campaign together."""
         self._load(hard_state, Membership.of(conf))
 
     def _load(self, hard_state: HardState, membership: Membership) -> None:
         """Restore the persisted state and start as a follower."""
         if self.trace is not None:
             self.trace.started(self, membership)
+        # The empty set says that no member's earlier progress is kept.
         self._set_members(membership, frozenset())
         self.log.commit_to(hard_state.commit)
         self.term, self.vote = hard_state.term, hard_state.vote
@@ -158,6 +168,7 @@ class Core:
         message = tuple.__new__(Message, (*head, entries, reject, reject_hint, context, snapshot))
         if self.trace is not None:
             self.trace.sent(self, message)
+        # A pipelined host, which overlaps its `Ready` batches, delivers the messages to this member itself.
         if to == self.id and not self.config.pipelined:
             self.loopback.append(message)
         elif type_ in _AFTER_SYNC:
@@ -201,13 +212,14 @@ class Core:
         self.leader = self.id
         self.role = Role.LEADER
         own = self.progress[self.id]
+        # The leader's own log needs no search for a matching entry, and the leader counts towards its own quorum.
         own.become_replicate()
         own.active = True
         # Assume that the log may hold a pending membership change: scanning it is expensive.
         self.pending_conf_index = self.log.last
         if self.trace is not None:
             self.trace.node("BecomeLeader", self)
-        # A new leader learns the commit index only by committing an entry of its own term (5.4.2, 8).
+        # A new leader learns the commit index only by committing an entry of its own term (paper, 5.4.2 and 8).
         self.append(EntryKind.NORMAL, b"")
         self.config.log_line(f"{self.id} became leader at term {self.term}")
 
@@ -251,12 +263,14 @@ class Core:
             self.campaign()
 
     def _tick_leader(self) -> None:
+        """Once per election timeout, check that a quorum still responds. Send heartbeats when they are due."""
         if self.election_elapsed >= self.config.election_ticks:
             self.election_elapsed = 0
             if self.config.check_quorum:
                 elections.check_quorum(self)
             # Abort a leadership transfer that has not finished within an election timeout.
             self.transferee = NO_NODE
+        # The quorum check may just have made this member a follower.
         if self.role is Role.LEADER and self.heartbeat_elapsed == 0:
             replication.broadcast_heartbeat(self)
 
@@ -279,6 +293,7 @@ class Core:
             self.trace.received(self, message)
         if term > self.term:
             self._follow_term(message)
+        # Term 0 is not an old term: a follower's read request carries none.
         elif 0 < term < self.term:
             self._respond_to_old_term(message)
             return
@@ -313,7 +328,7 @@ class Core:
         """Become a follower in the message's higher term, unless it is a pre-vote request or a granted pre-vote."""
         type_ = message.type
         if type_ is MessageType.PRE_VOTE:
-            return
+            return  # The sender only asks about that term, and has not entered it.
         if type_ is MessageType.PRE_VOTE_RESPONSE and not message.reject:
             return  # It carries the term that we would campaign in, which we have not entered yet.
         self.become_follower(message.term, message.from_ if type_ in _FROM_LEADER else NO_NODE)
@@ -327,6 +342,7 @@ class Core:
                 # higher term makes that leader step down, and the next election brings the member back.
                 self.send(MessageType.APPEND_RESPONSE, message.from_)
         elif type_ is MessageType.PRE_VOTE:
+            # The rejection carries our term. Without it, the sender would keep campaigning for an outdated one.
             self.send(MessageType.PRE_VOTE_RESPONSE, message.from_, reject=True)
 
     # -------------------------------------------------------------- proposals
@@ -364,7 +380,8 @@ class Core:
         if not quiet:
             self.awaited_index = index
         self.uncommitted_bytes += len(data)
-        # The leader's own copy counts once it is synced (thesis 10.2.1).
+        # The leader acknowledges the entry to itself, since its own copy counts only once it is synced (thesis 10.2.1).
+        # In batch mode, `replication.flush` sends one such acknowledgement for all new entries.
         if not self.config.batch:
             self.send(MessageType.APPEND_RESPONSE, self.id, index=index)
         return index
@@ -390,10 +407,13 @@ class Core:
                 f"a membership change may be pending up to entry {self.pending_conf_index}; only "
                 f"{self.log.applied} is applied"
             )
+        # A *joint* configuration is the stage between two sets of voters, in which a decision needs a majority of each.
+        # The one legal change in it is the empty change, which ends it.
         if self.membership.is_joint and not change.leaves_joint:
             raise ConfChangeError("must transition out of joint config first")
         if not (self.membership.is_joint or change.changes):
             raise ConfChangeError("can't leave a non-joint config")
+        # The result is discarded: this call only raises if the change is illegal.
         self.membership.apply(change)
 
     # -------------------------------------------------------------- membership
@@ -415,17 +435,20 @@ class Core:
             if self.config.on_removal is OnRemoval.STEP_DOWN:
                 self.become_follower(self.term, NO_NODE)
             elif self.config.on_removal is OnRemoval.HAND_OVER:
+                # Lead until the others have committed the removal. Their heartbeat responses report that.
                 self.removal_index = self.log.committed
                 replication.broadcast_heartbeat(self)
             return
         self.removal_index = NO_INDEX
         if not self.membership.voters:
             return
+        # The quorum has changed, so entries and reads that lacked a majority may have one now.
         if replication.maybe_commit(self):
             replication.broadcast_commit(self)
         else:
             replication.send_missing_entries(self)
         replication.release_reads(self)
+        # Abort a transfer of leadership to a node that is no longer a voter.
         if self.transferee not in self.membership.all_voters:
             self.transferee = NO_NODE
 
@@ -438,6 +461,7 @@ class Core:
         for node in sorted(membership.members):
             progress = before.get(node) if node in kept else None
             if progress is None:
+                # ``kept`` is empty at a start, a change of role and a snapshot. Then no member counts as just added.
                 progress = self._new_progress(node, is_new=bool(kept))
             progress.is_learner = node in membership.learners
             self.progress[node] = progress
@@ -447,8 +471,8 @@ class Core:
         config = self.config
         inflights = Inflights(config.inflight_max, config.inflight_bytes_max)
         if is_new:
-            # Probe a new member at our last entry. Mark it active, so that it has time to respond before the next
-            # quorum check.
+            # Start by sending a new member our last entry, to find out what it has. Mark it active, so that it has time
+            # to respond before the next quorum check.
             progress = Progress(Index(max(self.log.last, 1)), inflights)
             progress.active = True
             return progress
@@ -462,14 +486,15 @@ class Core:
         """Record that ``count`` more entries, of ``size`` bytes in total, were applied, up to ``index``."""
         self.log.applied_to(index, size + count * ENTRY_OVERHEAD_BYTES)
         self.uncommitted_bytes = max(0, self.uncommitted_bytes - size)
+        # Once the change into a joint configuration is applied, the leader proposes the empty change that ends it.
         if (
             self.membership.auto_leave
             and self.role is Role.LEADER
             and self.membership.is_joint
             and index >= self.pending_conf_index
         ):
-            # Dropped during a leadership transfer, or if this leader was removed. In that case this leader or the
-            # next one retries after the next applied entry.
+            # The proposal is dropped during a leadership transfer, or if this leader was removed. In that case this
+            # leader or the next one retries after the next applied entry.
             with suppress(ProposalDropped):
                 self.pending_conf_index = self.propose(EntryKind.CONF, ConfChange().encode())
 

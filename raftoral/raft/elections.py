@@ -1,7 +1,14 @@
 """Leader election: campaigning, voting and the leader's quorum check.
 
-The functions operate on the state in `Core`. Invariant: a member votes at most once per term, and only for a
-candidate whose log is at least as up to date as its own.
+A member that hears from no leader campaigns in two rounds. As a *pre-candidate*, it asks whether the others would vote
+for it, which changes no term. So a member that was cut off cannot depose a working leader when it returns. If a
+majority would, it raises its term and requests real votes as a *candidate*.
+
+The functions operate on one member's state, `Core`. ``core.send`` only queues a message. While the voters change, a
+decision needs a majority of both the new voters and the ``outgoing`` ones; `joint_vote_result` counts both.
+
+Invariant: a member votes at most once per term, and only for a candidate whose log is at least as up to date as its
+own.
 
 Source: Raft paper, sections 5.2 and 5.4.1; thesis sections 3.10 (transfer), 4.2.3, 6.2 (a leader without a quorum
 steps down) and 9.6 (pre-vote).
@@ -27,7 +34,7 @@ TRANSFER: Final = b"transfer"
 
 
 class Campaign(Enum):
-    """The kind of campaign."""
+    """The kind of campaign: a pre-vote, a real election, or an election that the leader has asked for."""
 
     PRE_ELECTION = "pre-election"
     ELECTION = "election"
@@ -36,8 +43,11 @@ class Campaign(Enum):
 
 def maybe_campaign(core: Core, campaign: Campaign) -> None:
     """Start a campaign, unless this member is already the leader or is not eligible."""
+    # The host, which drives this member, clears `may_lead` while the node's clock is wrong, for example. A member is
+    # promotable if it is a voter and is not installing a snapshot.
     if core.is_leader or not core.may_lead or not core.is_promotable:
         return
+    # Membership changes take effect when they are applied, so this member would count votes by outdated voters.
     if core.log.has_unapplied_conf_change():
         core.config.log_line(f"{core.id} cannot campaign: a membership change is not applied yet")
         return
@@ -78,7 +88,8 @@ def on_vote_request(core: Core, message: Message) -> None:
     """
     is_pre_vote = message.type is MessageType.PRE_VOTE
     response = MessageType.PRE_VOTE_RESPONSE if is_pre_vote else MessageType.VOTE_RESPONSE
-    # It repeats a vote, or has neither voted nor seen a leader in this term. A pre-vote for a later term binds nothing.
+    # This member may vote in three cases: it repeats its vote for this candidate; it has neither voted nor seen a
+    # leader in this term; or the request is a pre-vote for a later term, which promises nothing.
     may_vote = (
         core.vote == message.from_
         or (core.vote == NO_NODE and core.leader == NO_NODE)
@@ -117,6 +128,7 @@ def step_candidate(core: Core, message: Message) -> None:
 
 def on_vote_response(core: Core, message: Message) -> None:
     """Record a vote and act on the result. Only a voter's first response counts."""
+    # A rejection may carry the voter's commit index; see `on_vote_request`.
     if message.reject and message.commit > core.log.committed and _learn_commit(core, message):
         return
     core.votes.setdefault(message.from_, not message.reject)
@@ -127,7 +139,8 @@ def on_vote_response(core: Core, message: Message) -> None:
         case VoteResult.WON:
             voters = [node for node, granted in core.votes.items() if granted]
             core.become_leader()
-            # Votes count for the first quorum check, which a distant follower's first response would miss.
+            # Count the voters as active. A distant follower's first response to an append may arrive after the first
+            # quorum check, which would then depose this leader.
             for node in core.progress.keys() & voters:
                 core.progress[node].active = True
             replication.broadcast_append(core)
@@ -145,6 +158,7 @@ def _learn_commit(core: Core, message: Message) -> bool:
     A committed membership change may have removed every other member that could announce the commit. This member
     must then step back and apply the change, after which its own vote may be enough to win.
     """
+    # If our entry at that index is another one, the voter's commit index says nothing about our log.
     if not core.log.matches(message.commit, message.log_term):
         return False
     core.log.commit_to(message.commit)
@@ -155,12 +169,16 @@ def _learn_commit(core: Core, message: Message) -> bool:
 
 
 def check_quorum(core: Core) -> None:
-    """Step down unless a quorum has been active since the last check."""
+    """Step down unless a quorum has been active since the last check.
+
+    The leader calls this once per election timeout. Each response marks its sender as active.
+    """
     active = {node: progress.active for node, progress in core.progress.items()}
     active[core.id] = True
     membership = core.membership
     if joint_vote_result(active, membership.voters, membership.outgoing) is not VoteResult.WON:
         core.config.log_line(f"{core.id} stepped down to follower since quorum is not active")
         core.become_follower(core.term, NO_NODE)
+    # Each follower must respond again before the next check.
     for node, progress in core.progress.items():
         progress.active = node == core.id

@@ -35,8 +35,11 @@ def step_follower(core: Core, message: Message) -> None:
             on_append(core, message)
         case MessageType.HEARTBEAT:
             _record_leader(core, message)
+            # No check of the log is needed: the leader sends no index above what this member has acknowledged.
             core.log.commit_to(message.commit)
-            # The commit index is only needed by a removed leader that is waiting to step down.
+            # A leader that was removed from the group may wait to step down until the others have committed its
+            # removal. The response tells it our commit index for that. ``context`` is echoed, which confirms the
+            # leader's pending reads.
             hand_over = core.config.on_removal is OnRemoval.HAND_OVER
             core.send(
                 MessageType.HEARTBEAT_RESPONSE,
@@ -51,12 +54,14 @@ def step_follower(core: Core, message: Message) -> None:
             # Skip the pre-vote: the leader requested this election, so it disrupts nothing.
             elections.maybe_campaign(core, elections.Campaign.TRANSFER)
         case MessageType.READ_INDEX_RESPONSE:
+            # The leader names the index that must be applied before the read with this ``context`` is served.
             core.read_states.append(ReadState(message.index, message.context))
         case _:
             pass  # A late response, or a request meant for the leader. The sender will retry.
 
 
 def _record_leader(core: Core, message: Message) -> None:
+    """Note that the sender is the leader and is alive, which postpones this member's next election."""
     core.election_elapsed = 0
     core.leader = message.from_
 
@@ -73,7 +78,8 @@ def on_append(core: Core, message: Message) -> None:
     if last_new is not None:
         core.send(MessageType.APPEND_RESPONSE, message.from_, index=last_new)
         return
-    # Up to message.index the leader has no term above message.log_term, so skip our entries with higher terms.
+    # Hint where the leader should try next, so that it need not go back one entry per round trip. Up to
+    # `message.index`, the leader has no term above `message.log_term`, so our entries with higher terms cannot match.
     hint, term = log.find_conflict_by_term(Index(min(message.index, log.last)), message.log_term)
     core.send(
         MessageType.APPEND_RESPONSE,
@@ -86,13 +92,15 @@ def on_append(core: Core, message: Message) -> None:
 
 
 def _check_committed(log: RaftLog, message: Message) -> None:
-    """Raise `CorruptionError` if the leader lacks an entry that is committed here.
+    """Raise `LogsDisagree` if the leader lacks an entry that is committed here.
 
     Comparing the last shared entry is enough: if it matches, so do all earlier entries (5.3).
     """
     index, term = message.index, message.log_term
+    # Take the last of the message's entries that is committed here, or else the entry before them.
     if common := message.entries[: log.committed - index]:
         term, index, _, _ = common[-1]
+    # Before `first_index() - 1`, the log is compacted and has no term to compare.
     if index >= log.first_index() - 1 and log.term(index) != term:
         raise LogsDisagree(
             f"entry {index} is committed here in term {log.term(index)}, but the leader's entry at that "
@@ -114,7 +122,8 @@ def wants_snapshot(core: Core, snapshot: Snapshot) -> bool:
     meta = snapshot.meta
     if meta.index <= core.log.committed or core.id not in meta.conf.members():
         return False
-    # A log that has the snapshot's last entry needs no snapshot, unless the storage has already installed one.
+    # A log that has the snapshot's last entry needs no snapshot. The exception is a streamed snapshot: it is written to
+    # the storage before its message gets here, so the log may match although the state in memory is still old.
     return core.log.storage_is_ahead or not core.log.matches(meta.index, meta.term)
 
 
@@ -123,10 +132,10 @@ def restore(core: Core, snapshot: Snapshot) -> bool:
     meta = snapshot.meta
     if not wants_snapshot(core, snapshot):
         if meta.index > core.log.committed and core.log.matches(meta.index, meta.term):
-            core.log.commit_to(
-                meta.index
-            )  # We have all its entries; just advance the commit index.
+            # We have all its entries; just advance the commit index.
+            core.log.commit_to(meta.index)
         return False
     core.log.restore(snapshot)
+    # An empty ``kept`` discards what was known of the other members' progress.
     core.switch_membership(Change(Membership.of(meta.conf), kept=frozenset()))
     return True

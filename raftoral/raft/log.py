@@ -7,6 +7,15 @@ applied, so that sending them to a follower needs no disk read.
 The *host* is the code that does this member's I/O, and a `Ready` is one batch of work for it. An entry is *stable*
 once the host has reported it stored, and *offered* once it has been handed out in a `Ready`.
 
+An entry passes these indexes in turn, although it may be committed before it is stable here::
+
+    last        it is appended in memory
+    offered     it is in a `Ready`, for the host to store
+    stable      the host has stored it
+    committed   a majority has stored it
+    applying    it is in a `Ready`, for the host to apply
+    applied     the state machine has applied it
+
 Invariant: a committed entry is never replaced.
 
 Source: Raft paper, sections 5.3 and 5.4; thesis section 10.2.1.
@@ -26,6 +35,7 @@ if TYPE_CHECKING:
     from raftoral.raft.messages import ConfState, HardState, Snapshot
 
 NO_LIMIT: Final = NUMBER_MAX
+"""A value for ``bytes_max`` that limits nothing."""
 ENTRY_OVERHEAD_BYTES: Final = 16
 """Bytes that each entry counts towards size limits, in addition to its data."""
 
@@ -90,7 +100,7 @@ class RaftLog:
 
     ``applied`` is the last index that the state machine has applied. ``kept_bytes_max`` limits the size of the
     stored and applied entries that stay in memory. With ``stored_only``, an entry is not applied until it is on
-    the local disk; this matters only if `Ready` batches are pipelined.
+    the local disk. This matters only if the host takes a `Ready` while it still stores the previous one.
 
     ``offered`` and ``applying`` are like `stable` and `applied`, but include the entries of `Ready` batches that
     are still being processed.
@@ -123,6 +133,7 @@ class RaftLog:
         self.applied: Index = Index(max(applied, reader.first_index() - 1))
         self.applying: Index = self.applied
         self.applying_bytes = 0
+        """With ``stored_only``, the size of the entries that were handed out for applying and are not applied yet."""
         self._apply_paused = False
         """Whether the entry after `applying` is too large to be applied along with those in flight."""
         self.committed: Index = self.applied
@@ -130,6 +141,7 @@ class RaftLog:
         self.stable: Index = self.last
         self.offered: Index = self.last
         self.pending_snapshot: Snapshot | None = None
+        """A snapshot from the leader that has replaced the log, until the host reports it installed."""
         self.snapshot_offered = False
         # The entries from `_entries_first` to `last`, in order. Those after `stable` exist only here.
         self._entries: list[Entry] = []
@@ -154,6 +166,7 @@ class RaftLog:
             return self._entries[index - self._entries_first].term
         if index > self.last:
             raise MissingError(index)
+        # The stored log is about to be replaced by the snapshot, so its terms no longer count.
         if self.pending_snapshot is not None:
             meta = self.pending_snapshot.meta
             if index == meta.index:
@@ -188,8 +201,11 @@ class RaftLog:
     def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
         """Return the last index up to ``index`` whose term is at most ``term``, and that index's term.
 
-        Logs that differ at an index differ from the first entry of that term onwards, so they cannot match at an
-        entry with a higher term. The returned term is 0 if the index was compacted.
+        After a rejected append, this finds where two logs may still match. The other log has ``term`` at ``index``, and
+        terms never decrease along a log. So none of our entries with a higher term can match it. If ours has the terms
+        1 1 4 4 and the other has term 2 at index 4, the result is index 2 with term 1.
+
+        The returned term is 0 if the index was compacted.
         """
         while index > 0:
             try:
@@ -212,12 +228,15 @@ class RaftLog:
             raise MissingError(high - 1)
         if low >= self._entries_first:
             offset = low - self._entries_first
+            # A fast path: one entry needs no check of its size.
             if high == low + 1:
                 return (self._entries[offset],)
             return _limit_size(self._entries[offset : high - self._entries_first], bytes_max)
         if low < self.first_index():
             raise CompactedError(low)
+        # The range starts before the entries in memory, so read its first part from the disk.
         stored = self._reader.entries(low, Index(min(high, self._entries_first)), bytes_max)
+        # Either the size limit has ended that part early, or the range does not reach the entries in memory.
         if low + len(stored) < self._entries_first or high <= self._entries_first:
             return stored
         return _limit_size((*stored, *self._entries[: high - self._entries_first]), bytes_max)
@@ -253,6 +272,7 @@ class RaftLog:
         """Whether the log has a committed membership change that is not applied yet."""
         low, high = Index(self.applied + 1), Index(self.committed + 1)
         while low < high:
+            # Read 1 MiB at a time, so that a long backlog is not loaded at once.
             page = self.slice(low, high, 1 << 20)
             if any(entry.kind is EntryKind.CONF for entry in page):
                 return True
@@ -285,10 +305,12 @@ class RaftLog:
         if not self.matches(prev_index, prev_term):
             return None
         last_new = Index(prev_index + len(entries))
+        # The entries overlap this log, so a repeated append must not truncate what follows them.
         if prev_index < self.last:
             entries = self._skip_matching(entries)
         if entries:
             self._replace_from(entries)
+        # Our entries after `last_new` were not compared with the leader's, so they may not be the committed ones.
         if commit > self.committed:
             self.commit_to(Index(min(commit, last_new)))
         return last_new
@@ -325,6 +347,7 @@ class RaftLog:
             self.applying = committed[-1].index
             if self._stored_only:
                 self.applying_bytes += _size(committed)
+                # If more entries could be applied, the size limit has left them out. They wait for `applied_to`.
                 self._apply_paused = self.applying < self._apply_limit()
 
     def stored_to(self, index: Index, term: Term) -> None:
@@ -349,12 +372,14 @@ class RaftLog:
         assert self.applied <= index <= self.committed, (self.applied, index, self.committed)
         self.applied = index
         self._apply_paused = False
+        # `applying` is ahead while the host is still applying a later `Ready`.
         if index < self.applying:
             self.applying_bytes = max(0, self.applying_bytes - size)
         else:
             self.applying, self.applying_bytes = index, 0
         if self._entries_bytes <= self._kept_bytes_max:
             return
+        # An entry may leave memory once it is both applied and stored.
         evictable = min(index, self.stable) + 1 - self._entries_first
         count = 0
         # Evict an extra eighth, so that most calls have nothing to evict.
@@ -408,6 +433,7 @@ def _limit_size(entries: Iterable[Entry], bytes_max: int) -> tuple[Entry, ...]:
 
 
 def _size(entries: Sequence[Entry]) -> int:
+    """Return the bytes that ``entries`` count towards size limits."""
     size = 0
     for entry in entries:
         size += len(entry.data) + ENTRY_OVERHEAD_BYTES

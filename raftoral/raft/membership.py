@@ -1,6 +1,10 @@
 """Group membership and the legal changes to it, including joint consensus.
 
-There are three kinds of change: a simple change of at most one voter, entering a joint configuration, and leaving
+A group cannot simply switch from the voters {1, 2, 3} to {3, 4, 5}. Its members learn of the switch at different times,
+so {1, 2} and {4, 5} could each elect a leader. It passes through a *joint* configuration instead, in which a decision
+needs a majority of both sets. Adding or removing a single voter is safe without that.
+
+So there are three kinds of change: a simple change of at most one voter, entering a joint configuration, and leaving
 it. Each is a pure function that returns the new membership or raises `ConfChangeError`.
 
 Invariant: any majority of the old membership and any majority of the new one share a voter.
@@ -166,6 +170,7 @@ class _Draft:
         self.voters.discard(node)
         self.learners.discard(node)
         self.learners_next.discard(node)
+        # An outgoing voter remains a member until the joint configuration is left.
         if node not in self.before.outgoing:
             self.known.discard(node)
             self.kept.discard(node)
@@ -181,8 +186,10 @@ class _Draft:
 
 
 def _apply_changes(before: Membership, changes: Iterable[tuple[ConfOp, NodeId]]) -> Change:
+    """Return the result of applying each (operation, node) to ``before``. Raises `ConfChangeError` without voters."""
     draft = _Draft(before)
     for op, node in changes:
+        # Id 0 names no node, so such an item changes nothing.
         if node == NO_NODE:
             continue
         match op:

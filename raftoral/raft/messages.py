@@ -1,8 +1,8 @@
 """Raft messages and persistent state: entries, hard state, configurations and snapshots.
 
 These types are also the wire format. The decoder checks the field types of a peer's message, and `check` checks
-their bounds; no message reaches the core without both. `check` verifies only that a message is well formed, not
-that it makes sense in the protocol.
+their bounds; no message reaches the Raft logic (the *core*) without both. `check` verifies only that a message is well
+formed, not that it makes sense in the protocol.
 
 Source: Raft paper, figure 2; the message types are those of etcd's Raft.
 """
@@ -22,6 +22,7 @@ NUMBER_MAX: Final = 2**63 - 1
 NO_TERM: Final = Term(0)
 NO_INDEX: Final = Index(0)
 CONTEXT_BYTES_MAX: Final = 1024
+"""The largest `Message.context`."""
 MEMBERS_MAX: Final = 1024
 """The maximum number of nodes in a configuration or a configuration change."""
 
@@ -59,8 +60,9 @@ class HardState(NamedTuple):
 class ConfState:
     """The stored form of a group's membership, kept with each snapshot. Each tuple is sorted.
 
-    ``voters_outgoing`` is non-empty in a joint configuration. ``learners_next`` become learners when the joint
-    configuration is left, which the leader does automatically if ``auto_leave`` is set.
+    Learners receive the log but do not count towards a majority. While several voters change at once, the configuration
+    is *joint*: a decision needs a majority of both ``voters`` and the old ``voters_outgoing``. ``learners_next`` become
+    learners when the joint configuration is left, which the leader does automatically if ``auto_leave`` is set.
     """
 
     voters: tuple[NodeId, ...] = ()
@@ -123,7 +125,7 @@ class ConfOp(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """A membership change. One without ``changes`` leaves a joint configuration.
+    """A membership change. One without ``changes`` ends a joint configuration.
 
     ``context`` is opaque data for the proposer's use, such as an address.
     """
@@ -151,6 +153,8 @@ class ConfChange:
         """Return the data of a CONF entry. It is empty for a change that only leaves a joint configuration."""
         if self == ConfChange():
             return b""
+        # The layout is: the transition (1 byte), the number of changes (2), each change as its operation (1) and node
+        # (8), and then the context.
         parts = [bytes([self.transition]), len(self.changes).to_bytes(2, "big")]
         parts += [bytes([op]) + node.to_bytes(8, "big") for op, node in self.changes]
         return b"".join(parts) + self.context
@@ -161,6 +165,7 @@ class ConfChange:
         if not data:
             return cls()
         try:
+            # As `encode` shows, the header has 3 bytes, and each change has 9.
             transition = Transition(data[0])
             end = 3 + 9 * int.from_bytes(data[1:3], "big")
             if len(data) < end:
@@ -205,9 +210,12 @@ class MessageType(IntEnum):
     HEARTBEAT_RESPONSE = 9
     TRANSFER_LEADER = 13
     TIMEOUT_NOW = 14
+    """The leader tells its successor to start an election at once."""
     READ_INDEX = 15
+    """A follower asks which index it must apply before it serves a read."""
     READ_INDEX_RESPONSE = 16
     PRE_VOTE = 17
+    """Asks whether the receiver would vote for the sender, without changing any term."""
     PRE_VOTE_RESPONSE = 18
 
 
@@ -241,6 +249,7 @@ def check(message: Message) -> None:
     are streamed separately, so a message must not carry one.
     """
     type_, _, _, term, log_term, index, commit, entries, _, hint, context, snapshot = message
+    # One test covers all five: their bitwise OR is negative or too large exactly if one of them is.
     if not 0 <= term | log_term | index | commit | hint <= NUMBER_MAX:
         numbers = (term, log_term, index, commit, hint)
         raise PeerError(f"terms and indexes must be 0 to 2**63 - 1, not {numbers}")

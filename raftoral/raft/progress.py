@@ -1,8 +1,13 @@
 """The leader's record of each follower's replication progress, with flow control.
 
-A follower is in one of three states. In PROBE it is sent one append per heartbeat, until the logs are known to
-match. In REPLICATE it is sent as much as the window allows. In SNAPSHOT it is sent no appends until the snapshot
-is installed. This module only tracks state; `replication` sends the messages.
+A follower is in one of three states:
+
+- PROBE: the leader does not know where the follower's log matches its own. It sends one append, a *probe*, and waits
+  for the response or the next heartbeat. After a rejection, it tries an earlier index.
+- REPLICATE: the logs match, so the leader sends entries without waiting. A *window* limits the unacknowledged appends.
+- SNAPSHOT: the follower needs entries that were compacted. It is sent no appends until the snapshot is installed.
+
+This module only tracks state; `replication` sends the messages.
 
 Invariant: ``match < next``, and the entries between them are in flight.
 
@@ -62,6 +67,7 @@ class Inflights:
     def free_to(self, index: Index) -> None:
         """Free the messages whose last entry is at most ``index``."""
         window = self._window
+        # `window[0][0]` is the last index of the oldest message.
         while window and window[0][0] <= index:
             _, size = window.popleft()
             self._bytes -= size
@@ -118,6 +124,7 @@ class Progress:
         after_snapshot = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
         self._become(ProgressState.PROBE)
         self.next = Index(max(self.match, after_snapshot) + 1)
+        # Appends from `next` on may be lost, and with them the commit index that they carried.
         self.commit_sent = Index(min(self.commit_sent, self.next - 1))
 
     def become_replicate(self) -> None:
@@ -150,9 +157,10 @@ class Progress:
             if entries:
                 self.next = Index(self.next + len(entries))
                 self.inflights.add(entries[-1].index, sum([len(entry.data) for entry in entries]))
-            # While the window is full, only an empty probe is sent: see `may_send_entries`.
+            # A full window pauses appends. A heartbeat response then allows an empty one; see `may_send_entries`.
             self.paused = self.inflights.full
         elif entries:
+            # This is a probe. More entries would be wasted if the follower rejects it.
             self.paused = True
         self.commit_sent = commit
 
@@ -166,7 +174,11 @@ class Progress:
         return self.state is not ProgressState.REPLICATE or not self.inflights.full
 
     def can_bump_commit(self, commit: Index) -> bool:
-        """Whether sending ``commit`` could advance the follower's commit index."""
+        """Whether sending ``commit`` could advance the follower's commit index.
+
+        A follower commits only entries that it has. So it gains nothing if it was already told to commit all that it
+        was sent, which ends at ``next - 1``.
+        """
         return commit > self.commit_sent and self.commit_sent < self.next - 1
 
     # -------------------------------------------------------------- responses
@@ -185,6 +197,7 @@ class Progress:
         ``rejected`` is the index before the rejected entries, and ``hint`` is where the logs may match.
         """
         if self.state is ProgressState.REPLICATE:
+            # The follower has since acknowledged that index, so this rejection is an old one.
             if rejected <= self.match:
                 return False
             self.next = Index(self.match + 1)
@@ -192,6 +205,7 @@ class Progress:
             # A probe is the only message in flight, so a rejection of any other index is stale.
             if self.next - 1 != rejected:
                 return False
+            # Go back at least one entry, and to the hint if that is earlier, but not into what is known to match.
             self.next = Index(max(min(rejected, hint + 1), self.match + 1))
             self.paused = False
         self.commit_sent = Index(min(self.commit_sent, self.next - 1))

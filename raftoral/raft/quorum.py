@@ -1,5 +1,8 @@
 """Quorum calculations for simple and joint configurations: commit index and vote result.
 
+While several voters change at once, a group's configuration is *joint*: a decision needs a majority of both the new
+``voters`` and the old, ``outgoing`` ones. At other times ``outgoing`` is empty.
+
 All functions are pure, and count only voters.
 
 Source: Raft paper, sections 5.3, 5.4 and 6; thesis section 4.3.
@@ -39,6 +42,7 @@ def commit_index(match: Mapping[NodeId, Index], voters: Collection[NodeId]) -> I
     if not voters:
         return INDEX_MAX
     stored = sorted(map(match.get, voters, repeat(NO_INDEX)))
+    # A majority has at least the lower median. With the indexes [5, 7, 9], two of three voters have entry 7.
     return stored[(len(stored) - 1) // 2]
 
 
@@ -52,7 +56,10 @@ def joint_commit_index(
 
 
 def vote_result(votes: Mapping[NodeId, bool], voters: Collection[NodeId]) -> VoteResult:
-    """Return the outcome of an election among ``voters``. With no voters, the election is won."""
+    """Return the outcome of an election among ``voters``. With no voters, the election is won.
+
+    ``votes`` says for each node that has responded whether it has granted its vote.
+    """
     quorum = len(voters) // 2 + 1
     granted = sum(votes.get(voter) is True for voter in voters)
     missing = sum(voter not in votes for voter in voters)

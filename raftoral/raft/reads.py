@@ -1,9 +1,14 @@
 """The leader's queue of linearizable reads (ReadIndex), which need no log entry.
 
-A read may be served at the commit index from when it arrived, once a majority has acknowledged a later heartbeat.
-That proves that no newer leader had committed anything by then. Heartbeat rounds are numbered, and acknowledging
-a round confirms all earlier ones. So any number of reads share a round, and the confirmed round is computed in
-the same way as a commit index.
+A leader that was cut off may not know that another has replaced it. If it served a read from its own state, the reader
+could miss a write that the new leader has already committed.
+
+So the leader notes its commit index when a read arrives, and responds with it only once a majority has acknowledged a
+later heartbeat. That proves that no newer leader had committed anything by then.
+
+A *round* is one numbered broadcast of heartbeats. The number travels in the heartbeat's ``context``, which followers
+echo. Acknowledging a round confirms all earlier ones, so any number of reads share a round. The highest round that a
+majority has confirmed is computed in the same way as a commit index, which is why rounds have the type `Index`.
 
 Source: Raft thesis, section 6.4.
 """
@@ -71,6 +76,7 @@ class ReadQueue:
 
     def acknowledge(self, node: NodeId, context: bytes) -> None:
         """Record a heartbeat response from ``node`` with this context."""
+        # Ignore a context that names no round. Below, ignore a late response, and a round that has not started.
         if len(context) != _ROUND_BYTES:
             return
         number = int.from_bytes(context, "big")
@@ -80,6 +86,7 @@ class ReadQueue:
     def release(self, confirmed: Index) -> list[tuple[Index, ReadRequest]]:
         """Remove and return the reads of all rounds up to ``confirmed``, each with its read index."""
         released = []
+        # `_waiting[0][0]` is the round of the oldest read.
         while self._waiting and self._waiting[0][0] <= confirmed:
             _, index, request = self._waiting.popleft()
             released.append((index, request))

@@ -7,6 +7,13 @@ In *batch mode* (``Config.batch``), appends are only marked as due, and `flush` 
 batch of I/O work, is taken. A follower's *window* limits its unacknowledged appends. A *read round* is a numbered
 heartbeat broadcast that confirms leadership for the pending reads.
 
+A follower's `Progress` has ``match``, the last index that it is known to have, and ``next``, the next index to send. It
+is in one of three states:
+
+- PROBE: where the logs match is unknown, so the leader sends one append at a time, a *probe*.
+- REPLICATE: the logs match, and the leader sends as much as the window allows.
+- SNAPSHOT: the follower needs compacted entries, and gets no appends while it is sent a snapshot.
+
 Source: Raft paper, sections 5.3, 5.4.2 and 7; thesis sections 3.10, 6.4 and 10.2.1.
 """
 
@@ -47,7 +54,8 @@ def broadcast_commit(core: Core) -> None:
         broadcast_append(core)
         return
     for node, progress in core.progress.items():
-        # `awaited_index` is the last entry whose commit is announced. Later commits travel with the next message.
+        # `awaited_index` is the last entry whose commit a follower may be waiting for. The commits of later entries
+        # need no message of their own, and travel with the next one.
         if progress.commit_sent < core.awaited_index and node != core.id:
             core.commit_due = True
 
@@ -78,7 +86,8 @@ def flush(core: Core) -> None:
     core.appends_due = core.commit_due = False
     last, commit = core.log.last, core.log.committed
     if last > core.log.offered:
-        # The leader acknowledges its new entries to itself. That message is delivered after its own sync.
+        # The entries after `offered` are new in this `Ready`. The leader acknowledges them to itself, and that message
+        # is delivered after its own sync.
         core.send(_APPEND_RESPONSE, core.id, index=last)
     for node, progress in core.progress.items():
         if node == core.id:
@@ -117,10 +126,12 @@ def send_append(
         if prev_index < log.last and progress.may_send_entries:
             end = Index((log.last if with_data else progress.next) + 1)
             entries = log.slice(progress.next, end, core.config.message_bytes_max)
-            # A term's empty first entry is always sent: it shows a follower that committed entries were lost.
+            # A leader's empty first entry is sent even then. It is small, and its term lets a follower notice if this
+            # leader lacks an entry that the follower has committed.
             if not with_data and entries[0].data:
                 entries = ()
     except LookupError:
+        # The follower needs entries that the log has compacted.
         return send_snapshot(core, node, progress)
     if not entries and not even_if_empty:
         return False
@@ -153,7 +164,8 @@ def send_snapshot(core: Core, node: NodeId, progress: Progress) -> bool:
 def broadcast_heartbeat(core: Core, *, for_reads: bool = False) -> None:
     """Send a heartbeat to every follower, carrying the current read round.
 
-    A learner cannot confirm a round. So ``for_reads``, it gets one only if its own read may need the commit index.
+    ``for_reads`` means that the heartbeats are sent only to confirm reads. A learner has no vote and cannot confirm
+    them, so it then gets one only if it lacks the commit index, for which its own read may be waiting.
     """
     reads, voters = core.reads, core.membership.all_voters
     context = reads.start_round(core.id) if reads.needs_round else reads.context()
@@ -182,17 +194,22 @@ def step_leader(core: Core, message: Message) -> None:
         case MessageType.READ_INDEX:
             serve_read(core, ReadRequest(message.from_, message.context))
         case _ if progress is None:
-            pass
+            pass  # The sender is not a member.
         case MessageType.HEARTBEAT_RESPONSE:
             on_heartbeat_response(core, progress, message)
         case MessageType.TRANSFER_LEADER:
+            # In this message, `index` is the id of the successor. With 0, the sender means itself.
             transfer(core, NodeId(message.index or message.from_))
         case _:
             pass  # A late vote, or a message meant for a follower.
 
 
 def on_append_rejected(core: Core, progress: Progress, message: Message) -> None:
-    """Probe further back, skipping all of our entries whose term is higher than the hint's."""
+    """Probe further back after a follower has rejected an append.
+
+    The rejection hints at an index where the logs may match, and gives the follower's term there. Our entries with a
+    higher term cannot match, so they are skipped without a round trip for each.
+    """
     hint = message.reject_hint
     if message.log_term > 0:
         hint, _ = core.log.find_conflict_by_term(hint, message.log_term)
@@ -205,7 +222,8 @@ def on_append_rejected(core: Core, progress: Progress, message: Message) -> None
 def on_append_accepted(core: Core, progress: Progress, message: Message) -> None:
     """Advance the progress of a follower or of the leader's own disk, then commit and send what that allows."""
     is_own, index, state = message.from_ == core.id, message.index, progress.state
-    # A response that acknowledges nothing new can still end the probing.
+    # Ignore a response that acknowledges nothing new, unless it confirms `match` during PROBE. That shows where the
+    # logs match, and so ends the probing.
     if not progress.acknowledge(index) and (
         progress.match != index or state is not ProgressState.PROBE
     ):
@@ -215,15 +233,17 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
     elif state is ProgressState.PROBE:
         progress.become_replicate()
     elif progress.match + 1 >= core.log.first_index():
-        # Whichever snapshot the follower installed, it can catch up from the log now.
+        # The state is SNAPSHOT. Whichever snapshot the follower installed, it can catch up from the log now.
         progress.become_probe()
         progress.become_replicate()
-    # An acknowledgement at or below the commit index cannot advance it.
+    # An acknowledgement at or below the commit index cannot advance it, so the count is skipped. A traced member counts
+    # anyway, because `maybe_commit` records an event for each attempt.
     if (index > core.log.committed or core.trace is not None) and maybe_commit(core):
         if core.reads.early:
             release_early_reads(core)
         broadcast_commit(core)
     elif not is_own and progress.can_bump_commit(core.log.committed):
+        # Nothing new is committed, but this follower now has entries whose commit it has not been told.
         if core.config.batch:
             core.commit_due = core.commit_due or progress.commit_sent < core.awaited_index
         else:
@@ -234,6 +254,7 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
         core.appends_due = core.appends_due or progress.next <= core.log.last
     else:
         fill_window(core, message.from_, progress)
+    # The successor in a leadership transfer now has the whole log, so tell it to start its election.
     if message.from_ == core.transferee and progress.match == core.log.last:
         core.send(MessageType.TIMEOUT_NOW, message.from_)
 
@@ -257,15 +278,18 @@ def on_heartbeat_response(core: Core, progress: Progress, message: Message) -> N
     was_paused, progress.paused = progress.paused, False
     progress.commit_known = Index(max(progress.commit_known, message.commit))
     if was_paused and progress.state is ProgressState.PROBE and core.config.empty_probes:
-        # On a slow link many responses arrive before the probe's own, and each would send its entries again.
+        # The last probe is unacknowledged, so repeat it, but without data. On a slow link, many heartbeat responses
+        # arrive before the response to the probe, and each would send its entries again.
         send_append(core, message.from_, progress, with_data=False)
         progress.paused = progress.state is ProgressState.PROBE
     elif progress.match < core.log.last or progress.state is ProgressState.PROBE:
         # With a full window this is an empty append, which detects lost messages. In PROBE it is the next probe.
         send_append(core, message.from_, progress)
+    # The follower echoes the number of the read round.
     if message.context:
         core.reads.acknowledge(message.from_, message.context)
         release_reads(core)
+    # This leader has been removed from the group, and waits for the others to commit that.
     if core.removal_index:
         leave(core)
 
@@ -280,6 +304,7 @@ def leave(core: Core) -> None:
     if joint_commit_index(known, membership.voters, membership.outgoing) < core.removal_index:
         return
     last = core.log.last
+    # Let a voter that is up to date campaign at once, so that the group need not wait for an election timeout.
     for node in sorted(membership.all_voters):
         if core.progress[node].match == last and known[node] >= core.removal_index:
             core.send(MessageType.TIMEOUT_NOW, node)
@@ -300,6 +325,7 @@ def report_snapshot(core: Core, node: NodeId, *, ok: bool) -> None:
     if progress is None or progress.state is not ProgressState.SNAPSHOT:
         return
     if not ok:
+        # Otherwise `become_probe` would continue after the snapshot, which the follower does not have.
         progress.pending_snapshot = NO_INDEX
     progress.become_probe()
     # Wait for an append response or a heartbeat response before the next append.
@@ -312,6 +338,7 @@ def serve_read(core: Core, request: ReadRequest) -> None:
     if not core.log.matches(core.log.committed, core.term):
         # Until an entry of this term commits, the commit index may be stale (Raft paper 8).
         core.reads.early.append(request)
+    # The only voter needs no confirmation, since no other node can have been elected.
     elif core.membership.is_singleton(core.id):
         _respond_to_read(core, core.log.committed, request)
     else:
@@ -332,16 +359,19 @@ def release_early_reads(core: Core) -> None:
 def release_reads(core: Core) -> None:
     """Respond to the reads whose round a quorum has confirmed."""
     membership = core.membership
+    # The highest round that a majority has acknowledged is found in the same way as a commit index.
     confirmed = joint_commit_index(core.reads.acknowledged, membership.voters, membership.outgoing)
     for index, request in core.reads.release(confirmed):
         _respond_to_read(core, index, request)
 
 
 def _respond_to_read(core: Core, index: Index, request: ReadRequest) -> None:
+    """Tell the requester of a confirmed read that it may read once it has applied ``index``."""
     if request.requester == core.id:
         core.read_states.append(ReadState(index, request.context))
     else:
-        # The reader waits for this index to commit, so announce that commit even if the entry was proposed as quiet.
+        # The reader waits to learn that this index is committed. So announce the commit, even if the entry was proposed
+        # as *quiet*, which normally leaves that to the next message.
         core.awaited_index = max(core.awaited_index, index)
         if core.config.batch:
             send_commit(core, request.requester)

@@ -1,5 +1,7 @@
 """Trace the steps of Raft cores as JSON lines, in the format of etcd's trace validation.
 
+A *core* is the protocol state of one member, and a `Ready` is a batch of its output, which is then stored and sent.
+
 Tracing never affects behaviour, and costs a core without a tracer only a check for None. As in etcd, `Replicate`,
 `ChangeConf`, `ApplyConfChange` and all receive events show the member's state before the step. All other events
 show the state after it.
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
 
 _REQUEST = "AppendEntriesRequest"
 _RESPONSE = "AppendEntriesResponse"
+# For each type of message that the model knows: etcd's name for the type, and the end of its event's name.
 _EVENTS: Final = {
     MessageType.APPEND: ("MsgApp", _REQUEST),
     MessageType.HEARTBEAT: ("MsgHeartbeat", _REQUEST),
@@ -62,8 +65,9 @@ class Tracer:
     def __init__(self, write: Callable[[str], object]) -> None:
         self._write = write
         self._stored: dict[NodeId, list[list[str]]] = {}
-        """Each node's configuration at its last `Ready`, which is the initial state after a restart."""
+        """Each node's [voters, outgoing voters] at its last `Ready`, which is the initial state after a restart."""
         self._restarting: set[NodeId] = set()
+        """The restarted nodes whose `InitState` is not written yet, because their term and vote are not loaded."""
         self._omitted: set[tuple[NodeId, NodeId, Term]] = set()
         """The (voter, candidate, term) of each vote request that was omitted."""
 
@@ -77,6 +81,7 @@ class Tracer:
 
     def node(self, name: str, core: Core) -> None:
         """Write the event ``name`` for a local step, which involves no message."""
+        # Becoming a follower is the last step of a start, so the restarted member's stored state is loaded now.
         if name == "BecomeFollower" and core.id in self._restarting:
             self._restarting.discard(core.id)
             stored = self._stored[core.id]
@@ -105,6 +110,7 @@ class Tracer:
         """Write that ``message`` was received. Call this before the message changes any state."""
         if message.type not in _EVENTS or self._is_omitted(message.from_, core.id, message):
             return
+        # This member has not voted, but rejects the request since it knows a leader. The model has no such case.
         if (
             message.type is MessageType.VOTE
             and message.term == core.term
@@ -142,6 +148,7 @@ class Tracer:
             "name": name,
             "nid": str(core.id),
             "state": {"term": core.term, "vote": str(core.vote), "commit": core.log.committed},
+            # For example, "pre-candidate" becomes "StatePreCandidate".
             "role": "State" + core.role.value.title().replace("-", ""),
             "log": core.log.last,
             "conf": _conf(core.membership) if conf is None else conf,
@@ -176,6 +183,7 @@ def _message(message: Message) -> dict[str, Any]:
 
 
 def _conf(membership: Membership) -> list[list[str]]:
+    """Return a membership as the trace shows it: [voters, outgoing voters], such as ``[["1", "2"], []]``."""
     return [_nodes(membership.voters), _nodes(membership.outgoing)]
 
 

@@ -3,12 +3,14 @@
 This module only encodes and decodes bytes. The reader detects any damage or truncation, but possibly only at the
 end of the file, so callers must not use the contents before they have read all of it.
 
+A cluster's data is divided among Raft *groups*, each with its own log and its own key-value state.
+
 A file starts with a line that names the format, followed by parts. Each part is a letter (1 byte), a length (4
 bytes) and a body:
 
 - ``H``, once: [cluster, time in ms, node].
-- ``G``, for each group: [group, index, term], followed by its state machine in ``C`` chunks (see
-  `raftoral.storage.snapshots`).
+- ``G``, for each group: [group, index, term], followed by its key-value pairs in ``C`` chunks. This module does not
+  look into a chunk; `raftoral.storage.snapshots` encodes them.
 - ``Z``, last: the SHA-256 of everything before it.
 """
 
@@ -29,11 +31,17 @@ if TYPE_CHECKING:
     from typing import Any
 
 FIRST_LINES: Final = (b"raftoral backup 1\n", b"raftoral backup 2\n")
-"""Backups of a format before 9 have the first. Release 1.2 refuses the second, since it would misread those runs."""
+"""The lines with which a backup may start. Both are read, and the last is written.
+
+The parts are laid out alike in both. The second line exists so that release 1.2 refuses the backups of later releases,
+whose workflow runs it would misread.
+"""
 
 _PART: Final = Struct(">cI")
+"""The start of a part: its letter, and the length of its body."""
 _HEAD, _GROUP, _CHUNK, _END = b"H", b"G", b"C", b"Z"
 END_BYTES: Final = _PART.size + sha256().digest_size
+"""The size of the closing ``Z`` part."""
 
 
 def is_end(tail: bytes) -> bool:
@@ -124,9 +132,11 @@ class BackupReader:
         kind, body = self._read_part()
         while kind == _GROUP:
             group, index, term = self._decode_record(body, int, int, int)
+            # A group ends only where another kind of part is read. `_chunks` hands that part back through this list.
             next_part: list[tuple[bytes, bytes]] = []
             yield GroupHeader(GroupId(group), Index(index), Term(term)), self._chunks(next_part)
             ((kind, body),) = next_part
+        # The closing part must come next, and nothing may follow it.
         if kind != _END or self._source.read(1):
             raise self._corruption_error()
 
@@ -140,8 +150,10 @@ class BackupReader:
 
     def _read_part(self) -> tuple[bytes, bytes]:
         """Return the kind and body of the next part. The final part's checksum is verified."""
+        # Take the digest before reading, since the closing part's checksum does not cover that part itself.
         expected = self._hash.digest()
         kind, length = _PART.unpack(self._read_exactly(_PART.size))
+        # No part is larger than a chunk. A damaged length must not make this read gigabytes.
         if length > CHUNK_BYTES_MAX:
             raise self._corruption_error()
         body = self._read_exactly(length)

@@ -1,6 +1,7 @@
 """RocksDB's blob files, in which releases 0.9 to 2.0 have stored one large value each.
 
 No new ones are written. The engine still reads them, and the compaction that drops a key deletes its file.
+Comparing their size with what the engine expects shows whether a file is missing, or still awaits its deletion.
 """
 
 from __future__ import annotations

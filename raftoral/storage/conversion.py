@@ -31,9 +31,11 @@ if TYPE_CHECKING:
 log = OwnLogger("raftoral.node")
 
 BATCH_BYTES: Final = MIB
+"""How much is copied in one write, and between two reports of progress."""
 SPACE_FACTORS: Final = {ROCKSDB: 1.2, SQLITE: 1.6}
+"""The disk space that each engine is assumed to need for one byte of keys and values."""
 WORKING_BYTES: Final = 16 * MIB
-"""A copy needs the size of the pairs times its engine's factor, and this much for logs."""
+"""The disk space that a copy needs in addition, for the engine's own logs."""
 
 
 def convert(path: str, claim: Claim, engine: str, report: Callable[[str], None]) -> None:
@@ -45,8 +47,10 @@ def convert(path: str, claim: Claim, engine: str, report: Callable[[str], None])
     folder = Path(path)
     log.warning("converting %s to the storage engine %s", path, engine)
     try:
+        # The database closes the handle of the lock that it is given. It gets a copy, so that the lock stays held.
         with closing(open_disk(path, claim.copy())) as old:
             _build_draft(folder, old, engine, _Progress(engine, report))
+        # `commit` is one rename, after which the copy counts as the store. `finish` moves its files into place.
         rebuilding.commit(folder, keep_original=False)
         rebuilding.finish(folder)
     except (OSError, StorageFailed) as error:
@@ -55,6 +59,7 @@ def convert(path: str, claim: Claim, engine: str, report: Callable[[str], None])
             "the setting `storage`"
         ) from error
     finally:
+        # After a failure, remove the incomplete copy. If that fails too, the first error is the one to report.
         with suppress(OSError):
             rebuilding.discard_draft(folder)
     log.warning("%s has been converted to %s", path, engine)
@@ -70,6 +75,7 @@ class _Progress:
         self._report = report
 
     def batches(self, disk: Disk, verb: str) -> Iterator[list[tuple[bytes, bytes]]]:
+        """Yield all pairs of ``disk`` in batches, and after each report the progress, as in "copied 5 MB of 80 MB"."""
         pairs, done, reported = [], 0, 0
         for key, value in disk.scan(*records.ALL_KEYS):
             pairs.append((key, value))
@@ -90,9 +96,12 @@ class _Progress:
 
 
 def _build_draft(folder: Path, old: Disk, engine: str, progress: _Progress) -> None:
-    if stored_engine(folder) is None:  # See `Folder.database_in_utf8`.
+    """Copy ``old`` into a draft that uses ``engine``, and verify the copy. Raises `StorageFailed` if that fails."""
+    # Under a locale that is not UTF-8, an earlier release may have created the database at a differently encoded path.
+    # Swapping the stores inside this folder would not replace that one.
+    if stored_engine(folder) is None:
         raise StorageFailed("its database is outside the folder; restore a backup into a new one")
-    # The size of compressed files does not tell how much they hold.
+    # Read everything once to measure it, since the size of compressed files does not tell how much they hold.
     for _ in progress.batches(old, "measured"):
         pass
     needed = int(progress.total * SPACE_FACTORS[engine]) + WORKING_BYTES
@@ -102,6 +111,7 @@ def _build_draft(folder: Path, old: Disk, engine: str, progress: _Progress) -> N
         )
     draft = str(rebuilding.new_draft(folder))
     with closing(open_disk(draft, engine=engine)) as new:
+        # The store's format number says which features the copy may use, such as compression.
         if identity := NodeStore(old).identity():
             new.use_format(identity.format)
         for pairs in progress.batches(old, "copied"):
@@ -110,6 +120,7 @@ def _build_draft(folder: Path, old: Disk, engine: str, progress: _Progress) -> N
                 batch.put(key, value)
             new.write(batch, sync=False)
         new.sync()
+    # Open the copy anew, so that the comparison reads its files and not its caches.
     with closing(open_disk(draft)) as new:
         copied = (pair for pairs in progress.batches(new, "verified") for pair in pairs)
         if any(one != other for one, other in zip_longest(old.scan(*records.ALL_KEYS), copied)):

@@ -1,7 +1,12 @@
 """Measure free disk space, and define the thresholds at which a node restricts its writes.
 
 RocksDB writes before it frees anything: a log, a table every few MB, and a second copy of whatever it compacts. A
-node must therefore stop accepting work long before its disk is full.
+node must therefore stop accepting work long before its disk is full. On a disk of 100 GiB, the levels are:
+
+    AMPLE     10 GiB or more are free
+    FILLING   less than 10 GiB
+    FULL      less than 1 GiB, the *reserve*
+    LAST      less than 256 MiB, a quarter of the reserve
 """
 
 from __future__ import annotations
@@ -21,7 +26,10 @@ GIB: Final = 1024 * MIB
 
 
 def free_space_advice(now: int) -> str:
-    """Say how to free space. The command spares the runs that ended in the day before ``now``, in milliseconds."""
+    """Return advice on freeing space, for a message. Its command deletes the runs that ended over a day ago.
+
+    ``now`` is in milliseconds since 1970.
+    """
     day_ago = datetime.fromtimestamp(now // 1_000, UTC) - timedelta(days=1)
     return (
         f"Delete ended runs, for example with `raftoral bulk delete --where 'ended < {day_ago:%Y-%m-%dT%H}:00Z'`, "
@@ -38,7 +46,7 @@ class Level(IntEnum):
     FULL = 2
     """Groups that depend on the node accept no new work. Work in progress continues."""
     LAST = 3
-    """Only the reserve for a clean shutdown is left: the node stops, or else its groups stop writing."""
+    """Only enough for a clean shutdown is left: the node stops, or else its groups stop writing."""
 
 
 class DiskSpace(NamedTuple):
@@ -65,14 +73,16 @@ class DiskSpace(NamedTuple):
             return Level.LAST
         if self.free < needed:
             return Level.FULL
+        # Warn below a tenth of the disk or 10 GiB, whichever is less, but at the latest at twice the reserve.
         warn_below = max(2 * needed, min(self.size // 10, 10 * GIB))
         return Level.FILLING if self.free < warn_below else Level.AMPLE
 
     def fits(self, size: int) -> bool:
-        """Return whether a large command leaves room to flush the write buffers, and to delete runs.
+        """Return whether a command of ``size`` bytes leaves room to flush the write buffers, and to delete runs.
 
         A disk that accepts new work accepts any command.
         """
+        # Stay 8 MiB above the level LAST. The command counts twice, for its log entry and for the state.
         return self.free >= min(self.reserve // 4 + 8 * MIB + 2 * size, self.reserve)
 
 
@@ -92,6 +102,8 @@ def group_level(voters: int, reachable: Sequence[Level]) -> Level | None:
 
     ``reachable`` holds the levels of the reachable voters, out of ``voters`` in total. Returns None if they are not
     a majority.
+
+    A group can commit while a majority can write. So one FULL disk beside two AMPLE ones gives AMPLE.
     """
     majority = voters // 2 + 1
     return sorted(reachable)[majority - 1] if len(reachable) >= majority else None

@@ -3,6 +3,14 @@
 `StoredLog` tracks which entries exist and which still have to be written, and never returns a corrupt entry. The
 caller decides what to append or compact, and when to write.
 
+Appending and compacting change only memory, and `StoredLog.collect` later brings the disk up to date. Suppose that the
+disk has the entries 1 to 9. Then the log is compacted up to 3, and a new leader replaces 8 and 9 with one entry::
+
+    entries on disk      1 2 3 4 5 6 7 8 9      _stored_first = 1, _stored = 9
+    entries of the log         4 5 6 7 8        base = 3, last = 8, _unwritten = 8
+
+`collect` then deletes 1 to 3, writes the new 8, and deletes 9. An entry's key is the log's prefix and its index.
+
 An `Entry` has a term, an index, a kind and data. `records.seal_entry` encodes one with a checksum, and
 `records.unseal_entry` verifies and decodes it. Nothing is encrypted here.
 
@@ -42,6 +50,7 @@ class StoredLog:
     """The disk holds the entries from `_stored_first` to `_stored`. Those before `_unwritten` are up to date."""
     _stored: Index
     _unwritten: Index
+    """The first entry that the next `collect` must write."""
 
     def __init__(self, disk: Disk, group: GroupId) -> None:
         self.prefix = records.group_prefix(group) + records.LOG
@@ -110,7 +119,10 @@ class StoredLog:
         return _limit_size(chain(older, newer), bytes_max)
 
     def _stored_entries(self, low: int, high: int) -> Iterator[Entry]:
-        """Yield the entries in [low, high) from disk. Raises `CorruptionError` if one is damaged or missing."""
+        """Yield the entries in [low, high) from disk. Raises `CorruptionError` if one is damaged or missing.
+
+        A ``high`` of `NUMBER_MAX` reads to the end of the log, wherever that is.
+        """
         path = self._disk.path
         start, end = self.prefix + low.to_bytes(8, "big"), self.prefix + high.to_bytes(8, "big")
         expected = low
@@ -121,6 +133,7 @@ class StoredLog:
             yield entry
             expected += 1
         else:
+            # The scan had no gap. Unless it was open-ended, it must also have reached ``high``.
             if high == NUMBER_MAX or expected == high:
                 return
         raise records.corruption_error(
@@ -140,7 +153,8 @@ class StoredLog:
 
     def compact(self, index: Index) -> None:
         """Drop the entries up to and including ``index``, which must be in the log. Its term is kept."""
-        # Terms never decrease, so without an election since the base, no large entry is read only for its term.
+        # Terms never decrease along a log. So if the last entry has the term of the old base, then so has the entry at
+        # ``index``. That saves reading a possibly large entry from disk only for its term.
         if self.term(self.last) != self.base_term:
             self.base_term = self.term(index)
         self.base = index
@@ -164,6 +178,7 @@ class StoredLog:
     def collect(self, batch: Batch) -> None:
         """Add to ``batch`` the writes and deletions that bring the disk up to date with this log."""
         prefix, put = self.prefix, batch.put
+        # Delete the compacted entries, unless the disk has no entries at all.
         if self._stored_first <= self.base:
             if self._stored_first <= self._stored:
                 end = min(self.base, self._stored) + 1
@@ -173,8 +188,10 @@ class StoredLog:
             self._stored_first = Index(self.base + 1)
         for entry in self._recent[self._unwritten - self._recent_first :]:
             key = prefix + entry.index.to_bytes(8, "big")
+            # The disk checks a large value by a digest of its own, so that entry's checksum leaves out the data.
             is_large = len(entry.data) >= self._disk.large_bytes
             put(key, (records.seal_large_entry if is_large else records.seal_entry)(key, entry))
+        # Delete the entries that were truncated, and that no new ones have overwritten.
         if self.last < self._stored:
             batch.delete_range(
                 prefix + (self.last + 1).to_bytes(8, "big"),

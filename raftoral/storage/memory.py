@@ -30,6 +30,7 @@ class MemoryBatch:
 
     def __init__(self) -> None:
         self.steps: list[tuple[int, bytes, bytes]] = []
+        """Each is (_PUT, key, value), (_DELETE, key, b"") or (_DELETE_RANGE, low, high)."""
 
     def put(self, key: bytes, value: bytes) -> None:
         """Set ``key``."""
@@ -59,6 +60,7 @@ class MemoryView:
         self, low: bytes, high: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs with low <= key < high in key order, or backwards."""
+        # Copy the pairs, since a scan must not see the writes that follow its start.
         return iter(list(self.pairs.between(low, high, reverse=reverse)))
 
     def close(self) -> None:
@@ -71,12 +73,14 @@ class MemoryDisk(MemoryView):
     path: str | None = None
     engine = "memory"
     large_bytes = sys.maxsize
+    """No value is large enough to be kept in a file of its own."""
 
     def __init__(self) -> None:
         super().__init__(MemoryKeyValue())
         self._undo: list[list[tuple[bytes, bytes | None]]] = []
         """For each unsynced batch, oldest first, the previous values of the keys that it wrote."""
         self._failing: str | None = None
+        """The message of the failure that `fail` has requested. It begins after `_writes_left` more writes."""
         self._writes_left = 0
 
     @property
@@ -98,7 +102,7 @@ class MemoryDisk(MemoryView):
         self._failing, self._writes_left = reason, after
 
     def use_format(self, number: int) -> None:
-        """Do nothing: all formats are stored alike."""
+        """Do nothing: this disk stores the data of every release's format alike."""
 
     def batch(self) -> MemoryBatch:
         """Return an empty batch."""
@@ -111,6 +115,7 @@ class MemoryDisk(MemoryView):
         undo: list[tuple[bytes, bytes | None]] = []
         for step, key, value in batch.steps:
             if step == _DELETE_RANGE:
+                # In this kind of step, `key` and `value` are the two bounds.
                 for deleted_key, _ in self.scan(key, value):
                     undo.append((deleted_key, self.pairs.get(deleted_key)))
                     self.pairs.delete(deleted_key)
@@ -143,6 +148,7 @@ class MemoryDisk(MemoryView):
         return MemoryView(MemoryKeyValue(self.pairs.items()))
 
     def _replace(self, key: bytes, value: bytes | None) -> None:
+        """Set ``key``, or delete it if ``value`` is None."""
         if value is None:
             self.pairs.delete(key)
         else:

@@ -8,6 +8,9 @@ A *range* is all keys with one prefix. Its *front* is the cached part: every key
 to a moving boundary, the *edge*. The disk is read only beyond the edge. Short prefixes are indexes of a whole Raft
 group; long ones belong to a single workflow run.
 
+    keys of the range    k3 k4 k7 | k8 k9 ...      A scan yields k3, k4 and k7 from memory, and so never
+                         front   edge              meets the tombstones of k1, k2, k5 and k6.
+
 The cache is neither stored nor replicated, and a scan yields the same pairs without it.
 """
 
@@ -29,10 +32,11 @@ VALUE_BYTES_MAX: Final = 64
 SCANS_BEFORE_CACHING: Final = 2
 """Scans of a range before it is given a front. Most ranges of a run are read only once or twice."""
 COUNTED_PREFIXES_MAX: Final = 512
+"""When the scans of this many prefixes have been counted, the counts start again, which bounds their memory."""
 SHORT_PREFIX: Final = 10
 """Prefixes up to this length are group-wide indexes. Their scans are counted separately from those of runs.
 
-Otherwise the many ranges of runs would evict their counts.
+Otherwise the many prefixes of runs would keep resetting the counts of the indexes.
 """
 
 
@@ -73,6 +77,7 @@ class Front:
     def write(self, key: bytes, value: bytes | None) -> None:
         """Apply a write to the range. A value of None is a deletion."""
         self.writes += 1
+        # A key beyond the edge is not cached.
         if not self.low <= key < self.high:
             return
         if value is None:
@@ -80,6 +85,8 @@ class Front:
                 del self.values[key], self.keys[bisect_left(self.keys, key)]
             return
         self._put(key, value)
+        # The front is full, so drop the key nearest to the edge, and move the edge back. `key + b"\0"` is the smallest
+        # key after `key`.
         if len(self.keys) > KEYS_MAX:
             last = self.keys.pop(0 if self.reverse else -1)
             del self.values[last]
@@ -104,8 +111,12 @@ class RangeCache:
 
     def __init__(self) -> None:
         self._fronts: dict[tuple[bytes, bool], Front] = {}
+        """By (prefix, whether the scans are in reverse)."""
         self._prefix_shapes: dict[bytes, set[tuple[int, bool]]] = {}
-        """The lengths and directions of the fronts' prefixes, by their first byte."""
+        """The lengths and directions of the fronts' prefixes, by their first byte.
+
+        With these, `write` finds the fronts of a key by a few look-ups, instead of testing each front.
+        """
         self._scans: tuple[dict[bytes, int], dict[bytes, int]] = ({}, {})
         """Scan counts of uncached prefixes: one dict for short prefixes, and one for long ones."""
 
@@ -125,12 +136,14 @@ class RangeCache:
     def scan(
         self, stored: StoredKeys, prefix: bytes, start: bytes, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the pairs under ``prefix``; see `raftoral.kv.Reader.scan`."""
+        """Yield the pairs whose key starts with ``prefix``, from the key ``start`` on if that is not empty."""
         low, high = prefix, prefix_end(prefix)
         front = self._fronts.get((prefix, reverse))
-        # Never cache a scan of the whole state machine (no upper bound): a backup needs a consistent view.
+        # A range gets a front after a few scans that have no ``start``. A scan of the whole state machine (no upper
+        # bound) is never cached: a backup needs a consistent view.
         if front is None and not start and high is not None and self._count_scan(prefix):
             front = self._add(prefix, Front(high if reverse else low, reverse=reverse))
+        # ``start`` is inclusive, but ``high`` is exclusive.
         if start and reverse:
             high = start + b"\0" if high is None else min(high, start + b"\0")
         elif start:
@@ -142,6 +155,7 @@ class RangeCache:
 
     def _count_scan(self, prefix: bytes) -> bool:
         """Count a scan of ``prefix``, and return whether it is now scanned often enough to be cached."""
+        # False selects the first dict, and True the second.
         scans = self._scans[len(prefix) > SHORT_PREFIX]
         if len(scans) >= COUNTED_PREFIXES_MAX:
             scans.clear()
@@ -177,12 +191,15 @@ def _scan_with_front(
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the pairs with low <= key < high: first from the front, then from disk, extending the front."""
     reverse, writes = front.reverse, front.writes
+    # Copy the cached keys, since the range may be written while this generator is suspended. Then narrow (low, high) to
+    # what lies beyond the edge.
     keys = front.keys[bisect_left(front.keys, low) : bisect_left(front.keys, high)]
     if reverse:
         high = min(high, front.low)
     else:
         low = max(low, front.high)
     for key in reversed(keys) if reverse else keys:
+        # Read the disk if the range was written meanwhile, or if the value was too large to cache.
         value = front.values[key] if front.writes == writes else None
         if value is not None or (value := stored.get(key)) is not None:
             yield key, value
@@ -190,7 +207,11 @@ def _scan_with_front(
         return
 
     def is_at(edge: bytes) -> bool:
-        """Return whether the front is unwritten since the scan started and ends at ``edge``, so it may be extended."""
+        """Return whether the front may be extended from ``edge``.
+
+        It must end exactly there, or it would claim keys that this scan has not seen. And the range must not have been
+        written since the scan started, or the scan's pairs may be outdated.
+        """
         return front.writes == writes and edge == (front.low if reverse else front.high)
 
     edge = high if reverse else low
@@ -199,5 +220,6 @@ def _scan_with_front(
             front.extend(key, value)
         edge = key if reverse else key + b"\0"
         yield key, value
+    # The disk has no more keys up to the scan's bound. Record that, so that later scans skip those tombstones too.
     if is_at(edge):
         front.low, front.high = min(front.low, low), max(front.high, high)

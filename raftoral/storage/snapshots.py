@@ -1,9 +1,12 @@
 """Export and import a group's state machine as a stream of chunks.
 
-An export is a consistent view, regardless of later writes. An import writes each chunk to the group's spare range
-(the inactive one of its two key ranges) as it arrives.
-The group itself changes in a single batch, and only after the whole stream has been parsed and has
-matched its digest.
+A member of a Raft group that is too far behind gets a copy of the group's whole key-value state, its *state machine*.
+That may have gigabytes, so neither side may hold it in memory, and a broken transfer must not harm the receiver.
+
+An export is a consistent view, regardless of later writes. A group has two key ranges, of which one is active, and an
+import writes each chunk to the other, *spare* one as it arrives. The group itself changes in a single batch, and only
+after the whole stream has been parsed and has matched its digest. ``meta`` names the last log entry that the state
+includes, and the members at that entry.
 
 The stream is one format byte followed by the pairs in key order, each as key length (4 bytes), value length (4
 bytes), key and value. Chunk boundaries ignore pair boundaries, so equal states produce equal chunks.
@@ -35,7 +38,7 @@ _LENGTHS: Final = Struct(">II")
 
 
 class Writer(Protocol):
-    """The signature of `NodeStore.write`."""
+    """A function that writes a batch to the node's disk, such as `NodeStore.write`."""
 
     def __call__(self, batch: Batch, *, sync: bool) -> None:
         """Write ``batch``."""
@@ -189,7 +192,9 @@ class PairParser:
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._started = False
+        """Whether the format byte has been read."""
         self._previous: bytes | None = None
+        """The last key, which the next one must exceed."""
 
     def feed(self, chunk: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs that ``chunk`` completes. Raises `PeerError` if the stream is malformed."""
@@ -212,6 +217,7 @@ class PairParser:
             key_start = offset + _LENGTHS.size
             value_start = key_start + key_length
             end = value_start + value_length
+            # The pair is incomplete, and stays in the buffer for the next chunk.
             if end > len(buffer):
                 break
             key = bytes(buffer[key_start:value_start])

@@ -1,12 +1,14 @@
 """The `Transport` interface between the Raft groups and the network, and a node's handshake identity.
 
+A *frame* is one message between two nodes. A *call* is a request that gets a response.
+
 Every transport runs in the node's event loop and guarantees the following:
 
 - `send` never blocks, and never raises because of a peer.
 - Frames to one peer arrive in order or not at all.
 - `on_peer_down` reports a lost connection before `on_peer_up` reports the next one.
-- SNAPSHOT frames are ordered separately and, on a real network, use a separate connection, so they delay no other
-  frames.
+- SNAPSHOT frames, which carry a group's whole state in chunks, are ordered separately. On a real network they use a
+  second, *bulk* connection, so they delay no other frames.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ if TYPE_CHECKING:
     from raftoral.transport.frame import Frame
 
 Handler: TypeAlias = Callable[[NodeId, Value], Awaitable[Value]]
-"""Handles one call. The sender is 0 for an unidentified peer, which has no node id on this connection."""
+"""Handles one call, given the sender and the request.
+
+The sender is 0 for an *unidentified* peer: one that is still joining, or that has dialled an address and not a node id.
+"""
 
 NAME_LENGTH_MAX: Final = 200
 """Maximum length of a node or cluster name. A handshake with a longer name is refused."""
@@ -48,6 +53,7 @@ class Transport(Protocol):
     """Carries frames and calls between nodes. See the module docstring for its guarantees."""
 
     on_frame: Callable[[NodeId, Frame], None]
+    """Called with the sender of each incoming frame, and the frame."""
     on_read: Callable[[], None]
     """Called after the frames of each socket read have been delivered."""
     on_partial_frame: Callable[[NodeId, bool], None]
@@ -98,7 +104,10 @@ class Transport(Protocol):
         ...
 
     def has_more(self) -> bool:
-        """Whether more input is waiting from any peer, so that `on_read` is about to be called again."""
+        """Whether more input is waiting from any peer, so that `on_read` is about to be called again.
+
+        The receiver can then put off a disk sync, and share it with the work that this input brings.
+        """
         ...
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
@@ -113,7 +122,8 @@ class Transport(Protocol):
         """Return whether the peer's port has refused a connection since it was last connected.
 
         A refusal shows that the peer's process has ended. A closed connection proves nothing, because nodes also
-        disconnect peers that are merely busy. A peer whose address is a URL never counts as refusing.
+        disconnect peers that are merely busy. A peer whose address is a URL never counts as refusing, since that port
+        is a proxy's.
         """
         ...
 

@@ -1,7 +1,8 @@
 """The process's file descriptor limit, and the share of it that connections may use.
 
-Each of a node's two listeners (for peers and for the API) may use a quarter. So half is always left for the
-application and the database. The node stops if its database cannot open a file.
+Every connection takes a descriptor, and a node stops if its database cannot open a file. A flood of connections must
+not cause that. So each of a node's two listeners (for peers and for the API) may use a quarter of the limit, which
+leaves half for the application and the database.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Final
 from raftoral.system.platforms import open_files_max, raise_open_file_limit
 
 OPEN_FILES_WANTED: Final = 65_536
-"""The highest limit to request. Some child programs iterate over every possible descriptor."""
+"""The highest limit to request. Child processes inherit it, and some are slow to close every possible descriptor."""
 CONNECTIONS_MAX: Final = 1_000
 ACCEPT_BATCH_MAX: Final = 32
 
@@ -28,9 +29,10 @@ def connections_max() -> int:
 
 
 def accept_batch() -> int:
-    """Return how many connections one listener may accept per loop iteration.
+    """Return how many connections one listener may accept per iteration of the event loop.
 
-    An excess connection is closed about four iterations after it was accepted, so that many batches are open at
-    once. They must stay a small part of the listener's share. Newer Pythons accept one more than this.
+    A connection above `connections_max` is accepted first, and closed about four iterations later. So about four
+    batches are open beyond the limit. With a batch of a sixteenth, they add only a quarter to the listener's share.
     """
+    # Subtract 1, because newer versions of asyncio accept one more than they are asked to.
     return max(1, min(ACCEPT_BATCH_MAX, connections_max() // 16 - 1))

@@ -31,24 +31,29 @@ _HEADER_BYTES: Final = _HEADER.size
 
 
 class Kind(IntEnum):
-    """The kind of a frame. Each comment lists the fields of the body."""
+    """The kind of a frame. The comment after each kind lists the fields of its body."""
 
+    # The handshake: a node says who it is, and the other may reject it.
     HELLO = 0  # protocol version, cluster, node, name, wall clock in ms
     REFUSED = 1  # reason
+    # A sign of life, and the messages of the Raft protocol.
     BEAT = 2  # wall clock in ms
     RAFT = 3  # (group, message), (group, message), ...
-    PROPOSE = 4  # entry kind, what the sender wants, first proposal id, [command, ...]
-    PROPOSED = (
-        5  # first proposal id, appended, rejected, first index, term, error code, leader, reason
-    )
+    # A node forwards commands to a leader, which says where it has appended them. A non-member also gets the results.
+    PROPOSE = 4  # entry kind, which responses the sender needs, first proposal id, [command, ...]
+    PROPOSED = 5  # first id, appended, rejected, first index, term, error code, leader, reason
     APPLIED = 6  # proposal id, result, proposal id, result, ...
+    # A call of a method on another node.
     REQUEST = 7  # request id, method, value
-    REPLY = 8  # request id, value or None, error
+    REPLY = 8  # request id, the encoded value or error, the error's code or None
+    # The transfer of a group's whole state, in numbered parts.
     SNAPSHOT = 9  # transfer id, part number, kind of part, bytes
-    SNAPSHOT_ACK = 10  # transfer id, parts received, verdict
+    SNAPSHOT_ACK = 10  # transfer id, parts received, status
     BULK = 11  # like HELLO, but opens a connection for SNAPSHOT frames only
-    IDLE = 12  # [group, term, commit index], ...; only once the cluster's data format is 3 or later
-    PROOF = 13  # padding; only if both ends have offered it in their HELLO
+    # Replaces the heartbeats of all idle groups that the sender leads.
+    IDLE = 12  # [group, term, commit index], ...
+    # The end of the handshake, which shows that large frames pass in both directions.
+    PROOF = 13  # padding; sent only if both ends have said in their HELLO that they support it
     PROVED = 14  # wall clock in ms; confirms a PROOF
 
 
@@ -103,12 +108,16 @@ class Decoder:
     def __init__(self) -> None:
         self._buffer = b""
         self._at = 0
+        """The offset in `_buffer` at which the next frame starts."""
         self._pending: list[bytes] = []
-        self._missing = 0  # bytes still needed in `_pending` before joining is worthwhile
+        """Later reads that are not joined to `_buffer` yet, because the frame would still be incomplete."""
+        self._missing = 0
+        """How many more bytes must arrive to complete the next frame, or its header."""
         self._error: PeerError | None = None
 
     def receive(self, data: bytes) -> None:
         """Add received bytes to the buffer."""
+        # The usual case: nothing is left over from earlier reads, so no copy is needed.
         if self._at == len(self._buffer) and not self._pending:
             self._buffer, self._at, self._missing = data, 0, 0
             return
@@ -147,6 +156,7 @@ class Decoder:
         if crc32(record) != checksum:
             raise self._fail("a frame whose checksum does not match")
         self._at = end
+        # RAFT frames are the most frequent, so they have a typed decoder that builds their messages directly.
         if not buffer.startswith(_RAFT_HEAD, start):
             return self._frame(record)
         try:
@@ -166,6 +176,7 @@ class Decoder:
         if len(fields) != 3:
             raise self._fail(f"a frame of {len(fields)} fields instead of 3")
         kind, group, body = fields
+        # A RAFT frame gets here only if its first bytes are encoded unusually. Its messages would be unchecked.
         if type(kind) is not int or not 0 <= kind < len(_KINDS) or kind == Kind.RAFT:
             raise self._fail(f"a frame of the unknown kind {kind!r:.40}")
         if type(group) is not int or group < 0 or type(body) is not list:
@@ -173,6 +184,7 @@ class Decoder:
         return Frame(_KINDS[kind], GroupId(group), body)
 
     def _fail(self, reason: str) -> PeerError:
+        """Record and return the error that this decoder raises from now on."""
         self._error = PeerError(f"the peer sent {reason}")
         return self._error
 

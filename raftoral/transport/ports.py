@@ -20,6 +20,7 @@ def describe_listener(port: int) -> str | None:
 
     Returns None if there is no /proc, no such process, or no permission to inspect it.
     """
+    # In /proc/PID/fd, the link of a socket reads like this.
     sockets = {f"socket:[{inode}]" for inode in _inodes(port)}
     if not sockets:
         return None
@@ -33,9 +34,10 @@ def _inodes(port: int) -> Iterator[str]:
     """Yield the inode of each listening socket on ``port``."""
     for table in ("tcp", "tcp6"):
         try:
+            # The first line has the headings.
             lines = Path(f"/proc/net/{table}").read_text().splitlines()[1:]
         except OSError:
-            continue
+            continue  # This system has no /proc, or no IPv6.
         for line in lines:
             fields = line.split()
             local_address, state, inode = fields[1], fields[3], fields[9]
@@ -46,6 +48,7 @@ def _inodes(port: int) -> Iterator[str]:
 
 
 def _has_socket(process: Path, sockets: set[str]) -> bool:
+    """Return whether the process has one of ``sockets`` open. False if it has ended or cannot be inspected."""
     try:
         return any(str(link.readlink()) in sockets for link in (process / "fd").iterdir())
     except OSError:
@@ -53,6 +56,7 @@ def _has_socket(process: Path, sockets: set[str]) -> bool:
 
 
 def _command(process: Path) -> str:
+    """Return the start of a process's command line."""
     try:
         arguments = (process / "cmdline").read_bytes().split(b"\0")
     except OSError:

@@ -22,7 +22,7 @@ NAME: Final = "node.sock"
 PATH_BYTES_MAX: Final = 103
 """The longest socket path that all systems accept."""
 LISTEN_BACKLOG: Final = 128
-"""The listen backlog."""
+"""How many connections may wait to be accepted."""
 
 
 def socket_of(data: str | Path) -> Path:
@@ -40,6 +40,7 @@ def socket_of(data: str | Path) -> Path:
 
     folder = Path(tempfile.gettempdir()) / f"raftoral-{os.geteuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
+    # The folder may have existed before. It must be no symbolic link, be ours, and give others no permission.
     status = folder.lstat()
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
         # Another user could listen there and impersonate the node.
@@ -47,11 +48,16 @@ def socket_of(data: str | Path) -> Path:
             f"other users can write to {folder}, where the socket of a node has to be if the path of its data "
             "folder is long; remove it, or use a data folder with a shorter path"
         )
+    # The name is a hash of the long path, so that every process derives the same one from the data folder.
     return folder / f"{blake2b(os.fsencode(path), digest_size=12).hexdigest()}.sock"
 
 
 def anchor_url(url: str, folder: str) -> str:
-    """Return ``url`` with a relative socket path below ``folder``, unless that is too long for a socket."""
+    """Return ``url``, with the relative path of a socket made absolute against ``folder``.
+
+    ``unix:data/node.sock`` becomes ``unix:/app/data/node.sock``, which survives a change of the working directory. The
+    path stays relative if it would become too long for a socket.
+    """
     if not url.startswith(UNIX):
         return url
     path = anchor(url.removeprefix(UNIX), folder)
@@ -62,6 +68,7 @@ def nodes_in(folder: Path) -> list[Path]:
     """Return the sockets of the running nodes whose data folder is ``folder`` or one of its subfolders."""
     if not IS_UNIX:
         return []
+    # Every data folder has a file named `lock`.
     locks = [*folder.glob("lock"), *folder.glob("*/lock")]
     return [path for path in (socket_of(lock.parent) for lock in locks) if is_served(path)]
 
@@ -81,6 +88,7 @@ def open_listener(path: Path) -> socket.socket:
         sock.bind(str(path))
         path.chmod(0o600)  # Before listening, so that other users never have a chance to connect.
         sock.listen(LISTEN_BACKLOG)
+        # A forked child would otherwise keep listening after this process has ended.
         close_in_forks(sock.fileno())
     except OSError as error:
         sock.close()
@@ -93,5 +101,6 @@ def is_served(path: Path) -> bool:
     if not path.is_socket():
         return False
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
-        sock.setblocking(False)  # The backlog of a frozen process fills up.
+        # If the listener is frozen, its queue fills up, and a blocking connect would hang. This one gives EAGAIN.
+        sock.setblocking(False)
         return sock.connect_ex(str(path)) in (0, errno.EAGAIN)

@@ -28,14 +28,19 @@ _REQUEST: Final = 1
 _ESTABLISHED: Final = 1
 _ANY_STATE: Final = 0xFFFF_FFFF
 _NO_COOKIE: Final = 0xFFFF_FFFF
+"""Says that the socket is identified by its endpoints alone."""
 
 # A request is a struct nlmsghdr (_HEADER) and a struct inet_diag_req_v2 (_QUERY, _ENDPOINTS and _REST).
 _HEADER: Final = struct.Struct("=IHHII")
+"""Length, type, flags, sequence number, and the sender's port id."""
 _QUERY: Final = struct.Struct("=BBBxI")
+"""Address family, protocol, the extensions wanted, and a mask of the TCP states to match."""
 _ENDPOINTS: Final = struct.Struct("!HH16s16s")
+"""The socket's own port, the remote port, and the two addresses in the same order."""
 _REST: Final = struct.Struct("=III")
+"""The network interface (0 for any), and the two halves of the cookie."""
 _RESPONSE: Final = struct.Struct("=BBBB48xIIII")
-"""Family, state, two timers; the socket's endpoints; then expiry, two queues, and the user id."""
+"""A struct inet_diag_msg: family, state, two timers; the endpoints, skipped; expiry, two queues, and the user id."""
 
 
 UNKNOWN_USER: Final = (
@@ -55,10 +60,12 @@ def user_rejection(sock: socket.socket) -> str | None:
         client, server = sock.getpeername(), sock.getsockname()
     except OSError:
         return "the connection is closed already"
+    # Both ends are (host, port), followed by two more fields for IPv6.
     address = ip_of(client[0])
     if address is None or not address.is_loopback or not is_supported():
         return None
     user = user_of((client[0], client[1]), (server[0], server[1]))
+    # User 0 is root.
     if user in (os.geteuid(), 0):
         return None
     if user is None:
@@ -72,6 +79,7 @@ def user_rejection(sock: socket.socket) -> str | None:
 @cache
 def is_supported() -> bool:
     """Return whether this system reports who owns a connection, as Linux does. If not, log a warning once."""
+    # Try it on a connection of this process to itself, whose owner is known.
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         socket.create_connection(listener.getsockname()) as client,
@@ -107,6 +115,7 @@ def user_of(client: tuple[str, int], server: tuple[str, int]) -> int | None:
     except OSError, AttributeError:  # Other systems have no netlink.
         return None
     _, response_type, _, _, _ = _HEADER.unpack_from(response)
+    # The kernel has responded with an error, as when it has no such socket.
     if response_type != _BY_FAMILY:
         return None
     _, state, _, _, _, _, _, user = _RESPONSE.unpack_from(response, _HEADER.size)

@@ -1,1 +1,1 @@
-"""Large values, in files beside either engine. `disk` explains the design."""
+"""Keeps large values in files beside the database, so that each is written once. `disk` explains the design."""

@@ -1,8 +1,8 @@
-"""Keeps large values in files beside either engine, so that the log and the state share one copy.
+"""Keeps large values in files beside the key-value engine, so that the log and the state share one copy.
 
 A step that returns 1 MB is stored twice: in log entries, and then in its run's history. An engine writes each of those
 to its own log, and later to its tables. `FileDisk` is a `Disk` around the engine that writes the megabyte once, to
-files, and gives the engine only `recipes`. Its readers get whole values, so snapshots, backups, conversions and the
+files, and gives the engine only references. Its readers get whole values, so snapshots, backups, conversions and the
 comparison of replicas know nothing of files. An encrypted value is encrypted before it gets here.
 
 A *recipe* is a value with references to files in place of its long middle: ``[first bytes, file 17, last bytes]``. The
@@ -15,7 +15,8 @@ Invariants:
 - All bytes of a file are part of each value that names it. So a file that stays has nothing that was erased.
 - A file is deleted only when no view, no scan and no state that a crash could leave names it; see `uses`.
 
-The engine also holds two kinds of keys that no reader sees. Both are written in the same batch as the recipes:
+The engine also holds two kinds of keys that no reader sees, since they sort after `ALL_KEYS`, the range of the store's
+own keys. Both are written in the same batch as the recipes:
 
     ALL_KEYS' end + M         the *mark*: random bytes with which each recipe starts. They never leave the folder, so no
                               other value starts with them, not even one that a caller has made to look like a recipe
@@ -50,9 +51,13 @@ if TYPE_CHECKING:
 OFFERED_BYTES_MAX: Final = 24 * 1024 * 1024
 """How much of the newest entries' files stays in memory, to be compared with the state's values."""
 NEW_FILES_MAX: Final = 16
-"""Each file needs a sync. So the further values of a batch, as of a fork that copies a history, stay in the engine."""
+"""The most new files for one batch, since each needs a sync. Further large values stay whole in the engine.
+
+A batch has so many if, for example, it copies a run's history.
+"""
 
 _HIDDEN: Final = records.ALL_KEYS[1]
+"""The first key that readers do not see. Scans and range deletions end here at the latest."""
 _MARK_KEY: Final = _HIDDEN + b"M"
 _USES: Final = _HIDDEN + b"U"
 _MARK_BYTES: Final = 16
@@ -68,6 +73,7 @@ class FileBatch:
         self.large: dict[bytes, bytes] = {}
         """The large values that no later write of this batch has replaced."""
         self.removed: set[bytes] = set()
+        """The keys whose stored recipe this batch deletes or overwrites."""
         self._uses, self._files_of, self._large_bytes = uses, uses.files_of, large_bytes
 
     def put(self, key: bytes, value: bytes) -> None:
@@ -92,6 +98,7 @@ class FileBatch:
         self.inner.delete_range(low, min(high, _HIDDEN))
 
     def _replace(self, key: bytes) -> None:
+        """Forget the earlier large value of ``key``, whether it is stored or only in this batch."""
         self.large.pop(key, None)
         if key in self._files_of:
             self.removed.add(key)
@@ -102,11 +109,13 @@ class FileView:
 
     def __init__(self, inner: View, disk: FileDisk, release: Callable[[], object]) -> None:
         self._inner, self._disk = inner, disk
+        # ``release`` lets sweeps delete this view's files. It also runs if the view is dropped without `close`.
         self._release = weakref.finalize(self, release)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None."""
         value = self._inner.get(key)
+        # None and the empty value are returned as they are.
         return value and self._disk.whole(key, value)
 
     def scan(
@@ -132,24 +141,29 @@ class FileDisk:
         self.path: str | None = inner.path
         self.engine = inner.engine
         self._readers: dict[object, tuple[int, float]] = {}
-        """The open views and the scans in progress; see `Uses.deletable`."""
+        """The open views and the scans in progress, each as (last change that it sees, first file that is too new).
+
+        A *change* is a batch that adds or removes a recipe; changes are numbered. A sweep keeps what a reader may need.
+        """
         self._files = Files(inner.path)
         stored_mark = inner.get(_MARK_KEY)
         self._has_stored_mark = stored_mark is not None
+        # A new mark is stored only with the first recipe.
         self._mark = stored_mark or os.urandom(_MARK_BYTES)
         stored = inner.scan(_USES, records.tag_end(_USES))
         files_of = {key[len(_USES) :]: unpack_record(value) for key, value in stored}
         self._uses = Uses(files_of, self._files.numbers())
         self.large_bytes = sys.maxsize
+        """The size from which a value goes to files. No value reaches it until `use_format` lowers it."""
         self._offered: dict[File, memoryview] = {}
         """The files of the newest log entries, oldest first."""
         self.synced = self._compacted = 0
-        """The numbers of the last change (see `uses`) that a sync has covered, and that a compaction has."""
+        """The number of the last change that a sync has made durable, and of the last that a compaction has."""
         self._sweeping = threading.Lock()
         self._is_closed = False
 
     def use_format(self, number: int) -> None:
-        """Write large values to files from now on, if the store's format has them."""
+        """Write large values to files from now on, unless the data format ``number`` is too old to have such files."""
         if supports(number, "value_files"):
             self.large_bytes = recipes.LARGE_BYTES
         self.inner.use_format(number)
@@ -170,7 +184,8 @@ class FileDisk:
         value = self.inner.get(key)
         if value is None or value[:_MARK_BYTES] != self._mark:
             return value
-        # Only a scan keeps its files from a sweep.
+        # The value is a recipe. Read it again through a scan of this one key, which registers as a reader, so that a
+        # sweep in another thread cannot delete its files meanwhile.
         return next((value for _, value in self.scan(key, key + b"\0")), None)
 
     def scan(
@@ -189,6 +204,7 @@ class FileDisk:
     def view(self) -> FileView:
         """Return a view of the current state. While it is open, its files stay."""
         this = object()
+        # Register before taking the view, so that no sweep in between deletes a file that the view names.
         seen, _ = self._readers[this] = self._uses.changes, inf
         release = partial(self._readers.pop, this)
         try:
@@ -214,7 +230,8 @@ class FileDisk:
         )
 
     def note_missing_files(self) -> None:
-        """Note it as damage if a file was missing at the start, as after an incomplete copy of the folder."""
+        """Record the store as damaged if a file was missing at the start, as after an incomplete copy of the folder."""
+        # One example is enough: the first missing file, and the first key that names it.
         for number in self._uses.missing[:1]:
             for key in [key for key, each in self._uses.files_of.items() if number in each][:1]:
                 self._files.damage(number, key, "missing")
@@ -244,16 +261,19 @@ class FileDisk:
         return self.inner.is_behind()
 
     def _write_change(self, batch: FileBatch, *, sync: bool) -> None:
+        """Write a batch that adds or removes recipes: first the new files, then the engine's batch."""
         if self._is_closed:
             raise StorageFailed(f"cannot write to {self.path}: it is closed")
         for key in batch.removed:
             batch.inner.delete(_USES + key)
         new: dict[File, memoryview] = {}
-        # Each digest and system call releases the GIL, which a busy thread would then keep for 5 ms.
+        # Each digest and system call releases the GIL, which a busy thread would then keep for 5 ms. `short_switches`
+        # shortens that interval.
         with short_switches:
             added = self._put_recipes(batch, new)
             if new and not self._files.write(new):
-                # The application has used up the process's file descriptors. The engine's files are open already.
+                # The process has no file descriptor left. So store the whole values in the engine, whose files are open
+                # already.
                 for key in added:
                     batch.inner.put(key, batch.large[key])
                     batch.inner.delete(_USES + key)
@@ -277,7 +297,8 @@ class FileDisk:
             if len(new) >= NEW_FILES_MAX:
                 put(key, value)
                 continue
-            # An entry shares no earlier file, whose damage would otherwise make the log unreadable.
+            # A log entry gets only new files. If it shared an older one, damage to that file would make the log
+            # unreadable too.
             recipe = recipes.cut(value, {} if records.is_entry(key) else self._offered, new_file)
             added[key] = [each.number for each in recipe if isinstance(each, File)]
             put(key, self._mark + recipes.encode(recipe))
@@ -289,7 +310,10 @@ class FileDisk:
     def _update_offered(
         self, removed: set[bytes], added: dict[bytes, list[int]], new: dict[File, memoryview]
     ) -> None:
-        """Offer the files of new entries, and no longer those of removed ones. So no offered file is unused."""
+        """Offer the files of new log entries for sharing, and withdraw those of removed entries.
+
+        An offered file thus always has a key that names it, so a sweep cannot delete a file that is about to be shared.
+        """
         files_of = self._uses.files_of
         gone = {number for key in removed if records.is_entry(key) for number in files_of[key]}
         fresh = {number for key in added if records.is_entry(key) for number in added[key]}
@@ -314,7 +338,8 @@ class FileDisk:
     def sweep(self) -> None:
         """Delete the files that nothing needs. This blocks, so call it in another thread. It never uses the engine."""
         with self._sweeping:
-            # A reader that starts later sees every change up to this one.
+            # Read this before the readers: one that starts later sees every change up to it, and needs none of these
+            # files.
             synced = max(self.synced, self._compacted)
             for number in self._uses.deletable(synced, self._readers.copy().values()):
                 if self._is_closed:
@@ -323,7 +348,7 @@ class FileDisk:
                 del self._uses.unused[number]
 
     def has_outdated_views(self) -> bool:
-        """Return whether files with erased values remain, since a view has kept them from `compact`."""
+        """Return whether files with deleted values remain after `compact`, because an open view still needs them."""
         is_kept = any(change <= self._compacted for change in self._uses.unused.copy().values())
         return is_kept or self.inner.has_outdated_views()
 
@@ -333,8 +358,10 @@ class FileDisk:
         self.sweep()  # First, since the engine needs room.
         if keys and self._has_stored_mark:
             low, high = keys
+            # The hidden keys repeat the deleted keys, which contain the ids of runs. So they must be erased too.
             self.inner.compact((_USES + low, _USES + high))
         size = self.inner.compact(keys)
+        # The compaction has made the earlier changes durable, so the second sweep may delete more.
         self._compacted = max(self._compacted, changes)
         self.sweep()
         self._files.sync()

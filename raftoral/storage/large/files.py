@@ -1,4 +1,4 @@
-"""The folder ``db/values``, with one file for each large value, or for each piece of one. Files are never changed.
+"""The folder ``db/values``, with one file for each large value, or for each chunk of one. Files are never changed.
 
 The database holds only a *recipe* for such a value, which names each of its files by a number and a digest
 (`raftoral.storage.large.recipes`). The number is the file's name, and each read checks the digest.
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftoral.errors import CorruptionError
 
 FOLDER: Final = "db/values"
-"""It is inside the database's folder, so it has the same permissions, and whatever replaces that replaces it."""
+"""This is inside the database's folder `db`, so it is as private, and a restore replaces both together."""
 _DIGEST_BYTES: Final = 16
 
 
@@ -43,7 +43,9 @@ class Files:
         self._path = path
         self._folder = Path(path, FOLDER).absolute()
         self._is_folder_synced = False
+        """Whether this process has made sure that the folder exists, and that its name survives a crash."""
         self._spare: int | None = None
+        """A file descriptor in reserve. If the process has no other left, `_read` closes this one to open its file."""
         self._spare_lock = threading.Lock()
         self._keep_spare()
 
@@ -67,7 +69,8 @@ class Files:
 
     def read(self, file: File, key: bytes) -> bytes:
         """Return a file's content. Raises `CorruptionError`, which describes ``key``, if it is missing or damaged."""
-        # Each of these calls releases the GIL, which a busy thread would then keep for 5 ms.
+        # Each of these calls releases the GIL, which a busy thread would then keep for 5 ms. `short_switches` shortens
+        # that interval.
         with short_switches:
             try:
                 content = self._read(self._folder / str(file.number))
@@ -80,7 +83,9 @@ class Files:
         return content
 
     def _read(self, path: Path) -> bytes:
-        if self._spare is None:  # Another thread has taken its place during an earlier shortage.
+        """Return a file's content, even if the process has no file descriptor left but the spare one."""
+        # During an earlier shortage, another thread may have taken the descriptor that was freed. Reserve a new one.
+        if self._spare is None:
             with self._spare_lock:
                 self._keep_spare()
         try:
@@ -132,7 +137,8 @@ class Files:
             # On macOS, this also flushes the files from the drive's cache.
             sync_folder(self._folder)
         except OSError as error:
-            for path in paths:  # On a full disk, the next start needs their space.
+            # No recipe names these files yet. Remove them, since on a full disk the next start needs their space.
+            for path in paths:
                 with suppress(OSError):
                     path.unlink()
             if error.errno in (errno.EMFILE, errno.ENFILE):
@@ -150,6 +156,7 @@ class Files:
     def sync(self) -> None:
         """Make the deletions durable."""
         try:
+            # The folder does not exist before the first large value.
             with suppress(FileNotFoundError):
                 sync_folder(self._folder)
         except OSError as error:
@@ -162,6 +169,7 @@ class Files:
 def _write_synced(path: Path, content: memoryview) -> None:
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
+        # One call may write only some of the bytes.
         while content:
             content = content[os.write(file, content) :]
         sync_data(file)

@@ -30,14 +30,17 @@ class Uses:
         """``files_of`` has the files that each key names, and ``stored`` those that exist."""
         self.files_of = files_of
         self._keys = sorted(files_of)
+        """The same keys in order, for `keys_between`."""
         self._counts = Counter(chain.from_iterable(files_of.values()))
+        """For each file, how often the keys name it."""
         self.missing = sorted(self._counts.keys() - stored)
         """The files that were named but absent at the start."""
         self.next_number = 1 + max(chain(stored, self._counts), default=0)
+        """The number for the next new file. It is above those of missing files too, which recipes still name."""
         self.changes = 1
-        """The last change. The first stands for the writes of earlier processes, which may not be synced."""
+        """The number of the last change. Change 1 stands for the writes of earlier processes, which may be unsynced."""
         self.unused = {number: self.changes for number in stored if number not in self._counts}
-        """For each file that no key names, the change that has removed the last one."""
+        """For each file that no key names, the number of the change that has removed its last key."""
 
     def keys_between(self, low: bytes, high: bytes) -> list[bytes]:
         """Return the keys with low <= key < high that name a file."""
@@ -56,6 +59,7 @@ class Uses:
             insort(self._keys, key)
             self._counts.update(numbers)
         self.changes += 1
+        # Count down only now, so that a file which one key releases and another names in this batch stays in use.
         for number in released:
             self._counts[number] -= 1
             if not self._counts[number]:
@@ -66,10 +70,12 @@ class Uses:
         """Return the unused files that neither a reader nor a restart can need.
 
         ``synced`` is the last durable change. Each reader, such as a backup, is a pair (seen, end). It sees the changes
-        up to ``seen``, so it cannot need a file that those have released. Files from ``end`` on are newer than it.
+        up to ``seen``, so it cannot need a file that those have released. Nor can it need the files numbered ``end`` or
+        higher, which were created after it started.
         """
         return [
             number
+            # Iterate over a copy, since this runs in another thread than `change`.
             for number, change in self.unused.copy().items()
             if change <= synced and all(seen >= change or number >= end for seen, end in readers)
         ]

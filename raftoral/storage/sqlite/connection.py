@@ -1,4 +1,9 @@
-"""A connection to SQLite that raises this library's errors, and is safe beside `os.fork`."""
+"""A connection to SQLite that raises this library's errors, and is safe beside `os.fork`.
+
+The application that embeds a node may fork at any time, as `multiprocessing` does. The child inherits the open
+connection. If it closed that, even only by exiting, SQLite would delete the write-ahead log that the parent still uses.
+So a fork waits for the statements in progress, and the child then abandons each connection without closing it.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,8 @@ if TYPE_CHECKING:
     from raftoral.storage.folder import Folder
 
 _ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
-"""The second is raised for a message that quotes a damaged schema."""
+"""What a call of sqlite3 may raise. It raises `UnicodeDecodeError` for a message that quotes a damaged schema."""
+# Our statements are fixed, so even a generic error or a violated constraint means that the file is damaged.
 _DAMAGE: Final = (
     sqlite3.SQLITE_ERROR,
     sqlite3.SQLITE_CONSTRAINT,
@@ -32,6 +38,7 @@ _DAMAGE: Final = (
 )
 
 _connecting: Final = threading.RLock()
+"""Held while a connection is opened, and during a fork, so that the fork knows every connection."""
 _connections: Final[WeakSet[Connection]] = WeakSet()
 _locked_for_fork: Final[list[Connection]] = []
 
@@ -52,6 +59,8 @@ class Connection:
         uri = f"{self.file.as_uri()}?mode={mode}"
         with _connecting:
             try:
+                # Fail at once if another program has locked the file, and leave transactions to the caller. Any thread
+                # may use the connection while it holds `lock`.
                 self._db = sqlite3.connect(
                     uri, uri=True, timeout=0, isolation_level=None, check_same_thread=False
                 )
@@ -61,6 +70,7 @@ class Connection:
 
     def execute(self, statement: str, parameters: Sequence[object] = ()) -> list[Any]:
         """Execute a statement and return its rows. An error rolls the transaction back."""
+        # A statement releases the GIL, which a busy thread would then keep for 5 ms. `short_switches` shortens that.
         with self.lock, short_switches:
             self._check_open()
             try:
@@ -70,7 +80,11 @@ class Connection:
                 raise self._translate(error) from error
 
     def script(self, statements: str) -> None:
-        """Execute statements without caching them. They may start a transaction, but not continue one."""
+        """Execute several statements. They may start a transaction, but not continue one.
+
+        Unlike `execute`, this bypasses the cache of prepared statements. A pragma needs that, since it may take effect
+        only when it is prepared.
+        """
         with self.lock, short_switches:
             self._check_open()
             try:
@@ -89,6 +103,7 @@ class Connection:
     def abandon(self) -> None:
         """Never use or close the connection. In a fork, closing it would delete the log of the parent."""
         self.is_open = False
+        # Leak a reference, so that not even the interpreter's exit finalizes the object.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._db))
 
     def _check_open(self) -> None:
@@ -96,10 +111,13 @@ class Connection:
             raise StorageFailed(f"the store in {self.path} is closed")
 
     def _roll_back(self) -> None:
+        """End the transaction that an error may have left open. If this fails too, the first error is reported."""
         with suppress(*_ERRORS):
             self._db.rollback()
 
     def _translate(self, error: Exception) -> CorruptionError | StorageFailed:
+        """Return this library's error for one of sqlite3: damage, a foreign lock, a full disk, or another failure."""
+        # The low byte of an extended error code is its primary code.
         code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
         if code in _DAMAGE:
             return corruption_error(self.path, f"SQLite reports: {error}")
@@ -125,12 +143,14 @@ def _before_fork() -> None:
 
 
 def _after_fork() -> None:
+    """Release the locks that `_before_fork` has taken."""
     while _locked_for_fork:
         _locked_for_fork.pop().lock.release()
     _connecting.release()
 
 
 def _in_fork() -> None:
+    """In the child, give up the inherited connections, and release the locks."""
     for each in _locked_for_fork:
         each.abandon()
     _after_fork()

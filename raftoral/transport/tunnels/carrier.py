@@ -16,7 +16,7 @@ class Carrier(ABC):
         """``url`` is the address to dial, or None at the listening end."""
         self.url = url
         self.pending = bytearray()
-        """The payload that is not wrapped yet."""
+        """The payload to send. The tunnel appends to it, and `outgoing` removes what it wraps."""
         self.end_reason = ""
         """Why the stream has failed or ended. Empty while it works."""
 

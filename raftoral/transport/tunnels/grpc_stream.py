@@ -5,6 +5,12 @@ It speaks HTTP/2 on the node's own socket and thread, so it needs neither grpcio
 It lets a connection between two nodes pass through a gRPC proxy (`raftoral.transport.tunnels.tunnel`). It does no I/O:
 `receive` unwraps what the socket has read, and `outgoing` wraps the bytes in ``pending``. ``url`` is None at the
 listening end.
+
+The *payload*, the bytes that plain TCP would carry, is wrapped three times::
+
+    HTTP/2 DATA frame    9 bytes of header, which h2 adds and removes
+      gRPC message       1 byte "is compressed", 4 bytes of size
+        BytesValue       the tag 0x0A, the payload's size as a varint, the payload
 """
 
 from __future__ import annotations
@@ -28,14 +34,17 @@ if TYPE_CHECKING:
 DEFAULT_METHOD: Final = "/raftoral.Peer/Connect"
 _MEDIA_TYPE: Final = "application/grpc"
 _WINDOW_BYTES: Final = 8 * 1024 * 1024
+"""How much the other end may send unacknowledged. HTTP/2's default of 64 KiB would throttle a distant peer."""
 _PREFIX: Final = Struct(">BI")
 """Whether a message is compressed, and its size."""
 _FIELD_TAG: Final = 0x0A
+"""Protobuf's tag for field 1 with a length, the only field of a BytesValue."""
 _PAYLOAD_BYTES_MAX: Final = 16_376
 _MESSAGE_BYTES_MAX: Final = 16_384
 """The size of the largest payload once it is wrapped. Every HTTP/2 peer accepts frames of this size."""
 _FRAME_HEADER_BYTES: Final = 9
 _GOAWAY: Final = 7
+"""The type of the HTTP/2 frame by which one end announces that it accepts no further streams."""
 _GOAWAY_FIELDS: Final = Struct(">II")
 """The last stream that the sender processes, and the error code."""
 _PREFACE_BYTES: Final = 24
@@ -48,16 +57,19 @@ class GrpcStream(Carrier):
     def __init__(self, url: str | None) -> None:
         super().__init__(url)
         self._received = bytearray()
+        """The data of the stream that does not form a complete gRPC message yet."""
         self._partial_frame = bytearray()
+        """The bytes from the socket that do not form a complete HTTP/2 frame yet."""
         self._preface_left = _PREFACE_BYTES if url is None else 0
         self._wrapped = b""
         """The part of a message that waits for room in the flow control window."""
         self._stream = 0
-        """The id of the stream while it is open."""
+        """The id of the stream while it is open, otherwise 0."""
         self._http = http = H2Connection(
             H2Configuration(client_side=url is not None, header_encoding="latin-1")
         )
-        # A proxy that shares its connections must see this limit in the first SETTINGS frame.
+        # A connection carries one tunnel. A proxy that shares its connections must see this limit in the first SETTINGS
+        # frame. h2 sends only acknowledged settings there, hence the call of `acknowledge`.
         http.local_settings.max_concurrent_streams = 1
         http.local_settings.acknowledge()
         http.initiate_connection()
@@ -68,7 +80,7 @@ class GrpcStream(Carrier):
             http.send_headers(self._stream, _request_headers(url))
 
     def receive(self, data: bytes) -> bytes:
-        """See `Carrier.receive`."""
+        """Return the payload in bytes from the socket, including any before an error. Errors set ``end_reason``."""
         payload = bytearray()
         try:
             for frame in self._take_frames(data):
@@ -83,7 +95,8 @@ class GrpcStream(Carrier):
     def _take_frames(self, data: bytes) -> Iterator[bytes]:
         """Yield the client's preface and the complete frames, except a GOAWAY that lets the stream continue.
 
-        RFC 9113, section 6.8, keeps the streams that a GOAWAY has accepted, but h2 closes its connection at any.
+        A proxy may send a GOAWAY only to say that it accepts no new streams. By RFC 9113, section 6.8, the existing
+        ones continue. But h2 closes its connection at any GOAWAY, so it must not see that frame.
         """
         if preface := data[: self._preface_left]:
             self._preface_left -= len(preface)
@@ -91,6 +104,7 @@ class GrpcStream(Carrier):
         buffer = self._partial_frame
         buffer += data[len(preface) :]
         while len(buffer) >= _FRAME_HEADER_BYTES:
+            # A frame starts with three bytes of length.
             if (size := int.from_bytes(buffer[:3])) > self._http.max_inbound_frame_size:
                 raise PeerError("the other end does not speak HTTP/2, or a frame is too large")
             if len(buffer) < (end := _FRAME_HEADER_BYTES + size):
@@ -101,7 +115,8 @@ class GrpcStream(Carrier):
                 yield frame
 
     def _is_graceful_goaway(self, frame: bytes) -> bool:
-        # A frame starts with three bytes of length, and its type.
+        """Return whether a frame is a GOAWAY without an error, which lets our open stream continue."""
+        # The type follows the length. A GOAWAY that is too short is left for h2 to reject.
         if frame[3] != _GOAWAY or len(frame) < _FRAME_HEADER_BYTES + _GOAWAY_FIELDS.size:
             return False
         last_stream, error = _GOAWAY_FIELDS.unpack_from(frame, _FRAME_HEADER_BYTES)
@@ -110,12 +125,14 @@ class GrpcStream(Carrier):
         return bool(self._stream) and is_accepted and not error
 
     def _on_event(self, event: events.Event) -> None:
+        """Handle an event of h2. Raises `PeerError` if the stream is rejected or has ended."""
         match event:
             case events.DataReceived():
                 self._received += event.data
                 self._http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             case events.RequestReceived() | events.ResponseReceived():
                 _check_headers({str(name): str(value) for name, value in event.headers})
+                # The listening end accepts the request, which opens the stream in both directions.
                 if self.url is None:
                     self._stream = event.stream_id
                     headers = [(":status", "200"), ("content-type", _MEDIA_TYPE)]
@@ -136,13 +153,14 @@ class GrpcStream(Carrier):
             # The field's tag, and its length as a varint of one or two bytes.
             field_header_size = 2 if size < 2 + 128 else 3
             payload = self._received[_PREFIX.size + field_header_size : end]
+            # One comparison with the header that we would write checks the compression flag, the tag and both sizes.
             if not self._received.startswith(_message_header(len(payload))):
                 raise PeerError("a message is not an uncompressed BytesValue")
             del self._received[:end]
             yield payload
 
     def outgoing(self) -> bytes:
-        """See `Carrier.outgoing`."""
+        """Wrap as much of ``pending`` as HTTP/2's flow control allows now, and return the bytes for the socket."""
         while self._stream and (self._wrapped or self.pending):
             if (room := self._http.local_flow_control_window(self._stream)) <= 0:
                 break
@@ -155,13 +173,14 @@ class GrpcStream(Carrier):
         return self._http.data_to_send()
 
     def finish(self) -> None:
-        """See `Carrier.finish`."""
+        """End the stream. The listening end sends gRPC's status OK, so that a proxy reports no error."""
         stream, self._stream = self._stream, 0
         if stream and self.url is None:
             self._http.send_headers(stream, [("grpc-status", "0")], end_stream=True)
 
 
 def _request_headers(url: str) -> list[tuple[str, str]]:
+    """Return the headers with which the dialling end opens the stream."""
     parts = urlsplit(url)
     return [
         (":method", "POST"),
@@ -177,8 +196,10 @@ def _check_headers(headers: dict[str, str]) -> None:
     """Raise `PeerError` unless the headers of a request or a response start a stream between nodes."""
     if headers.get(":status", "200") != "200":
         raise PeerError(f"HTTP {headers[':status']}")
+    # A status among the first headers means that the call has ended at once, as when a proxy has no route.
     if "grpc-status" in headers:
         raise PeerError(f"status {headers['grpc-status']} {headers.get('grpc-message', '')}")
+    # A web page must not be able to reach a node through its visitor's browser.
     if "origin" in headers:
         raise PeerError("a request with an Origin header comes from a browser")
     if not headers.get("content-type", "").startswith(_MEDIA_TYPE):
@@ -187,5 +208,6 @@ def _check_headers(headers: dict[str, str]) -> None:
 
 def _message_header(size: int) -> bytes:
     """Return the bytes that precede a payload: the gRPC prefix, the field's tag, and its size as a varint."""
+    # A varint has 7 bits in each byte, lowest first, and the top bit says that another byte follows.
     varint = [size] if size < 128 else [size & 127 | 128, size >> 7]
     return _PREFIX.pack(0, 1 + len(varint) + size) + bytes([_FIELD_TAG, *varint])

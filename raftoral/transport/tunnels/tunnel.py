@@ -5,7 +5,8 @@ plain TCP would carry, the *payload*, travel inside a WebSocket or a gRPC stream
 
     Connection (frames, handshake, mutual TLS)  <->  Tunnel with a Carrier  <->  socket  <->  proxy
 
-The `Connection` takes the `Tunnel` for its socket, so it works as over TCP. Its handshake starts with a HELLO frame.
+A `Carrier` does the wrapping for one of those two protocols. The `Connection` takes the `Tunnel` for its socket, so it
+works as over TCP. Its handshake starts with a HELLO frame, in which the dialling node says who it is.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ if TYPE_CHECKING:
     from raftoral.transport.tunnels.carrier import Carrier
 
 HANDSHAKE_BYTES_MAX: Final = 64 * 1024
-"""How much a caller may send until its HELLO is accepted, including the HTTP request."""
+"""How much a dialling end may send until its HELLO is accepted, including the HTTP request."""
 SCHEME_BY_FIRST_BYTE: Final = {b"G": "http", b"P": "grpc"}
-"""A WebSocket starts with GET, and HTTP/2 with PRI. No frame and no TLS record starts with these letters."""
+"""A WebSocket starts with GET, and HTTP/2 with PRI. Plain TCP or TLS between nodes starts with neither letter."""
 
 
 class Scheme(NamedTuple):
@@ -60,7 +61,9 @@ class Tunnel(asyncio.Protocol):
         self._inner = inner
         self._carrier = carrier
         self._handshake_bytes = 0
+        """At the listening end, the bytes received before the HELLO was accepted."""
         self._has_had_payload = False
+        """Whether any payload has arrived, which shows that the tunnel reaches a node and not only a proxy."""
         self._is_socket_full = False
         self._is_inner_paused = False
 
@@ -68,6 +71,7 @@ class Tunnel(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the inner connection at once, so that its limits and its timeout cover the HTTP request."""
         self._socket = cast("asyncio.Transport", transport)
+        # The inner connection calls these on its transport, and they need no wrapping.
         self.abort = self._socket.abort
         self.is_closing = self._socket.is_closing
         self.get_extra_info = self._socket.get_extra_info
@@ -75,6 +79,8 @@ class Tunnel(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Pass the payload on to the inner connection."""
+        # At the listening end, the sender is still a stranger. Its first byte chooses the carrier, and its bytes are
+        # counted, so that it cannot make the carrier buffer without limit.
         if not self._inner.is_accepted and not self._inner.has_dialled:
             if not self._handshake_bytes and (scheme := SCHEME_BY_FIRST_BYTE.get(data[:1])):
                 self._carrier = load_scheme(scheme).carrier(url=None)
@@ -87,24 +93,29 @@ class Tunnel(asyncio.Protocol):
             self._unwrap(self._carrier, data)
 
     def _unwrap(self, carrier: Carrier, data: bytes) -> None:
+        """Pass the payload in ``data`` to the inner connection, and close that if the carrier's stream has ended."""
         if payload := carrier.receive(data):
             self._has_had_payload = True
             self._inner.data_received(payload)
         else:
-            # The owner may have deferred work until this read. It is no sign of life: proxies send pings too.
+            # The node may have put off work because this socket was readable, so tell it that the read is done. The
+            # inner connection is not told, since it would take a proxy's ping for a sign of life from the peer.
             self._owner.on_read()
+        # Send what the carrier has to say in response, and any payload for which there is room now.
         self.write(b"")
         if carrier.end_reason:
             self._end(carrier.end_reason)
 
     def _end(self, reason: str) -> None:
-        # The caller never got as far as a handshake. `fail` logs why.
+        """Close the inner connection because the tunnel has failed or ended."""
+        # At the listening end, a request that never got as far as a HELLO is reported through `fail`, which logs why.
         if not self._has_had_payload and not self._inner.has_dialled:
             self._inner.fail(PeerError(reason))
         self.connection_lost(PeerError(reason))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Close the inner connection."""
+        # We have dialled, and no payload ever came back. The likely cause is the proxy's routing, so say that.
         if self._carrier is not None and self._carrier.url and not self._has_had_payload:
             self._inner.close(
                 f"{self._carrier.url} leads to no node ({exc or 'no response'}). The proxy must route it to "
