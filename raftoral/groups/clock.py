@@ -39,6 +39,9 @@ JUMP_HOLD_S: Final = 60.0
 _HALF_SPEED: Final = 500
 """The slowest rate of a group's clock, in its milliseconds per real second."""
 
+TRANSIT_MS: Final = 250
+"""By how much a peer's clock may seem to be behind ours only because its reading took time to arrive."""
+
 _BOOTTIME: Final = boottime_clock()
 
 
@@ -184,7 +187,10 @@ class PeerClocks:
         for node in self._walls.keys() - self.heard_within(JUMP_HOLD_S):
             del self._walls[node]
         self._own = self._own_offset()
-        median = self._median = median_low([self._own, *self._walls.values()])
+        median = median_low([self._own, *self._walls.values()])
+        # Equal clocks must not make the group's time lag by the network's delay. A callback would then be dated before
+        # a signal that the application has committed to its outbox just earlier, and would overtake that signal.
+        median = self._median = self._own if 0 < self._own - median <= TRANSIT_MS else median
         # A step back, or a small step forward, is no jump and is followed at once.
         if median - self._steady <= JUMP_MS:
             self._steady, self._jump = median, None

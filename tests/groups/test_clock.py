@@ -89,6 +89,14 @@ def test_one_wrong_clock_of_three_changes_nothing() -> None:
         machines.ahead[machine] = 0
 
 
+def test_the_delay_of_the_network_does_not_make_the_time_lag() -> None:
+    """It makes the clocks of both peers seem to be behind."""
+    machines = Machines()
+    machines.ahead = [0, -30, -40]
+    machines.wait(5)
+    assert machines.late <= 1
+
+
 def test_after_a_short_sleep_the_time_is_right_at_once() -> None:
     """Machines that slept for less than a minute wake up with timers that are due."""
     machines = Machines()
