@@ -4,22 +4,34 @@ The *outbox* is a table in which the application commits signals, and a *relay* 
 only workers can reach that database. A signal is committed at 11:59, and its timeout is due at 12:00 on a node, which
 cannot look for pending rows. So after a pass, the relay reports a *watermark*: the time until which it has delivered
 every signal. The timer fires once that has reached 12:00 (`raftoral.runtime.transactions.remote_outboxes`).
+
+Two shards may both have a database `shop`, and the watermark of one says nothing about the other. Host names cannot
+tell them apart, since one server has many. So the name of an outbox ends in a digest of what identifies its server:
+
+    outbox:shop.raftoral_outbox@3fa9c102
+
+That identity changes when the database moves, for example in a failover, and no run must then wait for the old one. So
+a new process whose outbox is not on record replaces those that differ only in the digest. A relay that is still at work
+finds its record gone, asks its server for the identity again, and adds that. Thus both shards end up on record.
 """
 
 from __future__ import annotations
 
 import time
-from pathlib import PurePath
+from hashlib import sha256
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from raftoral.errors import RaftoralError
-from raftoral.machines.cluster.outbox_relays import NAME_LENGTH_MAX, NAME_PREFIX
+from raftoral.machines.cluster.outbox_relays import NAME_LENGTH_MAX, NAME_PREFIX, SERVER_MARK
+from raftoral.runtime.transactions.remote_outboxes import ADD, IF_RECORDED, REPLACE
 from raftoral.transactions import outbox
+from raftoral.transactions.database import MYSQL, POSTGRESQL, schema_of
 
 if TYPE_CHECKING:
     from raftoral.runtime.node import Local
-    from raftoral.transactions.background_calls import BackgroundCaller, Source
+    from raftoral.transactions.background_calls import BackgroundCaller
     from raftoral.transactions.database import Database
 
 EVERY_S: Final = 0.2
@@ -28,18 +40,36 @@ AFTER_ERROR_S: Final = 2.0
 
 
 def name_of(database: Database) -> str:
-    """Return the name of an outbox. It leaves out the host, since a server has many names."""
+    """Return the name under which an outbox is recorded."""
     table = database.plain_name("outbox").rpartition(".")[2]
-    name = f"{PurePath(database.database_name).name}.{table}"
-    return (NAME_PREFIX + quote(name, errors="backslashreplace"))[:NAME_LENGTH_MAX]
+    name = quote(f"{PurePath(database.database_name).name}.{table}", errors="backslashreplace")
+    identity = ascii([_server_of(database), schema_of(database, "outbox")])
+    suffix = SERVER_MARK + sha256(identity.encode()).hexdigest()[:8]
+    return (NAME_PREFIX + name)[: NAME_LENGTH_MAX - len(suffix)] + suffix
+
+
+def _server_of(database: Database) -> object:
+    """Return something that is equal for all connections to one server, and that needs no privilege."""
+    if database.vendor == POSTGRESQL:
+        return database.execute(
+            "SELECT CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) AS text)"
+        ).rows[0][0]
+    if database.vendor == MYSQL:
+        return [*map(str, database.execute("SELECT @@hostname, @@port").rows[0])]
+    # Containers may mount one file of SQLite under different paths.
+    path = Path(database.database_name)
+    return path.stat().st_ino if path.is_file() else ""
 
 
 class Watermark:
     """The reports of one relay."""
 
-    def __init__(self, node: Local, source: Source, caller: BackgroundCaller) -> None:
-        self._node, self._source, self._caller = node, source, caller
+    def __init__(self, node: Local, caller: BackgroundCaller) -> None:
+        self._node, self._caller = node, caller
         self._next_at = 0.0
+        self._name = ""
+        self._is_recorded = False
+        """Whether this relay has ever found its outbox on record."""
 
     async def report(self, done_until: int, started_at: int) -> None:
         """Report a pass that began at ``started_at``, and left no row pending that is older than ``done_until``."""
@@ -50,11 +80,18 @@ class Watermark:
             # error. A node that has the outbox follows the same rule.
             first, has_all_runs = await self._caller.execute(outbox.first_signals, ())
             done_until = min([started_at, *first.values()]) if has_all_runs else done_until
-        name, pause_s = name_of(self._source.database()), EVERY_S
+        pause_s = EVERY_S
         try:
-            await self._node.with_receipts(lambda each: each.report_watermark(name, done_until - 1))
-        except (
-            RaftoralError
-        ):  # Delivery goes on, also if the node has release 2.0, and refuses this.
+            if not (self._name and await self._send(done_until, IF_RECORDED)):
+                name = await self._caller.execute(name_of)
+                how, self._name = ADD if self._is_recorded else REPLACE, name
+                self._is_recorded |= await self._send(done_until, how)
+        except RaftoralError:
+            # Delivery goes on, also if the node has release 2.0, and refuses this.
             pause_s = AFTER_ERROR_S
         self._next_at = time.monotonic() + pause_s
+
+    async def _send(self, done_until: int, how: str) -> bool:
+        return await self._node.with_receipts(
+            lambda each: each.report_watermark(self._name, done_until - 1, how)
+        )

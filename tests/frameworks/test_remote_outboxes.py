@@ -46,11 +46,11 @@ class Shop:
         return Worker(registry, node.url, token=token, slots=1)
 
 
-async def recorded(node):
-    """Wait until the cluster has an outbox on record."""
+async def recorded(node, count=1):
+    """Wait until the cluster has so many outboxes on record."""
 
     async def read(engine):
-        return outbox_relays.read(engine.services.routing.topology)
+        return len(outbox_relays.read(engine.services.routing.topology)) == count
 
     await until_async(lambda: node._with_engine(read))
 
@@ -87,6 +87,49 @@ def test_a_committed_signal_wins_although_no_worker_runs(tmp_path, rival):
                 return [await winner(node, run_id) for run_id in ("withdrawn", "other")]
 
     assert asyncio.run(main()) == ["withdrawn", "other"]
+
+
+def _two_shops(folder):
+    """Return two databases with equal names, for one cluster."""
+    (folder / "other").mkdir()
+    return Shop(folder), Shop(folder / "other")
+
+
+def test_the_outboxes_of_two_shards_are_both_awaited(tmp_path):
+    """The node's own says nothing about the one that a stopped worker has."""
+    shop, shard = _two_shops(tmp_path)
+
+    async def main():
+        async with shop.node(shop.sql) as node:
+            await recorded(node)
+            async with await shard.worker(node):
+                await recorded(node, 2)
+            await node.start(claim, "timer", id="r")
+        with shard.engine.begin() as connection:
+            shard.sql.signal(connection, "r", "withdraw")
+        async with shop.node(shop.sql) as node:
+            await node.signal("r", "open")
+            await until_async(lambda: node._engine.services.receipts.remote_outboxes.open)
+            async with await shard.worker(node):
+                return await winner(node, "r")
+
+    assert asyncio.run(main()) == "withdrawn"
+
+
+def test_a_database_that_has_moved_is_not_awaited_at_its_old_server(tmp_path):
+    """Its new workers replace the record."""
+    shop, moved = _two_shops(tmp_path)
+
+    async def main():
+        async with shop.node() as node:
+            async with await shop.worker(node):
+                await recorded(node)
+            await node.start(claim, "timer", id="r")
+            await node.signal("r", "open")
+            async with await moved.worker(node):
+                return await winner(node, "r")
+
+    assert asyncio.run(main()) == "other"
 
 
 def test_the_log_says_how_to_forget_the_outbox_of_retired_workers(tmp_path, monkeypatch, caplog):

@@ -17,17 +17,31 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import pack_record, unpack_record
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.commands import NoteRelay
 
 KEY: Final = b"relays"
 NAME_PREFIX: Final = "outbox:"
 NAME_LENGTH_MAX: Final = 200
+SERVER_MARK: Final = "@"
+"""Precedes the digest of the database's server, as in ``outbox:shop.raftoral_outbox@3fa9c102``."""
 
 
 def is_name(name: str) -> bool:
     """Return whether a name is that of an outbox."""
     return name.startswith(NAME_PREFIX) and len(name) <= NAME_LENGTH_MAX
+
+
+def without_server(name: str) -> str:
+    """Return the part of an outbox's name that has its database and its table."""
+    return name.partition(SERVER_MARK)[0]
+
+
+def named(names: Iterable[str], name: str) -> list[str]:
+    """Return those of the ``names`` that are meant by one. Without a server, it means the outboxes of all servers."""
+    return [each for each in names if name in (each, without_server(each))]
 
 
 def read(reader: Reader) -> dict[str, bool]:
@@ -43,10 +57,10 @@ def add(txn: Transaction, command: NoteRelay) -> None:
 
 
 def forget(txn: Transaction, name: str) -> None:
-    """Delete the record of an outbox, if there is one."""
-    if name in (known := read(txn)):
-        del known[name]
-        _put(txn, known)
+    """Delete the records of the outboxes that are `named` so."""
+    known = read(txn)
+    if meant := named(known, name):
+        _put(txn, {each: by_worker for each, by_worker in known.items() if each not in meant})
 
 
 def _put(txn: Transaction, known: dict[str, bool]) -> None:

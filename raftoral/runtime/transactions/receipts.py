@@ -150,9 +150,9 @@ class Receipts:
             return
         await routing.propose(MANAGEMENT, MarkOutboxes([digest], cluster).encode())
 
-    async def report_watermark(self, name: str, watermark: int) -> None:
-        """Record that one of this node's outboxes has no pending signal that was written by the date ``watermark``."""
-        await self.remote_outboxes.report(name, watermark, by_worker=False)
+    async def report_watermark(self, name: str, watermark: int, how: str) -> bool:
+        """Report how far one of this node's outboxes is delivered; see `RemoteOutboxes.report`."""
+        return await self.remote_outboxes.report(name, watermark, how, by_worker=False)
 
     async def is_closed(self) -> bool:
         """Return whether the cluster is closed after a restore."""
@@ -208,9 +208,10 @@ class Receipts:
                 case ["pass", str(label), str(cluster)]:
                     await self.record_pass(label, cluster, by_worker=True)
                     result = None
-                case ["watermark", str(name), int(watermark)] if outbox_relays.is_name(name):
-                    await self.remote_outboxes.report(name, watermark, by_worker=True)
-                    result = None
+                case ["watermark", str(name), int(watermark), str(how)] if outbox_relays.is_name(
+                    name
+                ):
+                    result = await self.remote_outboxes.report(name, watermark, how, by_worker=True)
                 case ["is_closed"]:
                     result = await self.is_closed()
                 case ["claim", str(table), str(label), str(verdict)]:

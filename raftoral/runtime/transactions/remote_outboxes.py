@@ -34,6 +34,10 @@ log = OwnLogger("raftoral.node")
 
 POLL_S: Final = 0.1
 
+IF_RECORDED, ADD, REPLACE = "if recorded", "add", "replace"
+"""What a report does if its outbox is not on record: nothing; record it; or record it in the place of those that differ
+only in their server. `raftoral.transactions.watermarks` says why."""
+
 
 class RemoteOutboxes(Questions):
     """The questions of one node to all the outboxes that it lacks. Call all methods on the node's loop."""
@@ -49,16 +53,26 @@ class RemoteOutboxes(Questions):
         self._watermarks_method = routing.serve_plain("outbox.watermarks", self._serve_watermarks)
         self._task: asyncio.Task[None] | None = None
 
-    async def report(self, name: str, watermark: int, *, by_worker: bool) -> None:
-        """Record that an outbox has no pending signal that was written by the date ``watermark``."""
+    async def report(self, name: str, watermark: int, how: str, *, by_worker: bool) -> bool:
+        """Note that an outbox has no pending signal that was written by the date ``watermark``.
+
+        ``how`` says what to do if the outbox is not on record. Return whether it is on record afterwards.
+        """
         self._watermarks[name] = watermark
         if not by_worker:
             self._own.add(name)
-        recorded = outbox_relays.read(self._routing.topology).get(name)
+        if not self._routing.supports("ordered_inlets"):
+            return True  # Nothing can be recorded before the upgrade is finished.
+        recorded = outbox_relays.read(self._routing.topology)
+        if name not in recorded and how == IF_RECORDED:
+            return False
         # Group 0 stores whether a worker has delivered the outbox. Such an outbox is never forgotten by `_poll`.
-        is_new = recorded is None or (by_worker and not recorded)
-        if is_new and self._routing.supports("ordered_inlets"):
+        if name not in recorded or (by_worker and not recorded[name]):
             await self._routing.propose(MANAGEMENT, NoteRelay(name, by_worker).encode())
+        if name not in recorded and how == REPLACE:
+            for other in outbox_relays.named(recorded, outbox_relays.without_server(name)):
+                await self._routing.propose(MANAGEMENT, ForgetOffers(other).encode())
+        return True
 
     async def _serve_watermarks(self) -> list[Any]:
         """Return whether all of this node's own relays have reported, and the watermarks."""
