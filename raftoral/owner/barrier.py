@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.machines.topics import subscriptions
 from raftoral.owner import mailboxes
-from raftoral.replay.bytecode.lookahead import CALLBACK, SIGNAL
+from raftoral.replay.inlets import CALLBACK, SIGNAL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines.records.runs import Run
     from raftoral.machines.runs.mail import Arrival
-    from raftoral.replay.bytecode.lookahead import Inlet
+    from raftoral.replay.inlets import Inlet
     from raftoral.replay.interpreter import Replay
     from raftoral.replay.rivalry import Rivals
 
@@ -77,7 +77,7 @@ class Barrier(NamedTuple):
                 found |= Sources.OUTBOX
             may_be_event = inlet.kind == SIGNAL and run.subscribes
             if may_be_event and (
-                inlet.is_prefix or subscriptions.has_topic(reader, run.id, inlet.name)
+                inlet.is_pattern or subscriptions.has_topic(reader, run.id, inlet.name)
             ):
                 found |= Sources.TOPICS
         return found

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines.runs import callback_results, mail
 from raftoral.replay import rivalry
-from raftoral.replay.bytecode.lookahead import CALLBACK, SIGNAL
+from raftoral.replay.inlets import CALLBACK, SIGNAL
 from raftoral.replay.waits import (
     SignalWait,
     UpdateWait,
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral.kv import Reader
-    from raftoral.replay.bytecode.lookahead import Inlet
+    from raftoral.replay.inlets import Inlet
     from raftoral.replay.interpreter import Replay
     from raftoral.replay.rivalry import MessageWait
 
@@ -64,8 +64,8 @@ def arrival(reader: Reader, run_id: RunId, wait: MessageWait) -> mail.Arrival | 
 
 
 def arrival_at(reader: Reader, run_id: RunId, inlet: Inlet) -> mail.Arrival | None:
-    """Like `arrival`, for a wait that the code has yet to reach. Only the start of its name may be known."""
-    if inlet.is_prefix:
+    """Like `arrival`, for a wait that the code has yet to reach. Only parts of its name may be known."""
+    if inlet.is_pattern:
         kind = mail.SIGNAL if inlet.kind == SIGNAL else mail.UPDATE
         return mail.oldest_named(reader, run_id, kind, inlet.takes)
     return mail.oldest_arrival(reader, run_id, _mailbox_at(inlet))

@@ -24,7 +24,7 @@ Code yields *effects*, a history holds *events*, and a replay matches the two. A
 - `slips/`: misuses of the API: handles that are used as values, direct calls of activities, unyielded effects.
 - `display/`, `waiting`: events, values and waits as text.
 - `bytecode/`: whether a suspended generator is cleaning up, and for which message it will wait last.
-- `rivalry`: the messages that could end a race first.
+- `rivalry`, `inlets`: the messages that could end a race first.
 - `sealed_texts`: the encrypted form of a reason.
 - `keys`: the rules for the keys of steps.
 - `legacy`, `earlier_code`: the events of release 0.1.0; what workflow code did before release 2.0.

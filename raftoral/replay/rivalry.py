@@ -24,17 +24,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.replay import topic_ids
-from raftoral.replay.bytecode.lookahead import (
-    CALLBACK,
-    SIGNAL,
-    UPDATE,
-    Inlet,
-    awaited_names,
-    is_last,
-    last_inlets,
-    may_end,
-)
+from raftoral.replay.bytecode.lookahead import awaited_names, is_last, last_inlets, may_end
 from raftoral.replay.effects.branches import RACE
+from raftoral.replay.inlets import CALLBACK, SIGNAL, UPDATE, Inlet
 from raftoral.replay.joins import Join, live_branches
 from raftoral.replay.keys import NOTIFY, without_decision
 from raftoral.replay.waits import (
@@ -176,14 +168,14 @@ def _narrowed(inlet: Inlet, branch: Branch, contender: Inlet) -> Inlet:
 
     Such an inlet, as of ``ReceiveSignal(claim.signal())``, would otherwise match every signal.
     """
-    if inlet.name or not inlet.is_prefix:
+    if not inlet.is_unknown:
         return inlet
     others = awaited_names(branch.generator)
     while branch.join is not None:
         branch = branch.join.parent
         others |= awaited_names(branch.generator)
-    # The contender's whole name is known. Its prefix, as of `claim-7-approve`, would also hide `claim-7-withdraw`.
-    kept = (each for each in others if not (each.is_prefix and each.takes(contender.name)))
+    # The contender's whole name is known. Its pattern, such as `claim-*-*`, might also hide `claim-7-withdraw`.
+    kept = (each for each in others if not (each.is_pattern and each.takes(contender.name)))
     return inlet._replace(others=frozenset(each for each in kept if each.kind == inlet.kind))
 
 

@@ -1,16 +1,22 @@
 """The look-ahead finds the waits with which a branch can end, and a built key fits a header."""
 
+import contextlib
+import dataclasses
 import enum
+import functools
+import textwrap
 
 import pytest
 
 import raftoral
-from raftoral import Compute, Log, ReceiveSignal, Topic, Update
+from raftoral import Compute, ForEach, Log, Parallel, Race, ReceiveSignal, Topic, Update  # noqa: F401 - for `_branch`
 from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.bytecode.lookahead import awaited_names, last_inlets, may_end
+from raftoral.replay.effects.base import Effect
+from raftoral.replay.effects.branches import Group
 from raftoral.replay.rules import CURRENT, RELEASE_2_0
 
-NAME, PREFIX, BY_CLAIM = "global", "withdraw-", {7: "withdraw-"}
+NAME, PREFIX, SIGNALS = "global", "withdraw-", {"back": "withdraw", "on": "approve"}
 MOVES = Topic("moves", str)
 
 
@@ -89,76 +95,246 @@ def test_only_a_last_wait_is_found(branch, names):
     assert {each.name for each in last_inlets(generator)} == names
 
 
-def _formatted(claim=7):
-    yield from step()
-    yield from ReceiveSignal(f"withdraw-{claim}-now", int | None).timeout("1h")
+def _listen_for(*names, **others):
+    yield from Race(None, *map(ReceiveSignal, names), **others)
 
 
-def _added(claim="7"):
-    yield from step()
-    yield from Update("withdraw-" + claim + "-now")
+def _note(text):
+    yield from Log(text)
 
 
-def _by_method(claim=7):
-    yield from step()
-    yield from ReceiveSignal("withdraw-{}".format(claim))  # noqa: UP032
+def _name_of(claim):
+    return f"withdraw-{claim}"
 
 
-def _assigned(claim=7):
-    yield from step()
-    name = f"withdraw-{claim}"
+def _shouted(claim):
+    return f"withdraw-{claim}".upper()
+
+
+def _chosen(claim):
+    return "cancel" if PREFIX == "other" else _name_of(claim)
+
+
+def _wait_for(name, limit="1h"):
+    return ReceiveSignal(name).timeout(limit)
+
+
+def _fill(waits):
+    waits.append(ReceiveSignal("withdraw"))
+
+
+def _logged(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return (yield from function(*args, **kwargs))
+
+    return wrapper
+
+
+@_logged
+def _decorated(name):
     yield from ReceiveSignal(name)
 
 
-def _built(claim=7):
-    yield from step()
-    wait = ReceiveSignal(PREFIX + str(claim))
-    yield from wait
+def _recursive(count):
+    yield from _recursive(count - 1) if count else ReceiveSignal("withdraw")
 
 
-def _looked_up(claim=7):
+class Withdrawal(Effect):
+    """Is an effect of the application's own."""
+
+    def __iter__(self):
+        """Wait."""
+        return (yield from ReceiveSignal("withdraw"))
+
+
+class Verb(enum.StrEnum):
+    """Is a `str`."""
+
+    WITHDRAW = "withdraw"
+
+
+@dataclasses.dataclass
+class Claim:
+    """Is a branch's argument, and a step's result."""
+
+    id: int = 7
+    verb: str = "withdraw"
+
+    @property
+    def name(self):
+        """Compute a name."""
+        return f"{self.verb}-{self.id}"
+
+    def withdrawn(self):
+        """Wait."""
+        yield from ReceiveSignal(f"withdraw-{self.id}")
+
+
+def _branch(code):
+    """Return a branch with this code after its first step, suspended at that step."""
+    names = dict(globals())
+    head = (
+        "def branch(claim, text='7', verbs=('withdraw', 'drop')):\n    loaded = yield from step()\n"
+    )
+    exec(head + textwrap.indent(code, "    "), names)
+    next(generator := names["branch"](Claim()))
+    return generator
+
+
+def _really_awaited(flow, result=None):
+    """Run a generator and the branches of its groups, and yield the names that they wait for."""
+    with contextlib.suppress(StopIteration):
+        while True:
+            effect = flow.send(result)
+            result = Claim()
+            if isinstance(effect, ReceiveSignal | Update):
+                yield effect.name
+            elif isinstance(effect, Group):
+                for factory in effect.plan.factories:
+                    yield from _really_awaited(factory())
+            elif isinstance(effect, Compute) and effect.key == "fails":
+                yield flow.throw(KeyError()).name
+
+
+NAMES = {
+    '"withdraw"': {"withdraw"},
+    'f"withdraw-{text}"': {"withdraw-7"},
+    'f"withdraw-{loaded.id}-now"': {"withdraw-*-now"},
+    'f"{loaded.verb!s:>3}-7"': {"*-7"},
+    "PREFIX + str(loaded.id)": {"withdraw-*"},
+    '"withdraw-{}".format(loaded.id)': {"withdraw-*"},
+    '"withdraw-%03d" % loaded.id': {"withdraw-*"},
+    '"withdraw" if text else "drop"': {"withdraw", "drop"},
+    '"withdraw" if loaded.verb == "withdraw" else f"drop-{loaded.id}"': {"withdraw", "drop-*"},
+    'loaded.verb or "drop"': {"*", "drop"},
+    "_name_of(loaded.id)": {"withdraw-*"},
+    "_name_of(claim=text)": {"withdraw-7"},
+    "_shouted(loaded.id)": {"*"},
+    "_chosen(loaded.id)": {"cancel", "withdraw-*"},
+    '"WITHDRAW".lower()': {"*"},
+    "(PREFIX + text)[:8]": {"*"},
+    'SIGNALS["back"]': {"withdraw"},
+    "SIGNALS[loaded.verb and 'back']": {"withdraw", "approve"},
+    "verbs[0]": {"withdraw", "drop"},
+    "max(verbs)": {"*", "withdraw", "drop"},
+    "Verb.WITHDRAW": {"withdraw"},
+    "Verb.WITHDRAW.value": {"withdraw"},
+    "Verb(loaded.verb)": {"*"},
+    "claim.name": {"*"},
+    "claim.verb": {"*", "withdraw"},
+    "(lambda: PREFIX + text)()": {"withdraw-*", "withdraw-7"},
+}
+WAITS = [
+    "yield from ReceiveSignal({})",
+    "yield Update(name={})",
+    "return (yield from raftoral.ReceiveSignal({}, set[int]).timeout('1h'))",
+    "name = {}\nwait = ReceiveSignal(name)\nyield from wait\nyield from _note('done')",
+    "yield from _listen({})",
+    "yield from _wait_for({})",
+    "yield from Race(None, step(), _listen({}))",
+    "yield from Parallel(None, *[ReceiveSignal({}) for _ in range(2)])",
+    "yield from Race(None, **{{key: _listen({}) for key in 'ab'}})",
+    "waits = []\nwaits.append(ReceiveSignal({}))\nyield from Race('race', *waits)",
+    "try:\n    yield from Compute('fails', 'work')\nexcept KeyError:\n    yield from ReceiveSignal({})",
+    "with contextlib.nullcontext():\n    yield from ReceiveSignal({})",
+]
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_name_is_known_as_far_as_the_code_shows_it(wait):
+    """And the name for which the branch then really waits is among those."""
+    for name, expected in NAMES.items():
+        found = last_inlets(generator := _branch(wait.format(name)))
+        assert {each.name for each in found} == expected, name
+        (real,) = {*_really_awaited(generator, Claim())}
+        assert any(each.takes(real) for each in found), name
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("yield from Race(None, *(ReceiveSignal(each) for each in verbs))", {"withdraw", "drop"}),
+        (
+            "yield from ForEach(None, ['a', text], lambda it: _listen(f'w-{it}'))",
+            {"w-a", "w-7"},
+        ),
+        ("yield from ForEach(None, verbs, ReceiveSignal).enough(1)", {"withdraw", "drop"}),
+        (
+            "def inner():\n    yield from ReceiveSignal('withdraw')\nyield from inner()",
+            {"withdraw"},
+        ),
+        ("by_key = {}\nby_key['a'] = ReceiveSignal('w')\nyield from Race(None, **by_key)", {"w"}),
+        ("yield from claim.withdrawn()", {"withdraw-*"}),
+        ("yield from _recursive(3)", {"withdraw", "*"}),
+        ("yield from _decorated('withdraw')", {"withdraw", "*"}),
+        ("text = 'w'\nyield from ReceiveSignal(text)", {"w"}),
+        ("text += 'w'\nyield from ReceiveSignal(text)", {"7", "*w"}),
+        ("claim.verb = 'drop'\nyield from ReceiveSignal(claim.verb)", {"withdraw", "*"}),
+        # What cannot be followed may be any wait.
+        ("yield from loaded.withdrawn()", {"*"}),
+        ("yield from Withdrawal()", {"*"}),
+        ("yield from _listen_for('withdraw')", {"*"}),
+        ("yield from functools.partial(_listen, 'withdraw')()", {"*"}),
+        ("waits = []\n_fill(waits)\nyield from Race(None, *waits)", {"*"}),
+    ],
+)
+def test_no_wait_is_overlooked(code, expected):
+    """However it is built."""
+    found = last_inlets(generator := _branch(code))
+    assert {each.name for each in found} == expected
+    real = [*_really_awaited(generator, Claim())]
+    assert real
+    assert all(any(each.takes(name) for each in found) for name in real)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "yield from Compute('a', 'work', [each for each in loaded.id]).retry(3)",
+        "steps = [Compute(f'a{n}', 'work') for n in loaded.id]\nyield from Parallel(None, *steps)",
+        "yield from ForEach(None, loaded.id, lambda each: step(), limit=2).tolerate()",
+        "yield from raftoral.Saga(_followed())",
+        "yield from raftoral.RunRef(loaded.id).signal('withdraw')",
+        "cell = yield from raftoral.Checkpoint('a', 1)\nyield from step()\nyield from cell.set(2)",
+        "later = yield from raftoral.Callback()\nyield from later.wait()",
+        "yield from raftoral.Sleep('1h') if loaded else step()",
+    ],
+)
+def test_steps_are_no_waits(code):
+    """Otherwise the signal that stops them would wait for the outbox, or for an unrelated message."""
+    assert last_inlets(_branch(code)) == set()
+
+
+def test_a_parallel_needs_a_message_for_each_of_its_waits():
+    """But not after `enough`."""
+    group = "yield from Parallel(None, ReceiveSignal('a'), step(), _listen('b'))"
+    for option, needed in [("", {"a", "b"}), (".enough(1)", set())]:
+        found = last_inlets(_branch(group + option))
+        assert {each.name for each in found} == {"a", "b"}
+        assert all({it.name for (it,) in each.beside} == needed for each in found)
+
+
+def _withdrawable():
     yield from step()
-    yield from ReceiveSignal(BY_CLAIM[claim])
+    yield from ReceiveSignal("withdraw")
+    raise ValueError
+
+
+def test_a_wait_before_an_error_is_last_whatever_the_caller_would_do():
+    """The error ends that too."""
+
+    def branch():
+        yield from _withdrawable()
+        yield from step()
+
+    next(generator := branch())
+    assert {each.name for each in last_inlets(generator)} == {"withdraw"}
 
 
 def _joined(claim="7"):
     yield from step()
     yield from ReceiveSignal("-".join(["withdraw", claim]))
-
-
-def _name_of(claim):
-    """Return a name."""
-    return f"withdraw-{claim}"
-
-
-def _for_helper(claim=7):
-    yield from step()
-    yield from _listen(f"withdraw-{claim}")
-
-
-def _from_call():
-    yield from step()
-    yield from _listen(_name_of(7))
-
-
-def _typed():
-    yield from step()
-    yield from ReceiveSignal("typed", list[int] | None).timeout("1h")
-
-
-@pytest.mark.parametrize(
-    ("branch", "prefixes"),
-    [
-        *((each, {"withdraw-"}) for each in (_formatted, _added, _for_helper)),
-        *((each, {"withdraw-"}) for each in (_by_method, _assigned, _built, _from_call)),
-        *((each, {""}) for each in (_looked_up, _joined)),
-        *((each, set()) for each in (_typed, _literal, _by_argument, _in_a_loop, _either)),
-    ],
-)
-def test_a_computed_name_is_known_by_its_prefix(branch, prefixes):
-    """A name that is not computed has none."""
-    next(generator := branch())
-    assert {each.name for each in last_inlets(generator) if each.is_prefix} == prefixes
 
 
 class Names(enum.Enum):
@@ -176,7 +352,7 @@ def _elsewhere(claim=7):
 def test_an_unknown_name_is_none_that_the_code_awaits_elsewhere():
     """Otherwise an early or a repeated signal would delay a cancel."""
     next(generator := _elsewhere())
-    (inlet,) = {each for each in last_inlets(generator) if each.is_prefix and not each.name}
+    (inlet,) = {each for each in last_inlets(generator) if each.is_unknown}
     inlet = inlet._replace(others=awaited_names(generator))
     assert [*map(inlet.takes, ["go-7", "note", "withdraw-7"])] == [False, False, True]
 
@@ -202,7 +378,7 @@ def test_no_descriptor_of_a_class_runs():
         yield from ReceiveSignal(_stored_name())
 
     next(generator := branch())
-    assert {each.name for each in last_inlets(generator) if each.is_prefix} == {""}
+    assert {each.name for each in last_inlets(generator)} == {"*"}
 
 
 def _forever():

@@ -5,8 +5,8 @@ first waits for the earlier messages of the other branches, its *rivals*. But su
 another only takes notes, with ``while true { await note ... }``. No note can win that race, so none has to wait.
 
 This module reads a branch's statements to find the waits after which it can end without blocking again. An *inlet* is
-where such a wait gets its message: a signal, an update or a callback. The errors of steps, and that of a loop's limit,
-are not followed.
+where such a wait gets its message: a signal, an update or a callback. An error that leaves the branch, such as that of
+a step or of a loop's limit, does not count as an end.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.lang.evaluate import nodes
 from raftoral.lang.evaluate.effects import OpenCallback
-from raftoral.replay.bytecode import lookahead
+from raftoral.replay.inlets import CALLBACK, SIGNAL, UPDATE, Inlet
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -46,7 +46,7 @@ def last_waits(body: nodes.Block) -> list[object]:
     return [wait for block in (body, *leaving) for wait in _at_end(block)] if may_end(body) else []
 
 
-def inlets(waits: list[object], frame: Frame) -> frozenset[lookahead.Inlet]:
+def inlets(waits: list[object], frame: Frame) -> frozenset[Inlet]:
     """Return where some `last_waits` get their messages. A callback counts only if it is open in ``frame``."""
     found = set()
     for wait in waits:
@@ -54,11 +54,11 @@ def inlets(waits: list[object], frame: Frame) -> frozenset[lookahead.Inlet]:
             case (
                 nodes.SignalSource(name) | nodes.Receive(name=name) | nodes.ReceiveWhere(name=name)
             ):
-                found.add(lookahead.Inlet(lookahead.SIGNAL, name, outbox=True))
+                found.add(Inlet(SIGNAL, name, outbox=True))
             case nodes.UpdateSource(name) | nodes.AcceptSource(name):
-                found.add(lookahead.Inlet(lookahead.UPDATE, name))
+                found.add(Inlet(UPDATE, name))
             case nodes.CallbackSource(callback_slot=slot) if isinstance(frame[slot], OpenCallback):
-                found.add(lookahead.Inlet(lookahead.CALLBACK, frame[slot].pending.path))
+                found.add(Inlet(CALLBACK, frame[slot].pending.path))
             case _:
                 pass
     return frozenset(found)
@@ -102,8 +102,10 @@ def _blocks(statement: nodes.Statement) -> list[nodes.Block]:
             # If it needs several branches that block, a message for one of them does not end it.
             waiting = [each.body for each in branches if not all(map(_may_pass, each.body))]
             return waiting if len(waiting) == 1 or limits.least is not None else []
-        case nodes.For(body=body) | nodes.While(body=body) | nodes.Saga(body) | nodes.Try(body):
+        case nodes.For(body=body) | nodes.While(body=body) | nodes.Saga(body):
             return [body]
+        case nodes.Try(body, catches, final):
+            return [body, *(each.body for each in catches), *([] if final is None else [final])]
         case _:
             return []
 

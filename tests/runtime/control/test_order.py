@@ -282,6 +282,7 @@ async def test_no_step_follows_an_earlier_message_with_a_computed_name(first, is
         'parallel {\n branch a { await withdraw }\n branch b { log "b" }\n }',
         "if 1 < 2 { await withdraw } else { sleep 1s }",
         "race {\n on withdraw { }\n after 1h { }\n }",
+        "try { compute work(1) best_effort\n fail Late } catch Late { await withdraw }",
         "while true max 9 {\n await withdraw\n if 1 < 2 { break }\n }",
     ],
 )
@@ -369,20 +370,30 @@ def _joined_name(claim):
     yield from ReceiveSignal("-".join(["claim", claim, "withdraw"]))
 
 
+def _lowered_name(claim):
+    yield from Compute("remind", work, 20).best_effort()
+    yield from ReceiveSignal(f"CLAIM-{claim}-WITHDRAW".lower())
+
+
+def _listed_names(claim):
+    yield from Compute("remind", work, 20).best_effort()
+    yield from Race(None, *[ReceiveSignal(f"claim-{claim}-{it}") for it in ("withdraw", "drop")])
+
+
 @durable
-def prefixed(claim: str):
+def prefixed(claim: str, form: int):
     """Race two signals whose computed names start alike."""
-    won = yield from Race(
-        "race", yes=ReceiveSignal(f"claim-{claim}-approve"), no=_joined_name(claim)
-    )
+    rival = (_joined_name, _lowered_name, _listed_names)[form](claim)
+    won = yield from Race("race", yes=ReceiveSignal(f"claim-{claim}-approve"), no=rival)
     return won.name
 
 
+@pytest.mark.parametrize("form", range(3))
 @virtual
-async def test_the_prefix_of_the_later_message_hides_no_earlier_one():
-    """The busy branch's name is unknown."""
+async def test_the_pattern_of_the_later_message_hides_no_earlier_one(form):
+    """The busy branch computes its name."""
     async with virtual_node(Registry.of(prefixed, work)) as node:
-        await started(node, prefixed, "7")
+        await started(node, prefixed, "7", form)
         await node.signal("r", "claim-7-withdraw")
         await node.signal("r", "claim-7-approve")
         assert (await node.reaches("r", "completed", 30)).result == "no"

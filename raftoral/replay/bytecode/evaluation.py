@@ -1,0 +1,562 @@
+"""Finds the values that an expression of workflow code may have, without running any of that code.
+
+This is an abstract interpreter for `raftoral.replay.bytecode.lookahead`, which has the case. Suppose that a branch will
+end with ``yield from Race(None, *[ReceiveSignal(f"{verb}-{claim.id}") for verb in ("stop", "drop")])``. The values of
+that expression are the inlets, or places where a message is awaited, ``stop-*`` and ``drop-*``.
+
+An expression has a list of possible values. Each is an object that exists now, such as a global, or one of these:
+
+    _Text("stop-*")    a text of which only parts are known
+    _UNKNOWN           any value. As a name it matches every message, and as an effect it may be any wait
+    Inlet(...)         an effect that ends when it gets that message
+    _Effect            an effect that needs no message, such as an activity's step
+    _Unbuilt           a collection or a function that the code has yet to create
+
+Whatever has no rule here is `_UNKNOWN`, since overlooking a wait would let a later message win. Conditions are not
+evaluated, and a variable has its present value as well as each that the code may still assign.
+
+The application's objects may be lazy proxies, which `isinstance`, ``==`` and `hash` would evaluate. So they are only
+tested with `type` and ``is``, and read through `raftoral.introspection`.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from inspect import (
+    CO_GENERATOR,
+    CO_VARARGS,
+    CO_VARKEYWORDS,
+    GEN_CREATED,
+    getattr_static,
+    getgeneratorstate,
+)
+from itertools import product
+from math import prod
+from types import CodeType, FunctionType, GeneratorType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.introspection import read_global, read_member, stored_attribute
+from raftoral.replay.bytecode.expressions import (
+    ANYTHING,
+    Attribute,
+    Call,
+    Collection,
+    Computed,
+    Constant,
+    Each,
+    Either,
+    Expression,
+    Function,
+    Global,
+    Item,
+    Joined,
+    Result,
+    Variable,
+    function_of,
+)
+from raftoral.replay.effects import waits
+from raftoral.replay.effects.activities import Activity
+from raftoral.replay.effects.base import Effect
+from raftoral.replay.effects.branches import ForEach, Group, Parallel, Race
+from raftoral.replay.effects.cells import Checkpoint
+from raftoral.replay.effects.definitions import Workflow
+from raftoral.replay.effects.sagas import Saga
+from raftoral.replay.effects.topics import Topic
+from raftoral.replay.inlets import ANY_TEXT, CALLBACK, SIGNAL, UPDATE, Inlet
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+    from types import FrameType
+
+EXPRESSIONS_MAX: Final = 20_000
+"""How many expressions one question may evaluate. Further ones are unknown, so that the node's loop is not stalled."""
+NESTING_MAX: Final = 60
+"""How deep expressions, variables and calls are followed. A recursive helper ends here."""
+TEXTS_MAX: Final = 64
+"""How many texts an f-string may stand for. With more, a part that has several values becomes a wildcard."""
+
+_PLACEHOLDERS: Final = {
+    "format": re.compile(r"[{}]+(?:[^{}]*[{}]+)?"),
+    "__mod__": re.compile(r"%(?:\(\w*\))?[^a-zA-Z%]*[a-zA-Z%]"),
+}
+_INSTANT_EFFECTS: Final = (
+    *(waits.Log, waits.Now, waits.Random, waits.Uuid, waits.ThisRun, waits.HistoryIsLong),
+    Checkpoint,
+)
+_INSTANT_METHODS: Final = frozenset({"set", "respond", "refuse"})
+"""Those of a checkpoint and of an accepted update."""
+_SEQUENCES: Final = (list, tuple, set, frozenset)
+
+type _Values = list[Any]
+
+
+class _Text(NamedTuple):
+    pattern: str
+
+
+_UNKNOWN: Final = _Text(ANY_TEXT)
+_ANY_WAIT: Final = (
+    Inlet(SIGNAL, ANY_TEXT, outbox=True, is_pattern=True),
+    Inlet(UPDATE, ANY_TEXT, is_pattern=True),
+)
+
+
+class _Effect(Enum):
+    INSTANT = auto()
+    """It is recorded without a wait, as a `Log` is. A wait before it can still be its branch's last."""
+    STEP = auto()
+    """It takes time, as an activity, a child or a timer does."""
+    CALLBACK = auto()
+    """It opens a callback. No result can have come for that yet, so a wait for it counts as a `STEP`."""
+
+
+class _Unbuilt(NamedTuple):
+    """A display, or the code of a lambda or an inner function, with the scope whose variables it reads."""
+
+    source: Collection | CodeType
+    scope: Scope
+
+
+class _Argument(NamedTuple):
+    """A parameter's value, which is evaluated in the caller's scope only if it is needed."""
+
+    value: Expression
+    caller: Scope
+
+
+class Ending(NamedTuple):
+    """How a generator can end: by which messages, and whether without waiting for anything."""
+
+    inlets: set[Inlet]
+    may_pass: bool
+
+
+@dataclass(eq=False)
+class Scope:
+    """One call of a function, from the instruction ``start`` on."""
+
+    code: CodeType
+    globals: Mapping[str, Any]
+    variables: Mapping[str, Any]
+    """The present values of a suspended frame; or, for a call that is yet to come, its `_Argument`s and its closure."""
+    start: int = 0
+    outer: Scope | None = None
+    """For an inner function that is yet to be created, the scope around it."""
+    known: dict[str, _Values] = field(default_factory=dict)
+    """The variables that have been evaluated."""
+
+    @classmethod
+    def of(cls, frame: FrameType) -> Scope:
+        """Return the scope of a suspended generator's frame."""
+        start = function_of(frame.f_code).suspended_at(frame.f_lasti)
+        return cls(frame.f_code, frame.f_globals, frame.f_locals, start)
+
+    @property
+    def function(self) -> Function:
+        """The function's expressions and control flow."""
+        return function_of(self.code)
+
+
+class Evaluator:
+    """Answers one question. With ``finds_all``, a generator stands for all its waits, and not only its last ones."""
+
+    def __init__(self, *, finds_all: bool = False) -> None:
+        self._finds_all = finds_all
+        self._expressions_left, self._nesting = EXPRESSIONS_MAX, 0
+
+    # ------------------------------------------------------------------ generators
+    def ending(self, scope: Scope, exits: Iterable[int]) -> Ending:
+        """Return how a generator can come to one of the instructions ``exits``."""
+        effects, may_pass = self._last_effects(scope, exits)
+        return Ending({each for each in effects if type(each) is Inlet}, may_pass)
+
+    def may_block(self, scope: Scope) -> bool:
+        """Return whether a generator may still yield an effect that takes time, unless an exception is raised."""
+        ahead = scope.function.reachable(scope.start, with_handlers=False)
+        yields = ahead & scope.function.yields.keys()
+        return any(self._yielded(scope, n) != {_Effect.INSTANT} for n in yields)
+
+    def _last_effects(
+        self, scope: Scope, exits: Iterable[int]
+    ) -> tuple[set[Inlet | _Effect], bool]:
+        """Walk back from the ``exits`` to the nearest effects that take time. Also say if a path has none."""
+        function, found, may_pass = scope.function, set[Inlet | _Effect](), False
+        ahead = function.reachable(scope.start, with_handlers=True)
+        todo = sorted(ahead & (function.yields.keys() if self._finds_all else {*exits}))
+        seen = {*todo}
+        while todo:
+            if (n := todo.pop()) in function.yields:
+                effects = self._yielded(scope, n)
+                found |= effects - {_Effect.INSTANT}
+                if _Effect.INSTANT not in effects or self._finds_all:
+                    continue
+            previous = function.previous.get(n, ())
+            may_pass |= scope.start in previous
+            todo += (earlier := ahead.intersection(previous) - seen)
+            seen |= earlier
+        return found, may_pass
+
+    def _yielded(self, scope: Scope, n: int) -> set[Inlet | _Effect]:
+        # Our own generators, such as a saga's, wait for a message only in the application's code that they call.
+        if _is_ours(scope.globals.get("__name__")):
+            return {_Effect.STEP}
+        return self._effects(scope.function.yields[n], scope)
+
+    def _effects(self, expression: Expression, scope: Scope) -> set[Inlet | _Effect]:
+        """Return what an expression may be if it is yielded."""
+        found = {each for value in self._values(expression, scope) for each in self._effect(value)}
+        # Without a value, it must be filled somewhere unseen, as a list is that a function appends to.
+        return found or {*_ANY_WAIT}
+
+    def _effect(self, value: Any) -> Iterable[Inlet | _Effect]:
+        kind = type(value)
+        if kind is Inlet or kind is _Effect:
+            return [value]
+        if value is None or kind is str:
+            return []  # A variable's first value, or a group's key.
+        if kind is waits.ReceiveSignal:
+            return [Inlet(SIGNAL, value.name, value.outbox)]
+        if kind is waits.Update:
+            return [Inlet(UPDATE, value.name)]
+        if kind is waits.AwaitCallback:
+            return [Inlet(CALLBACK, value.pending.path)]
+        if kind is GeneratorType:
+            if getgeneratorstate(value) != GEN_CREATED:
+                return []  # It has been yielded already.
+            outcome = self._outcome(Scope.of(value.gi_frame))
+            return [it for each in outcome for it in self._effect(each)]
+        return _plain_effect(kind) if issubclass(kind, Effect) else _ANY_WAIT
+
+    # ------------------------------------------------------------------ expressions
+    def _values(self, expression: Expression, scope: Scope) -> _Values:
+        """Return the possible values of an expression, each once."""
+        self._expressions_left -= 1
+        if self._expressions_left < 0 or self._nesting >= NESTING_MAX:
+            return [_UNKNOWN]
+        self._nesting += 1
+        found = {id(each): each for each in self._evaluate(expression, scope)}
+        self._nesting -= 1
+        return [*found.values()]
+
+    def _all(self, expressions: Iterable[Expression], scope: Scope) -> _Values:
+        return [value for each in expressions for value in self._values(each, scope)]
+
+    def _evaluate(self, expression: Expression, scope: Scope) -> Iterable[Any]:
+        match expression:
+            case Constant(value):
+                return [_Unbuilt(value, scope) if type(value) is CodeType else value]
+            case Global(name):
+                return [read_global(scope.globals, name, _UNKNOWN)]
+            case Variable(name):
+                return self._variable(name, scope)
+            case Attribute(of, name):
+                return [it for each in self._values(of, scope) for it in _attribute(each, name)]
+            case Item(of, index):
+                keys = self._values(index, scope)
+                return [it for each in self._values(of, scope) for it in self._items(each, keys)]
+            case Each(of):
+                return [it for each in self._values(of, scope) for it in self._iterate(each)]
+            case Result(effect):
+                is_callback = self._effects(effect, scope) == {_Effect.CALLBACK}
+                return [_Effect.STEP if is_callback else _UNKNOWN]
+            case Call():
+                return self._call(expression, scope)
+            case Joined(parts):
+                return _joined([self._values(each, scope) for each in parts])
+            case Collection():
+                return [_Unbuilt(expression, scope)]
+            case Either(options):
+                return self._all(options, scope)
+            case _:
+                assert isinstance(expression, Computed)
+                return self._computed_from(self._all(expression.inputs, scope))
+
+    def _variable(self, name: str, scope: Scope) -> _Values:
+        if name in scope.known:
+            return scope.known[name]
+        scope.known[name] = [
+            _UNKNOWN
+        ]  # This is its value within its own assignment, as in `name += "!"`.
+        found: _Values = []
+        if name in scope.variables:
+            found += self._present_value(name, scope)
+        elif scope.outer is not None and name in scope.code.co_freevars:
+            found += self._variable(name, scope.outer)
+        ahead = scope.function.reachable(scope.start, with_handlers=True)
+        assignments = scope.function.assignments.get(name, ())
+        found += self._all((each.value for each in assignments if each.at in ahead), scope)
+        scope.known[name] = found or [_UNKNOWN]
+        return scope.known[name]
+
+    def _present_value(self, name: str, scope: Scope) -> _Values:
+        """Return what a variable holds at the start of its scope, unless the code replaces that before any use."""
+        code, value = scope.code, scope.variables[name]
+        if type(value) is _Argument:
+            return self._values(value.value, value.caller)
+        # Another branch can assign a variable of a closure, or change a list that was passed to both branches.
+        if name in code.co_freevars or name in code.co_cellvars:
+            return _or_changed(value)
+        if not scope.function.is_live(name, scope.start):
+            return []
+        is_parameter = name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+        return _or_changed(value) if is_parameter and _is_collection(value) else [value]
+
+    def _iterate(self, collection: Any) -> _Values:
+        """Return what a loop over a value may give."""
+        if type(collection) is dict:
+            return [*collection]
+        if type(collection) is _Unbuilt and isinstance(source := collection.source, Collection):
+            return self._all(source.keys or source.values, collection.scope)
+        return self._items(collection, [_UNKNOWN])
+
+    def _items(self, collection: Any, keys: _Values) -> _Values:
+        """Return what a value may have under one of these keys or indexes."""
+        kind = type(collection)
+        if kind is dict:
+            # Any other key might run the application's `__hash__`.
+            if all(type(key) in (str, int) and key in collection for key in keys):
+                return [collection[key] for key in keys]
+            return [*collection.values()]
+        if any(type(key) is slice for key in keys):
+            return self._computed_from([collection])
+        if kind in _SEQUENCES:
+            return [*collection]
+        if kind is _Unbuilt and isinstance(collection.source, Collection):
+            return self._all(collection.source.values, collection.scope)
+        # It may already be an element, which `_computed_from` has put in the place of its collection.
+        return [_UNKNOWN, collection]
+
+    def _computed_from(self, inputs: _Values) -> _Values:
+        """Return the result of an operation that has no rule. It may be an element, as that of ``waits.pop()`` is."""
+        found = [_UNKNOWN]
+        for each in filter(_is_collection, inputs):
+            found += [*self._items(each, [_UNKNOWN]), *self._iterate(each)]
+        return found
+
+    # ------------------------------------------------------------------ calls
+    def _call(self, call: Call, scope: Scope) -> Iterator[Any]:
+        if isinstance(method := call.callee, Attribute):
+            for receiver in self._values(method.of, scope):
+                yield from self._call_method(receiver, method.name, call, scope)
+        else:
+            for callee in self._values(call.callee, scope):
+                yield from self._call_value(callee, call, scope)
+
+    def _call_method(self, receiver: Any, name: str, call: Call, scope: Scope) -> Iterable[Any]:
+        kind = type(receiver)
+        if kind is Inlet or kind is _Effect or issubclass(kind, Effect):
+            # An option such as `.timeout()` keeps the message. After `.enough()`, a group needs only some messages.
+            effects = self._effect(receiver)
+            return [_alone(each) if name == "enough" else each for each in effects]
+        if kind is waits.Pending and name == "wait":
+            return [Inlet(CALLBACK, receiver.path)]
+        if kind is str and name in _PLACEHOLDERS:
+            return [_Text(_PLACEHOLDERS[name].sub(ANY_TEXT, receiver))]
+        if _is_collection(receiver):
+            return self._computed_from([receiver, *self._all(call.args, scope)])
+        if name in _INSTANT_METHODS and (receiver is _UNKNOWN or _is_ours(kind.__module__)):
+            return [_Effect.INSTANT]
+        methods = _attribute(receiver, name)
+        return [it for each in methods for it in self._call_value(each, call, scope)]
+
+    def _call_value(self, callee: Any, call: Call, scope: Scope) -> Iterable[Any]:
+        kind = type(callee)
+        if callee is None:
+            return []  # A variable's first value.
+        if issubclass(kind, (Workflow, Activity)):
+            return self._call_value(stored_attribute(callee, "function"), call, scope)
+        if kind is MethodType:
+            args = (Constant(callee.__self__), *call.args)
+            bound = Call(call.callee, args, call.keywords, call.unpacked)
+            return self._call_value(callee.__func__, bound, scope)
+        if issubclass(kind, type) and issubclass(callee, Effect):
+            return self._create_effect(callee, call, scope)
+        if (kind is FunctionType or issubclass(kind, type)) and _is_ours(callee.__module__):
+            return [_Effect.STEP]  # Such as `RunRef(id)`, whose methods return steps.
+        if kind is FunctionType:
+            return self._outcome(_scope_of_call(callee, call, scope))
+        if kind is _Unbuilt and type(code := callee.source) is CodeType:
+            parameters = _parameters(code, call, scope, defaults={})
+            return self._outcome(Scope(code, callee.scope.globals, parameters, outer=callee.scope))
+        return self._computed_from(self._all(call.args, scope))
+
+    def _outcome(self, scope: Scope) -> Iterable[Any]:
+        """Return what a call gives. A generator function, or *helper*, stands for its last effects."""
+        function = scope.function
+        if scope.code.co_name == "<genexpr>":
+            return [_Unbuilt(Collection([*function.yields.values()]), scope)]
+        if not scope.code.co_flags & CO_GENERATOR:
+            return self._all(function.returns.values(), scope)
+        effects, may_pass = self._last_effects(scope, [*function.returns, *function.raises])
+        return [*effects, *([_Effect.INSTANT] if may_pass else [])] or [_Effect.STEP]
+
+    def _create_effect(self, kind: Any, call: Call, scope: Scope) -> Iterable[Inlet | _Effect]:
+        if kind is waits.ReceiveSignal:
+            outbox = self._values(call.keywords.get("outbox", ANYTHING), scope)
+            inlet = Inlet(SIGNAL, "", outbox=any(each is not False for each in outbox))
+            return _named(inlet, self._values(_argument(call, 0, "name"), scope))
+        if kind is waits.Update:
+            return _named(Inlet(UPDATE, ""), self._values(_argument(call, 0, "name"), scope))
+        if kind is Saga:
+            return self._effects(_argument(call, 0, "body"), scope)
+        if kind is ForEach:
+            item = Each(_argument(call, 1, "items"))
+            return self._effects(Call(_argument(call, 2, "body"), (item,)), scope)
+        if kind is Race or kind is Parallel:
+            branches = [*call.args[1:], *call.keywords.values()]  # The first argument is the key.
+            listed = [self._effects(each, scope) for each in branches]
+            found = set[Inlet | _Effect]().union(*listed)
+            if call.unpacked:
+                found |= self._effects(Either(call.unpacked), scope)
+            return found if kind is Race else _in_parallel(found, listed)
+        return _plain_effect(kind)
+
+
+def _is_ours(module: object) -> bool:
+    return type(module) is str and module.startswith("raftoral.")
+
+
+def _is_collection(value: Any) -> bool:
+    if type(value) is _Unbuilt:
+        return isinstance(value.source, Collection)
+    return type(value) is dict or type(value) in _SEQUENCES
+
+
+def _plain_effect(kind: type[Effect[Any]]) -> Iterable[Inlet | _Effect]:
+    """Return what an effect is whose arguments are not looked at."""
+    may_wait = issubclass(kind, (waits.ReceiveSignal, waits.Update, Group, Saga))
+    # An application's own effect may yield anything in its `__iter__`.
+    if may_wait or not _is_ours(kind.__iter__.__module__):
+        return _ANY_WAIT
+    if kind is waits.Callback:
+        return [_Effect.CALLBACK]
+    return [_Effect.INSTANT if kind in _INSTANT_EFFECTS else _Effect.STEP]
+
+
+def _in_parallel(
+    effects: set[Inlet | _Effect], branches: list[set[Inlet | _Effect]]
+) -> Iterator[Inlet | _Effect]:
+    """Yield the effects of a `Parallel`, where a message ends the group only if the other branches have theirs."""
+    inlets = ([it for it in each if type(it) is Inlet] for each in branches)
+    # A branch that can also end without a message needs none.
+    needed = [(*its,) for its, each in zip(inlets, branches, strict=True) if len(its) == len(each)]
+    for each in effects:
+        if isinstance(each, Inlet):
+            yield each._replace(beside=(*each.beside, *needed))
+        elif not needed:
+            yield each
+
+
+def _alone(effect: Inlet | _Effect) -> Inlet | _Effect:
+    return effect._replace(beside=()) if isinstance(effect, Inlet) else effect
+
+
+def _named(inlet: Inlet, names: _Values) -> Iterator[Inlet]:
+    """Yield an inlet with each name that it may have."""
+    for name in [each for each in names if each is not None] or [_UNKNOWN]:
+        if type(name) is Topic:
+            yield inlet._replace(name=name.signal_name)
+        elif issubclass(type(name), str):
+            yield inlet._replace(name=str.__str__(name))
+        else:
+            text = name if type(name) is _Text else _UNKNOWN
+            yield inlet._replace(name=text.pattern, is_pattern=True)
+
+
+def _joined(parts: list[_Values]) -> _Values:
+    """Return the values of an f-string or a sum."""
+    if all(_is_collection(each) for part in parts for each in part):
+        return [each for part in parts for each in part]  # A sum of lists has the elements of both.
+    # Only a plain `str` is sure to be formatted as itself.
+    texts = [{it if type(it) in (str, _Text) else _UNKNOWN for it in part} for part in parts]
+    if prod(map(len, texts)) > TEXTS_MAX:
+        texts = [each if len(each) == 1 else {_UNKNOWN} for each in texts]
+    found: _Values = [each for part in parts for each in part if _is_collection(each)]
+    for chosen in product(*texts):
+        text = "".join(each if type(each) is str else each.pattern for each in chosen)
+        found.append(text if all(type(each) is str for each in chosen) else _Text(text))
+    return found
+
+
+def _attribute(of: Any, name: str) -> _Values:
+    """Return the values of an attribute. One that a property or ``__getattr__`` computes is unknown."""
+    kind = type(of)
+    if kind in (_Text, _Unbuilt, _Effect, Inlet):
+        return [_UNKNOWN]
+    if of is None:
+        return []  # A variable's first value.
+    if of is sys.modules["raftoral"]:
+        return [getattr(of, name, _UNKNOWN)]  # It imports its names on first use.
+    if kind is ModuleType:
+        return [_UNKNOWN if (value := read_member(of, name)) is None else value]
+    if issubclass(kind, Enum) and name in ("name", "value"):
+        return [stored_attribute(of, f"_{name}_")]
+    is_class = issubclass(kind, type)
+    if is_class and issubclass(of, Enum) and name in of.__members__:
+        return [of.__members__[name]]
+    member = getattr_static(of, name, _UNKNOWN)
+    if type(member) is staticmethod:
+        return [member.__func__]
+    if type(member) is classmethod:
+        return [MethodType(member.__func__, of if is_class else kind)]
+    if is_class:
+        # A descriptor is the application's code, such as an ORM's `Order.query`, and must not run.
+        is_computed = type(member) is not FunctionType and hasattr(type(member), "__get__")
+        return [_UNKNOWN if is_computed else member]
+    if type(member) is FunctionType and member is getattr_static(kind, name, None):
+        return [MethodType(member, of)]
+    value = stored_attribute(of, name)
+    return [_UNKNOWN] if value is None else _or_changed(value)
+
+
+def _or_changed(value: Any) -> _Values:
+    """Return the values of a name or a list that other code may change before it is used."""
+    may_change = value is None or issubclass(type(value), (str, Enum, list, dict, set))
+    return [value, _UNKNOWN] if may_change else [value]
+
+
+def _argument(call: Call, position: int, name: str) -> Expression:
+    """Return what a call passes for a parameter without a default."""
+    if position < len(call.args):
+        return call.args[position]
+    return call.keywords.get(name) or Either((*call.unpacked, ANYTHING))
+
+
+def _scope_of_call(function: FunctionType, call: Call, caller: Scope) -> Scope:
+    code = function.__code__
+    positional = code.co_varnames[: code.co_argcount]
+    defaults = dict(zip(positional[::-1], (function.__defaults__ or ())[::-1], strict=False))
+    variables = _parameters(code, call, caller, defaults | (function.__kwdefaults__ or {}))
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            variables[name] = cell.cell_contents
+        except ValueError:  # The function around it has not assigned the variable yet.
+            variables[name] = _UNKNOWN
+    return Scope(code, function.__globals__, variables)
+
+
+def _parameters(
+    code: CodeType, call: Call, caller: Scope, defaults: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Bind the arguments of a call to the parameters of a function."""
+    count = code.co_argcount + code.co_kwonlyargcount
+    found: dict[str, Any] = {}
+    for position, name in enumerate(code.co_varnames[:count]):
+        is_positional = position < min(code.co_argcount, len(call.args))
+        if is_positional or name in call.keywords or call.unpacked or name not in defaults:
+            passed = _argument(call, position if is_positional else len(call.args), name)
+            found[name] = _Argument(passed, caller)
+        else:
+            found[name] = defaults[name]
+    # `*args` and `**kwargs` follow the named parameters.
+    rest = iter(code.co_varnames[count:])
+    if code.co_flags & CO_VARARGS:
+        extra = Collection([*call.args[code.co_argcount :], *call.unpacked])
+        found[next(rest)] = _Argument(extra, caller)
+    if code.co_flags & CO_VARKEYWORDS:
+        values = [each for name, each in call.keywords.items() if name not in found]
+        found[next(rest)] = _Argument(Collection([*values, *call.unpacked], [ANYTHING]), caller)
+    return found

@@ -1,0 +1,432 @@
+"""Rebuilds from a function's bytecode what it yields, returns and assigns, and its control flow.
+
+`raftoral.replay.bytecode.lookahead` asks for which message a suspended generator will wait. The source cannot answer
+that, since a deploy may have replaced the file. So this module follows the interpreter's stack through the code, and
+puts an expression in the place of each value. For ``yield from ReceiveSignal(f"withdraw-{claim}")`` it finds::
+
+    Call(Global("ReceiveSignal"), args=(Joined((Constant("withdraw-"), Variable("claim"))),))
+
+Only the instructions that build names and effects have a rule here. Any other leaves a `Computed`, which stands for
+any value. So an instruction that a new Python adds makes the result less exact, and not wrong.
+"""
+
+from __future__ import annotations
+
+import dis
+from bisect import bisect_right
+from dataclasses import dataclass, field
+from functools import lru_cache
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable
+    from types import CodeType
+
+
+class Expression:
+    """What the code computes in one place."""
+
+    __slots__ = ()
+
+
+@dataclass(eq=False, slots=True)
+class Constant(Expression):
+    """A literal. That of a lambda, an inner function or a generator expression is its code object."""
+
+    value: Any
+
+
+@dataclass(eq=False, slots=True)
+class Global(Expression):
+    """A name of the module."""
+
+    name: str
+
+
+@dataclass(eq=False, slots=True)
+class Variable(Expression):
+    """A variable of this function, or of one around it."""
+
+    name: str
+
+
+@dataclass(eq=False, slots=True)
+class Attribute(Expression):
+    """``of.name``."""
+
+    of: Expression
+    name: str
+
+
+@dataclass(eq=False, slots=True)
+class Item(Expression):
+    """``of[index]``."""
+
+    of: Expression
+    index: Expression
+
+
+@dataclass(eq=False, slots=True)
+class Each(Expression):
+    """Any of the values that an iteration over ``of`` gives."""
+
+    of: Expression
+
+
+@dataclass(eq=False, slots=True)
+class Result(Expression):
+    """The value of ``yield from effect``."""
+
+    effect: Expression
+
+
+@dataclass(eq=False, slots=True)
+class Call(Expression):
+    """A call. ``unpacked`` stands for the arguments that ``*`` and ``**`` pass, whose number is unknown."""
+
+    callee: Expression
+    args: tuple[Expression, ...] = ()
+    keywords: dict[str, Expression] = field(default_factory=dict)
+    unpacked: tuple[Expression, ...] = ()
+
+
+@dataclass(eq=False, slots=True)
+class Joined(Expression):
+    """The parts of an f-string, or the operands of ``+``."""
+
+    parts: tuple[Expression, ...]
+
+
+@dataclass(eq=False, slots=True)
+class Collection(Expression):
+    """A display or a comprehension. Only a dict has ``keys``."""
+
+    values: list[Expression]
+    keys: list[Expression] | None = None
+
+
+@dataclass(eq=False, slots=True)
+class Either(Expression):
+    """One of several values, as in ``a if condition else b``."""
+
+    options: tuple[Expression, ...]
+
+
+@dataclass(eq=False, slots=True)
+class Computed(Expression):
+    """Any value. It may be an element of one of the ``inputs``, as with a slice."""
+
+    inputs: tuple[Expression, ...] = ()
+
+
+class Assignment(NamedTuple):
+    """The instruction ``at`` gives a variable a value, or adds to the collection that the variable holds."""
+
+    at: int
+    value: Expression
+
+
+ANYTHING: Final = Computed()
+_NULL: Final = Computed()
+"""A slot of the stack without a value, such as the one for ``self`` in the call of a plain function."""
+
+_JUMPS: Final = frozenset({"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"})
+_WITHOUT_RESULT: Final = (
+    *("POP_", "STORE_", "DELETE_", "JUMP_", "NOP", "NOT_TAKEN", "RESUME", "END_FOR", "EXTENDED_ARG"),
+    *("MAKE_CELL", "COPY_FREE_VARS", "RAISE_VARARGS", "RERAISE", "RETURN_VALUE", "PUSH_NULL"),
+    # These leave a value that may as well be their operand.
+    *("GET_ITER", "GET_YIELD_FROM_ITER", "FORMAT_SIMPLE", "MAKE_FUNCTION", "LOAD_FAST_AND_CLEAR"),
+)  # fmt: skip
+_ADDING_METHODS: Final = frozenset({"append", "add", "insert", "setdefault"})
+_EXTENDING_METHODS: Final = frozenset({"extend", "update"})
+
+type _Stack = list[Expression]
+
+
+@lru_cache(maxsize=256)
+def function_of(code: CodeType) -> Function:
+    """Return the expressions and the control flow of a code object."""
+    return Function(code)
+
+
+class Function:
+    """A function's expressions and control flow. An instruction is identified by its index, ``n``."""
+
+    def __init__(self, code: CodeType) -> None:
+        bytecode = dis.Bytecode(code)
+        self._all = [*bytecode]
+        self._index = {each.offset: n for n, each in enumerate(self._all)}
+        self._handlers = bytecode.exception_entries  # type: ignore[attr-defined]
+        self.yields: dict[int, Expression] = {}
+        self.returns: dict[int, Expression] = {}
+        self.raises: set[int] = set()
+        self.assignments: dict[str, list[Assignment]] = {}
+        self.previous: dict[int, list[int]] = {}
+        """The instructions that can precede each, unless an exception is raised."""
+        self._loads: dict[str, set[int]] = {}
+        self._stores: dict[str, set[int]] = {}
+        self._hidden = {each.argval for each in self._all if each.opname == "LOAD_FAST_AND_CLEAR"}
+        self._reachable: dict[tuple[int, bool], frozenset[int]] = {}
+        self._follow_stack()
+        self._in_order = sorted(self.yields)
+
+    # ------------------------------------------------------------------ control flow
+    def suspended_at(self, offset: int) -> int:
+        """Return the yield at which a frame with this ``f_lasti`` is suspended; 0 if it has not started."""
+        passed = bisect_right(self._in_order, offset, key=lambda n: self._all[n].offset)
+        return self._in_order[passed - 1] if passed else 0
+
+    def following(self, n: int) -> list[int]:
+        """Return the instructions that can follow one, unless it raises an exception."""
+        each = self._all[n]
+        if each.opname in ("RETURN_VALUE", "RAISE_VARARGS", "RERAISE"):
+            return []
+        if each.opname == "LOAD_COMMON_CONSTANT" and "AssertionError" in each.argrepr:
+            return []  # A failed `assert` is a bug, which blocks the run and ends no branch.
+        targets = [self._index[each.argval]] if each.opcode in dis.hasjump else []
+        # A `yield from` is a loop that starts with SEND. It counts as one instruction, which jumps past that loop.
+        return targets if each.opname in _JUMPS or each.opname == "SEND" else [*targets, n + 1]
+
+    def reachable(self, start: int, *, with_handlers: bool) -> frozenset[int]:
+        """Return the instructions that can come after ``start``; ``with_handlers``, also after an exception."""
+        if (start, with_handlers) not in self._reachable:
+            self._reachable[start, with_handlers] = self._walk(start, with_handlers, stops=())
+        return self._reachable[start, with_handlers]
+
+    def is_live(self, name: str, start: int) -> bool:
+        """Return whether the code after ``start`` may read a variable before it assigns it."""
+        ahead = self._walk(start, with_handlers=True, stops=self._stores.get(name, ()))
+        return not ahead.isdisjoint(self._loads.get(name, ()))
+
+    def _walk(self, start: int, with_handlers: bool, stops: Container[int]) -> frozenset[int]:
+        seen, todo = set[int](), [start]
+        while todo:
+            after = self.following(n := todo.pop())
+            if with_handlers:
+                after += (target for target, _ in self._handler_of(n))
+            todo += (each for each in after if each not in seen and each not in stops)
+            seen.update(after)
+        return frozenset(seen)
+
+    def _handler_of(self, n: int) -> list[tuple[int, int]]:
+        """Return where an exception of an instruction goes, and the size of the stack there; nothing if it leaves."""
+        offset = self._all[n].offset
+        # The interpreter pushes the exception, and for some handlers the position at which it was raised.
+        return [
+            (self._index[each.target], each.depth + 1 + each.lasti)
+            for each in self._handlers
+            if each.start <= offset < each.end
+        ]
+
+    # ------------------------------------------------------------------ expressions
+    def _follow_stack(self) -> None:
+        """Visit each instruction once, lowest first. So both arms of a conditional are known where they meet."""
+        stacks: dict[int, _Stack] = {0: []}
+        todo = [0]
+
+        def arrive(n: int, stack: _Stack) -> None:
+            if n in stacks:
+                pairs = zip(stacks[n], stack, strict=False)
+                stacks[n] = [a if a is b else Either((a, b)) for a, b in pairs]
+            else:
+                stacks[n] = stack
+                heappush(todo, n)
+
+        while todo:
+            before = stacks[n := heappop(todo)]
+            stack = self._execute(n, [*before])
+            for after in self.following(n):
+                self.previous.setdefault(after, []).append(n)
+                # `stack_effect` has the last word on the size, so a value that has no rule cannot shift the others.
+                each = self._all[n]
+                size = len(before) + dis.stack_effect(each.opcode, each.arg, jump=after != n + 1)
+                arrive(after, _resized(stack, size))
+            for handler, size in self._handler_of(n):
+                if handler not in stacks:
+                    arrive(handler, [ANYTHING] * size)
+
+    def _execute(self, n: int, stack: _Stack) -> _Stack:
+        """Return the stack after an instruction. The caller adds or removes slots at its top, to fit its true size."""
+        each = self._all[n]
+        if each.opname.startswith(("STORE_FAST", "STORE_DEREF", "LOAD_FAST", "LOAD_DEREF")):
+            return self._use_variables(n, stack)
+        self._note(n, stack)
+        if each.opname.startswith(_WITHOUT_RESULT) or _changes_in_place(each, stack):
+            return stack
+        taken, result = _result_of(each, stack)
+        if isinstance(result, Call):
+            self._note_additions(n, result)
+        return [*stack[: len(stack) - taken], result]
+
+    def _use_variables(self, n: int, stack: _Stack) -> _Stack:
+        """Execute a load or a store. One instruction can have two, as ``STORE_FAST_LOAD_FAST`` has."""
+        each = self._all[n]
+        if each.opname == "LOAD_FAST_AND_CLEAR":
+            return (
+                stack  # A comprehension saves a variable, and stores that `_NULL` back afterwards.
+            )
+        verbs = [word for word in each.opname.split("_") if word in ("LOAD", "STORE")]
+        names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+        for verb, name in zip(verbs, names, strict=True):
+            if verb == "LOAD":
+                stack.append(Variable(name))
+                if n not in self._stores.get(name, ()):
+                    self._loads.setdefault(name, set()).add(n)
+            elif (value := stack.pop()) is not _NULL:
+                # A comprehension's variable hides the function's own only for a while.
+                if name not in self._hidden:
+                    self._stores.setdefault(name, set()).add(n)
+                self.assignments.setdefault(name, []).append(Assignment(n, value))
+        return stack
+
+    def _note(self, n: int, stack: _Stack) -> None:
+        """Record what an instruction yields, returns, raises, or stores under a key."""
+        match self._all[n].opname:
+            case "SEND":
+                self.yields[n] = _iterated(stack[:-1])  # The value to send is on top.
+            case "YIELD_VALUE":
+                self.yields[n] = stack[-1]
+            case "RETURN_VALUE":
+                self.returns[n] = stack[-1]
+            case "RAISE_VARARGS":
+                self.raises.add(n)
+            case "STORE_SUBSCR":
+                value, collection, key = stack[-3:]
+                self._add_to(collection, n, Collection([value], [key]))
+            case _:
+                pass
+
+    def _note_additions(self, n: int, call: Call) -> None:
+        """Record a call such as ``waits.append(wait)`` as an assignment."""
+        if not isinstance(method := call.callee, Attribute):
+            return
+        if method.name in _ADDING_METHODS:
+            self._add_to(method.of, n, Collection([*call.args[-1:]]))
+        elif method.name in _EXTENDING_METHODS:
+            added = Collection([*call.keywords.values(), *call.unpacked], [ANYTHING])
+            self._add_to(method.of, n, Either((*call.args, added)) if call.args else added)
+
+    def _add_to(self, collection: Expression, n: int, added: Expression) -> None:
+        if isinstance(collection, Variable):
+            self.assignments.setdefault(collection.name, []).append(Assignment(n, added))
+
+
+def _resized(stack: _Stack, size: int) -> _Stack:
+    return [*stack, *[_NULL] * (size - len(stack))][: max(size, 0)]
+
+
+def _iterated(stack: _Stack) -> Expression:
+    """Return what a loop iterates over. Python 3.15 keeps an index above it."""
+    return stack[-2] if stack[-1] is _NULL else stack[-1]
+
+
+def _changes_in_place(instruction: dis.Instruction, stack: _Stack) -> bool:
+    """Execute an instruction that moves values or fills a collection. Return False for any other."""
+    name, depth = instruction.opname, instruction.arg or 0
+    match name:
+        case "SWAP":
+            stack[-1], stack[-depth] = stack[-depth], stack[-1]
+        case "UNPACK_SEQUENCE":
+            stack[-1:] = [Each(stack[-1])] * depth
+        case "UNPACK_EX":
+            stack[-1:] = [Computed((stack[-1],))] * (
+                1 + dis.stack_effect(instruction.opcode, depth)
+            )
+        case "SET_FUNCTION_ATTRIBUTE":
+            del stack[-2]  # The function takes the place of its defaults or its closure.
+        case "CALL_INTRINSIC_1" if "LIST_TO_TUPLE" in instruction.argrepr:
+            pass
+        case "LIST_APPEND" | "SET_ADD":
+            _fill(stack[-1 - depth], values=[stack[-1]])
+        case "LIST_EXTEND" | "SET_UPDATE":
+            _fill(stack[-1 - depth], values=[Each(stack[-1])])
+        case "MAP_ADD":
+            _fill(stack[-2 - depth], values=[stack[-1]], keys=[stack[-2]])
+        case "DICT_UPDATE" | "DICT_MERGE":
+            _fill(stack[-1 - depth], values=[Item(stack[-1], ANYTHING)], keys=[Each(stack[-1])])
+        case _:
+            return False
+    return True
+
+
+def _fill(
+    collection: Expression, values: Iterable[Expression], keys: Iterable[Expression] = ()
+) -> None:
+    if isinstance(collection, Collection):
+        collection.values += values
+        if collection.keys is not None:
+            collection.keys += keys
+
+
+def _result_of(instruction: dis.Instruction, stack: _Stack) -> tuple[int, Expression]:
+    """Return how many values an instruction takes from the stack, and the one that it leaves there."""
+    name, count = instruction.opname, instruction.arg or 0
+    taken = max(0, 1 - dis.stack_effect(instruction.opcode, instruction.arg))
+    operands = stack[len(stack) - taken :]
+    match name:
+        case "LOAD_CONST" | "LOAD_SMALL_INT":
+            return 0, Constant(instruction.argval)
+        case "LOAD_COMMON_CONSTANT" if instruction.argrepr in ("None", "False"):
+            return 0, Constant(None if instruction.argrepr == "None" else False)
+        case "LOAD_GLOBAL":
+            return 0, Global(instruction.argval)
+        case "LOAD_ATTR":
+            return 1, Attribute(stack[-1], instruction.argval)
+        case "COPY":
+            return 0, stack[-count]
+        case "FOR_ITER":
+            return 0, Each(_iterated(stack))
+        case "SEND":
+            return 1, Result(_iterated(stack[:-1]))
+        case "END_SEND":
+            return taken, stack[-1]
+        case "YIELD_VALUE":
+            return 1, Result(stack[-1])
+        case "CALL" | "CALL_KW" | "CALL_FUNCTION_EX":
+            return taken, _call_of(name, operands)
+        case "BINARY_OP":
+            return taken, _operation(instruction.argrepr, *operands)
+        case "BUILD_STRING":
+            return taken, Joined(tuple(operands))
+        case "BUILD_LIST" | "BUILD_TUPLE" | "BUILD_SET":
+            return taken, Collection(operands)
+        case "BUILD_MAP":
+            return taken, Collection(values=operands[1::2], keys=operands[::2])
+        case _:
+            return taken, Computed(tuple(operands))
+
+
+def _operation(operator: str, left: Expression, right: Expression) -> Expression:
+    if operator == "[]":
+        return Item(left, right)
+    if operator in ("+", "+="):
+        return Joined((left, right))
+    if operator == "%":
+        return Call(Attribute(left, "__mod__"), (right,))
+    return Computed((left, right))
+
+
+def _call_of(opname: str, operands: _Stack) -> Call:
+    callee, first, *args = operands
+    if opname == "CALL_FUNCTION_EX":
+        return _unpacking_call(callee, *args)
+    names: tuple[str, ...] = ()
+    if opname == "CALL_KW" and isinstance(last := args.pop(), Constant):
+        names = last.value
+    # A generator expression gets what it iterates over in the slot for `self`, as a decorator gets its function.
+    args = args if first is _NULL else [first, *args]
+    split = len(args) - len(names)
+    return Call(callee, tuple(args[:split]), dict(zip(names, args[split:], strict=True)))
+
+
+def _unpacking_call(callee: Expression, positional: Expression, named: Expression) -> Call:
+    """Return a call with ``*`` or ``**``. Only the arguments before the first ``*`` have a known position."""
+    values: list[Expression] = [Each(positional)]
+    if isinstance(positional, Collection):
+        values = positional.values
+    elif isinstance(positional, Constant) and type(positional.value) is tuple:
+        values = [*map(Constant, positional.value)]
+    known = next((n for n, each in enumerate(values) if isinstance(each, Each)), len(values))
+    by_name = [] if named is _NULL else [Item(named, ANYTHING)]
+    return Call(callee, tuple(values[:known]), unpacked=(*values[known:], *by_name))
