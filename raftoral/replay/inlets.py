@@ -28,17 +28,10 @@ class Inlet(NamedTuple):
     """In a `Parallel` of waits, the possible inlets of each wait. The group ends only if each gets a message."""
     is_pattern: bool = False
     """Whether ``name`` is a pattern, such as ``withdraw-*`` for ``f"withdraw-{claim}"``."""
-    others: frozenset[Inlet] = frozenset()
-    """The inlets of other waits. A name that one of them takes does not match this pattern."""
 
     def takes(self, name: str) -> bool:
         """Return whether a message with this name may be for this inlet."""
         if not self.is_pattern:
             return name == self.name
         pattern = "*".join(map(glob.escape, self.name.split(ANY_TEXT)))
-        return fnmatchcase(name, pattern) and not any(each.takes(name) for each in self.others)
-
-    @property
-    def is_unknown(self) -> bool:
-        """Whether no letter or digit of the name is known, as in ``*`` or ``*-*``."""
-        return self.is_pattern and not any(map(str.isalnum, self.name))
+        return fnmatchcase(name, pattern)

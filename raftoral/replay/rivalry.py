@@ -24,7 +24,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.replay import topic_ids
-from raftoral.replay.bytecode.lookahead import awaited_names, is_last, last_inlets, may_end
+from raftoral.replay.bytecode.lookahead import is_last, last_inlets, may_end
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.inlets import CALLBACK, SIGNAL, UPDATE, Inlet
 from raftoral.replay.joins import Join, live_branches
@@ -107,7 +107,7 @@ def rivals_of(replay: Replay, own: MessageWait) -> Rivals | None:
             elif isinstance(wait, AskWait) and wait.effect.name == topic_ids.SUBSCRIBE:
                 is_subscribing |= topic_ids.is_hub_id(wait.effect.target)
         if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
-            ahead |= {_narrowed(inlet, rival, inlet_of(own)) for inlet in _ahead_of(rival)}
+            ahead |= _ahead_of(rival)
     return Rivals(open_now, ahead, is_subscribing) if open_now or ahead else None
 
 
@@ -161,22 +161,6 @@ def _ahead_of(branch: Branch) -> set[Inlet]:
             if isinstance(each.blocked, (*_WORK, Join)):
                 inner |= _ahead_of(each)
     return last_inlets(branch.generator, inner)
-
-
-def _narrowed(inlet: Inlet, branch: Branch, contender: Inlet) -> Inlet:
-    """Exclude from an inlet with an unknown name the names for which the workflow waits elsewhere.
-
-    Such an inlet, as of ``ReceiveSignal(claim.signal())``, would otherwise match every signal.
-    """
-    if not inlet.is_unknown:
-        return inlet
-    others = awaited_names(branch.generator)
-    while branch.join is not None:
-        branch = branch.join.parent
-        others |= awaited_names(branch.generator)
-    # The contender's whole name is known. Its pattern, such as `claim-*-*`, might also hide `claim-7-withdraw`.
-    kept = (each for each in others if not (each.is_pattern and each.takes(contender.name)))
-    return inlet._replace(others=frozenset(each for each in kept if each.kind == inlet.kind))
 
 
 def _is_contest(join: Join) -> bool:

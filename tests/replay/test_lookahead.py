@@ -11,7 +11,7 @@ import pytest
 import raftoral
 from raftoral import Compute, ForEach, Log, Parallel, Race, ReceiveSignal, Topic, Update  # noqa: F401 - for `_branch`
 from raftoral.replay.activity.context import ActivityContext
-from raftoral.replay.bytecode.lookahead import awaited_names, last_inlets, may_end
+from raftoral.replay.bytecode.lookahead import last_inlets, may_end
 from raftoral.replay.effects.base import Effect
 from raftoral.replay.effects.branches import Group
 from raftoral.replay.rules import CURRENT, RELEASE_2_0
@@ -271,11 +271,12 @@ def test_a_name_is_known_as_far_as_the_code_shows_it(wait):
         ("text = 'w'\nyield from ReceiveSignal(text)", {"w"}),
         ("text += 'w'\nyield from ReceiveSignal(text)", {"7", "*w"}),
         ("claim.verb = 'drop'\nyield from ReceiveSignal(claim.verb)", {"withdraw", "*"}),
+        ("yield from _listen_for('withdraw')", {"withdraw"}),
+        ("yield from functools.partial(_listen, 'withdraw')()", {"withdraw"}),
         # What cannot be followed may be any wait.
         ("yield from loaded.withdrawn()", {"*"}),
         ("yield from Withdrawal()", {"*"}),
-        ("yield from _listen_for('withdraw')", {"*"}),
-        ("yield from functools.partial(_listen, 'withdraw')()", {"*"}),
+        ("yield from getattr(claim, 'withdrawn')()", {"*"}),
         ("waits = []\n_fill(waits)\nyield from Race(None, *waits)", {"*"}),
     ],
 )
@@ -294,6 +295,8 @@ def test_no_wait_is_overlooked(code, expected):
         "yield from Compute('a', 'work', [each for each in loaded.id]).retry(3)",
         "steps = [Compute(f'a{n}', 'work') for n in loaded.id]\nyield from Parallel(None, *steps)",
         "yield from ForEach(None, loaded.id, lambda each: step(), limit=2).tolerate()",
+        "yield from ForEach(None, loaded.id, functools.partial(Compute, 'a', 'work'))",
+        "yield from Parallel(None, *list(map(lambda each: step(), loaded.id)))",
         "yield from raftoral.Saga(_followed())",
         "yield from raftoral.RunRef(loaded.id).signal('withdraw')",
         "cell = yield from raftoral.Checkpoint('a', 1)\nyield from step()\nyield from cell.set(2)",
@@ -330,31 +333,6 @@ def test_a_wait_before_an_error_is_last_whatever_the_caller_would_do():
 
     next(generator := branch())
     assert {each.name for each in last_inlets(generator)} == {"withdraw"}
-
-
-def _joined(claim="7"):
-    yield from step()
-    yield from ReceiveSignal("-".join(["withdraw", claim]))
-
-
-class Names(enum.Enum):
-    """Is no `str`."""
-
-    NOTE = "note"
-
-
-def _elsewhere(claim=7):
-    yield from ReceiveSignal(f"go-{claim}")
-    yield from ReceiveSignal(Names.NOTE.value)
-    yield from _joined()
-
-
-def test_an_unknown_name_is_none_that_the_code_awaits_elsewhere():
-    """Otherwise an early or a repeated signal would delay a cancel."""
-    next(generator := _elsewhere())
-    (inlet,) = {each for each in last_inlets(generator) if each.is_unknown}
-    inlet = inlet._replace(others=awaited_names(generator))
-    assert [*map(inlet.takes, ["go-7", "note", "withdraw-7"])] == [False, False, True]
 
 
 class _Query:

@@ -21,10 +21,12 @@ tested with `type` and ``is``, and read through `raftoral.introspection`.
 
 from __future__ import annotations
 
+import builtins
 import re
 import sys
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from inspect import (
     CO_GENERATOR,
     CO_VARARGS,
@@ -114,13 +116,14 @@ class _Effect(Enum):
 
 
 class _Unbuilt(NamedTuple):
-    """A display, or the code of a lambda or an inner function, with the scope whose variables it reads."""
+    """A display, the code of an inner function, or the call in a `partial`; with the scope of its variables."""
 
-    source: Collection | CodeType
+    source: Collection | CodeType | Call
     scope: Scope
 
 
-class _Argument(NamedTuple):
+@dataclass(eq=False, slots=True)
+class _Argument(Expression):
     """A parameter's value, which is evaluated in the caller's scope only if it is needed."""
 
     value: Expression
@@ -161,10 +164,9 @@ class Scope:
 
 
 class Evaluator:
-    """Answers one question. With ``finds_all``, a generator stands for all its waits, and not only its last ones."""
+    """Answers one question about one branch, within the limits above."""
 
-    def __init__(self, *, finds_all: bool = False) -> None:
-        self._finds_all = finds_all
+    def __init__(self) -> None:
         self._expressions_left, self._nesting = EXPRESSIONS_MAX, 0
 
     # ------------------------------------------------------------------ generators
@@ -185,13 +187,13 @@ class Evaluator:
         """Walk back from the ``exits`` to the nearest effects that take time. Also say if a path has none."""
         function, found, may_pass = scope.function, set[Inlet | _Effect](), False
         ahead = function.reachable(scope.start, with_handlers=True)
-        todo = sorted(ahead & (function.yields.keys() if self._finds_all else {*exits}))
+        todo = sorted(ahead.intersection(exits))
         seen = {*todo}
         while todo:
             if (n := todo.pop()) in function.yields:
                 effects = self._yielded(scope, n)
                 found |= effects - {_Effect.INSTANT}
-                if _Effect.INSTANT not in effects or self._finds_all:
+                if _Effect.INSTANT not in effects:
                     continue
             previous = function.previous.get(n, ())
             may_pass |= scope.start in previous
@@ -249,7 +251,7 @@ class Evaluator:
             case Constant(value):
                 return [_Unbuilt(value, scope) if type(value) is CodeType else value]
             case Global(name):
-                return [read_global(scope.globals, name, _UNKNOWN)]
+                return [read_global(scope.globals, name, getattr(builtins, name, _UNKNOWN))]
             case Variable(name):
                 return self._variable(name, scope)
             case Attribute(of, name):
@@ -268,6 +270,8 @@ class Evaluator:
                 return _joined([self._values(each, scope) for each in parts])
             case Collection():
                 return [_Unbuilt(expression, scope)]
+            case _Argument(value, caller):
+                return self._values(value, caller)
             case Either(options):
                 return self._all(options, scope)
             case _:
@@ -295,7 +299,7 @@ class Evaluator:
         """Return what a variable holds at the start of its scope, unless the code replaces that before any use."""
         code, value = scope.code, scope.variables[name]
         if type(value) is _Argument:
-            return self._values(value.value, value.caller)
+            return self._values(value, scope)
         # Another branch can assign a variable of a closure, or change a list that was passed to both branches.
         if name in code.co_freevars or name in code.co_cellvars:
             return _or_changed(value)
@@ -372,6 +376,10 @@ class Evaluator:
             args = (Constant(callee.__self__), *call.args)
             bound = Call(call.callee, args, call.keywords, call.unpacked)
             return self._call_value(callee.__func__, bound, scope)
+        if kind is _Unbuilt and isinstance(given := callee.source, Call):
+            return self._values(_completed(given, callee.scope, call), scope)
+        if (built := _standard_call(callee, call)) is not None:
+            return [_Unbuilt(built, scope)]
         if issubclass(kind, type) and issubclass(callee, Effect):
             return self._create_effect(callee, call, scope)
         if (kind is FunctionType or issubclass(kind, type)) and _is_ours(callee.__module__):
@@ -413,6 +421,26 @@ class Evaluator:
                 found |= self._effects(Either(call.unpacked), scope)
             return found if kind is Race else _in_parallel(found, listed)
         return _plain_effect(kind)
+
+
+def _standard_call(callee: Any, call: Call) -> Collection | Call | None:
+    """Return what those functions of Python give with which code often builds its branches; None for any other."""
+    if not call.args or call.unpacked:
+        return None
+    first, *others = call.args
+    if callee is partial:
+        return Call(first, (*others,), call.keywords)
+    if callee is map:
+        return Collection([Call(first, (*map(Each, others),))])
+    is_copy = any(callee is each for each in (list, tuple, sorted, reversed))
+    return Collection([Each(first)]) if is_copy else None
+
+
+def _completed(given: Call, scope: Scope, call: Call) -> Call:
+    """Return the ``call`` of a `partial`, with the arguments that it was ``given`` in another ``scope``."""
+    args = (*(_Argument(each, scope) for each in given.args), *call.args)
+    keywords = {name: _Argument(each, scope) for name, each in given.keywords.items()}
+    return Call(_Argument(given.callee, scope), args, keywords | call.keywords, call.unpacked)
 
 
 def _is_ours(module: object) -> bool:

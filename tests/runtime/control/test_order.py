@@ -146,7 +146,8 @@ def watch():
 
 
 RWF = """
-activity work(seconds: int) idempotent
+error Broken { }
+activity work(seconds: int) idempotent raises Broken
 workflow busy_rwf version 1 () -> string {
     signal stop()
     signal withdraw()
@@ -282,7 +283,7 @@ async def test_no_step_follows_an_earlier_message_with_a_computed_name(first, is
         'parallel {\n branch a { await withdraw }\n branch b { log "b" }\n }',
         "if 1 < 2 { await withdraw } else { sleep 1s }",
         "race {\n on withdraw { }\n after 1h { }\n }",
-        "try { compute work(1) best_effort\n fail Late } catch Late { await withdraw }",
+        "try { compute work(2) best_effort } catch Broken { await withdraw }",
         "while true max 9 {\n await withdraw\n if 1 < 2 { break }\n }",
     ],
 )
@@ -291,6 +292,7 @@ async def test_a_message_waits_for_a_busy_branch_of_rwf(wait):
     """The compiler states the branch's last waits."""
     async with virtual_node(registry()) as node:
         await node.deploy(RWF.replace("await withdraw", wait))
+        BROKEN.add(2)
         await started(node, "busy_rwf")
         await node.signal("r", "withdraw")
         await node.signal("r", "stop")
