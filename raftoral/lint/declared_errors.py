@@ -59,9 +59,14 @@ class Declarations:
         if isinstance(function, ast.Constant | ast.JoinedStr | ast.Lambda):
             return
         target = function and names.target(function)
-        if not isinstance(target, Function):
+        if isinstance(target, Function):
+            self.read_function(names, target)
+        else:
             self.errors.append(None)
-        elif (role := role_decorator(target, names)) is None:
+
+    def read_function(self, names: Names, target: Function) -> None:
+        """Add what the decorator of an activity or a child declares."""
+        if (role := role_decorator(target, names)) is None:
             self.errors += [None] if target.node.decorator_list else []
         else:
             self.children += [target.node.name] if role[0] == "workflow" else []
@@ -112,6 +117,12 @@ class Declarations:
             if is_match:
                 return True
         return False
+
+    def declares(self, names: Names, caught: Target) -> bool:
+        """Return whether the source shows that ``caught`` is declared, or a base of it that the project defines."""
+        own = (caught, *project_classes(names, caught))
+        is_listed = any(each in self.errors or _name_of(each) in self.errors for each in own)
+        return is_listed and self.may_reach(names, caught)
 
     def may_reach(self, names: Names, caught: Target) -> bool:
         """Return whether the failure of a step may reach a handler for ``caught``."""
@@ -200,6 +211,11 @@ def _name_of(target: Target | type) -> str:
 def project_classes(names: Names, caught: Target) -> list[Class]:
     """Return a class and its bases, as far as the project defines them."""
     return [each for each in _lineage(names, caught) if isinstance(each, Class)]
+
+
+def is_failure_class(names: Names, kind: Class) -> bool:
+    """Return whether a class of the project derives from `WorkflowFailed`."""
+    return any(each and _name_of(each) == "WorkflowFailed" for each in _lineage(names, kind))
 
 
 def _lineage(names: Names, target: Target | None, depth: int = 0) -> list[Target | type | None]:

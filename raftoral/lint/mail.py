@@ -54,6 +54,10 @@ class Mail:
         """The functions that each expression calls or names."""
         self.caught = ""
         """A class whose handler only a step's failure can reach, so that it needs `Rules.raises_classes`."""
+        self.also_caught: dict[Function, str] = {}
+        """Such a class that other code can raise too, for each function that has no other handler for the failure."""
+        self.guarded: set[Function] = set()
+        """The helpers whose failures a caller handles."""
 
     def add(self, other: Mail) -> None:
         """Add what was read in other functions."""
@@ -62,6 +66,13 @@ class Mail:
         self.entry = self.entry or other.entry
         self.uses |= other.uses
         self.caught = self.caught or other.caught
+        self.also_caught |= other.also_caught
+        self.guarded |= other.guarded
+
+    def caught_class(self) -> str:
+        """Return a class by which the workflow catches a step's error, and has no other way to; empty if none."""
+        unguarded = (text for each, text in self.also_caught.items() if each not in self.guarded)
+        return self.caught or next(unguarded, "")
 
     def read(self, names: Names, *, flow: bool) -> None:
         """Add the receivers in one function. ``flow`` is true if the function yields effects."""

@@ -178,12 +178,15 @@ def _matching(
     is_match = matches_any([pattern], error.name, error.classes, exact=True)
     root: type | None = getattr(pattern, "kind", None)
     if root is None:  # It is declared by its name.
-        named = _named_subclasses(Exception, stored) if is_match else ()
+        if not is_match:
+            return []
+        named = [it for it in _named_subclasses(Exception, stored) if _is_among(it, stored)]
+        if error.name not in _bare_names(stored):
+            named += _classes_called(error.name.rpartition(".")[2])
         return [
             kind
             for kind in named
-            if _is_among(kind, stored)
-            and matches_any([pattern], kind.__name__, [*map(class_name, kind.__mro__)], exact=True)
+            if matches_any([pattern], kind.__name__, [*map(class_name, kind.__mro__)], exact=True)
         ]
     below = [*_named_subclasses(root, stored)]
     if has_moved:
@@ -191,6 +194,15 @@ def _matching(
     if not (is_match or any(_was_stored(kind, stored, False) for kind in (root, *below))):
         return []
     return [root, *(it for it in below if _is_among(it, stored) or _was_stored(it, stored, True))]
+
+
+def _classes_called(name: str) -> list[type]:
+    """Return the loaded classes that ``WorkflowFailed(name)`` stands for, in the same order in every process."""
+    pending: list[type] = [Exception]
+    for kind in pending:  # The list grows during iteration.
+        pending += type.__subclasses__(kind)
+    found = {it for it in pending if it.__name__ == name and not isinstance(it, _ChosenOrder)}
+    return sorted(found, key=exact_class_name)
 
 
 def _was_stored(kind: type, stored: Collection[str], has_base: bool) -> bool:

@@ -76,3 +76,37 @@ def test_the_handler_runs(step, caught, returned, outcome, tmp_path):
     flows = {each.name: each for each in load_workflows(str(file))}
     mocks = {} if outcome is None else {"advice.work": outcome}
     assert run(flows["w"], mocks=mocks, children=[flows["child"]]).result == "ann"
+
+
+MIXED = """
+from raftoral import *
+
+class Unknown(Exception): ...
+
+@activity("advice.work", raises=(Unknown,))
+def work(): ...
+
+@durable
+def child():
+    yield from Compute("work", work)
+
+@durable
+def w():
+    try:
+        yield from Compute("first", "advice.first").raises(Unknown)
+        yield from CallWorkflow("child", child)
+    except Unknown:
+        return "ann"
+"""
+
+
+def test_the_handler_runs_for_a_child_beside_a_step(tmp_path):
+    """The child passes the error of its own step on."""
+    file = tmp_path / "mixed_handler.py"
+    file.write_text(MIXED)
+    [found] = lint(file)
+    [advice] = re.findall("`(@durable.*?)`", found.help[0])
+    file.write_text(EDITS["@durable.*"](MIXED, advice))
+    flows = {each.name: each for each in load_workflows(str(file))}
+    mocks = {"advice.first": None, "advice.work": WorkflowFailed("Unknown")}
+    assert run(flows["w"], mocks=mocks, children=[flows["child"]]).result == "ann"

@@ -385,3 +385,19 @@ def test_a_mock_may_give_only_the_name():
     error = caught(WorkflowFailed("CardDeclined", "no", {"code": "05"}), CardDeclined)
     assert isinstance(error, CardDeclined)
     assert error.code == "05"
+
+
+@pytest.mark.parametrize("declared", ["CardDeclined", CardDeclined])
+def test_a_failure_that_has_only_a_name_reaches_the_handler(declared):
+    """Also if the step declares only that name. No base catches it."""
+
+    @durable
+    def named():
+        try:
+            yield from Compute("charge", "declared.named").raises(declared)
+        except CardDeclined as error:
+            return error.code
+
+    mock = WorkflowFailed("CardDeclined", "no", {"code": "05"})
+    assert run(named, mocks={"declared.named": mock}).result == "05"
+    assert not isinstance(caught(mock, declared), ValueError)

@@ -1,0 +1,213 @@
+"""Follow the errors of one class from each step to a handler for that class (RPY28).
+
+A `try` has a step that declares `Declined`, and a child that passes a `Declined` on without declaring it. The handler
+runs for the step, so it does not look wrong, but it misses the child's error. `raftoral.lint.declared_errors` asks
+whether any step can reach a handler. This module looks at each step, and counts only what the source shows for certain.
+
+Code *handles* an error if it has an `except` or a `suppress` for it that does more than raise it again.
+"""
+
+from __future__ import annotations
+
+import ast
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.lint.declared_errors import Declarations, is_failure_class, project_classes
+from raftoral.lint.kinds import Names, innermost_call
+from raftoral.lint.modules import Class, Function, Variable, own_nodes
+from raftoral.lint.names import Builtin
+from raftoral.lint.uses import role_decorator
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from raftoral.lint.names import Target
+
+_DEPTH_MAX: Final = 20
+_EVERY_ERROR: Final = (Builtin("Exception"), Builtin("BaseException"))
+_DECISIONS: Final = (ast.If, ast.Match, ast.Return, ast.Break, ast.Continue)
+
+
+class Missed(NamedTuple):
+    """A step whose error passes a handler that names its class: which one, and what to write."""
+
+    source: str
+    remedy: str
+
+
+def classes_in(names: Names, expression: ast.expr | None, depth: int = 0) -> Iterator[Target]:
+    """Yield the classes that an `except` or an `isinstance` names, also through tuples and constants."""
+    match expression, expression and names.target(expression):
+        case None, _:
+            yield Builtin("BaseException")
+        case ast.Tuple(items), _:
+            for each in items:
+                yield from classes_in(names, each, depth)
+        case ast.BinOp(left, _, right), _:
+            yield from classes_in(names, ast.Tuple([left, right]), depth)
+        case ast.Starred(value), _:
+            yield from classes_in(names, value, depth)
+        case _, Variable(module, _, [ast.expr() as value]) if depth < _DEPTH_MAX:
+            yield from classes_in(Names.at_top(names.project, module), value, depth + 1)
+        case _, target if target is not None:
+            yield target
+        case _:
+            pass
+
+
+def catches_steps(target: Target | None) -> bool:
+    """Return whether a handler for a class gets the failure of any step."""
+    return target in _EVERY_ERROR or getattr(target, "dotted", "").endswith(".WorkflowFailed")
+
+
+def suppressed(names: Names, node: ast.With) -> list[ast.expr]:
+    """Return the arguments of each `suppress` in a `with`."""
+    return [
+        each
+        for call in (item.context_expr for item in node.items)
+        if isinstance(call, ast.Call)
+        and getattr(names.target(call.func), "dotted", "") == "contextlib.suppress"
+        for each in call.args
+    ]
+
+
+def handled_by(names: Names, node: ast.AST) -> list[Target]:
+    """Return the classes that a `try` or a `with` handles; none for another node."""
+    if isinstance(node, ast.With):
+        return [*classes_in(names, ast.Tuple(suppressed(names, node)))]
+    handlers = node.handlers if isinstance(node, ast.Try | ast.TryStar) else ()
+    return [
+        target
+        for each in handlers
+        if not _always_raises_again(each)
+        for target in classes_in(names, each.type)
+    ]
+
+
+def _always_raises_again(handler: ast.ExceptHandler) -> bool:
+    match handler.body[-1]:
+        case ast.Raise(None | ast.Name(handler.name)):
+            return not any(isinstance(each, _DECISIONS) for each in ast.walk(handler))
+        case _:
+            return False
+
+
+def handled_around(names: Names, node: ast.AST) -> list[Target]:
+    """Return the classes that a `try` or a `with` handles, and those around it in its function."""
+    return [
+        target
+        for outer in own_nodes(names.function.node)
+        if isinstance(outer, ast.Try | ast.TryStar | ast.With)
+        and (outer is node or any(node in ast.walk(each) for each in outer.body))
+        for target in handled_by(names, outer)
+    ]
+
+
+class Arrivals:
+    """The errors of the class ``caught`` that leave some statements, and the helpers that these use."""
+
+    def __init__(
+        self,
+        names: Names,
+        statements: Iterable[ast.AST],
+        caught: Target,
+        parents: frozenset[Function] = frozenset(),
+    ) -> None:
+        """``parents`` are the workflows that are being read already, if the statements are a child's."""
+        self._caught, self._parents = caught, parents
+        self._seen = {names.function}
+        self.is_declared = False
+        """Whether a step or a child declares the class, so that the handler gets its error."""
+        self.is_raised = False
+        """Whether the code raises the class as a `WorkflowFailed`, which fails a run without being declared."""
+        self.children: list[Missed] = []
+        """The children that fail with the class, but do not declare it."""
+        self.subclasses: list[Class] = []
+        """The subclasses that a step declares without the class."""
+        self._read(names, statements)
+
+    def _read(self, names: Names, statements: Iterable[ast.AST]) -> None:
+        pending = [*statements]
+        for node in pending:  # The list grows during iteration.
+            if isinstance(node, ast.Call) and (effect := names.effect(node)) is not None:
+                pending += self._read_effect(names, node, effect)
+                continue
+            parts = [*ast.iter_child_nodes(node)]
+            if any(self._is_caught_by(names, each) for each in handled_by(names, node)):
+                parts = [each for each in parts if each not in getattr(node, "body", ())]
+            elif isinstance(node, ast.Raise) and node.exc is not None:
+                raised = names.target(getattr(node.exc, "func", node.exc))
+                if isinstance(raised, Class) and is_failure_class(names, raised):
+                    self.is_raised |= self._caught in project_classes(names, raised)
+            elif isinstance(node, ast.Name | ast.Attribute):
+                self._read_helper(names, names.target(node))
+            pending += parts
+
+    def _is_caught_by(self, names: Names, target: Target) -> bool:
+        own = (self._caught, *project_classes(names, self._caught))
+        return catches_steps(target) or target in own
+
+    def _read_helper(self, names: Names, target: Target | None) -> None:
+        if isinstance(target, Function) and target not in self._seen:
+            self._seen.add(target)
+            if role_decorator(target, names) is None:
+                self._read(Names.of(names.project, target), target.node.body)
+
+    def _read_effect(self, names: Names, call: ast.Call, effect: str) -> list[ast.AST]:
+        """Read an effect with its chain of options, and return the parts that may have further steps."""
+        chain = [call]
+        while isinstance(inner := getattr(chain[-1].func, "value", None), ast.Call):
+            chain.append(inner)
+        if any(getattr(each.func, "attr", "") == "tolerate" for each in chain):
+            return []
+        if effect not in ("Compute", "CallWorkflow"):
+            return [*ast.iter_child_nodes(call)]
+        declared = Declarations()
+        for each in chain:
+            declared.read(names, each, effect)
+        if declared.declares(names, self._caught):
+            self.is_declared = True
+        elif not declared.may_declare(names, self._caught) and innermost_call(call) is chain[-1]:
+            below = (each for each in declared.errors if isinstance(each, Class))
+            self.subclasses += [it for it in below if self._caught in project_classes(names, it)]
+            if effect == "CallWorkflow" and len(chain[-1].args) > 1:
+                self._read_child(names, chain[-1].args[1])
+        return [each.func for each in chain[-1:] if isinstance(names.target(each.func), Function)]
+
+    def _read_child(self, names: Names, given: ast.expr) -> None:
+        name = given.value if isinstance(given, ast.Constant) else None
+        is_named = isinstance(name, str)
+        child = (
+            names.in_module(names.function.module, str(name)) if is_named else names.target(given)
+        )
+        if not isinstance(child, Function) or child in self._parents:
+            return
+        role = role_decorator(child, names)
+        if role is None or role[0] != "workflow":
+            return
+        own = Names.of(names.project, child)
+        inner = Arrivals(own, child.node.body, self._caught, self._parents | {child})
+        declared = Declarations()
+        declared.read_function(names, child)
+        is_declared = declared.declares(names, self._caught)
+        has_subclass = any(each not in declared.errors for each in inner.subclasses)
+        if is_declared or inner.is_declared or inner.is_raised or inner.children or has_subclass:
+            function = child.node.name
+            remedies = [f"pass the function `{function}` instead of its name"] * is_named
+            remedies += [f"declare it on `{function}`: `@durable(raises=({{0}},))`"] * (
+                not is_declared
+            )
+            self.children.append(Missed(f"the child `{function}`", ", and ".join(remedies)))
+
+
+def tested_classes(handler: ast.ExceptHandler) -> Iterator[ast.expr]:
+    """Yield the classes against which a handler tests its error, with `isinstance` or `match`."""
+    for node in ast.walk(handler):
+        match node:
+            case ast.Call(ast.Name("isinstance"), [ast.Name(handler.name), classes]):
+                yield classes
+            case ast.Match(ast.Name(handler.name), cases):
+                patterns = (part for each in cases for part in ast.walk(each.pattern))
+                yield from (each.cls for each in patterns if isinstance(each, ast.MatchClass))
+            case _:
+                pass

@@ -1,0 +1,160 @@
+"""A handler for a declared class is checked against each step of its `try`, and against the rules of 2.0."""
+
+from textwrap import indent
+
+import pytest
+
+from raftoral import Registry
+from raftoral.registry.apps import load_workflows
+from tests.lint.advice import lint
+
+CODE = """
+from contextlib import suppress
+from raftoral import *
+
+class Declined(Exception): ...
+class Expired(Declined): ...
+class Refusal(WorkflowFailed): ...
+Alias = Declined
+ERRORS = (KeyError, Declined)
+
+@activity("arriving.charge", raises=(Declined,))
+def charge(): ...
+
+def check(card):
+    if card:
+        raise Declined
+
+def pay():
+    yield from Compute(None, charge)
+
+def careful(card):
+    try:
+        check(card)
+        yield from pay()
+    except Declined:
+        pass
+
+@durable
+def passing():
+    yield from pay()
+
+@durable(raises=(Declined,))
+def declaring():
+    yield from pay()
+
+@durable(raises=(Expired,))
+def expiring():
+    yield from Compute("b", "b").raises(Expired)
+
+@durable
+def above():
+    yield from CallWorkflow("c", passing)
+
+@durable
+def handling():
+    try:
+        yield from pay()
+    except Declined:
+        pass
+
+@durable
+def refusing():
+    yield from ()
+    raise Refusal("Refusal")
+
+@durable
+def w(card):
+{}
+"""
+STEP = "yield from Compute(None, charge)"
+OWN = f"check(card); {STEP}"
+FAILED = "\nexcept WorkflowFailed: pass"
+
+
+def guard(body, caught="Declined", more=""):
+    """Return a `try` statement."""
+    return f"try:\n{indent(body, '    ')}\nexcept {caught}: pass{more}"
+
+
+def call(child):
+    """Return the call of a child."""
+    return f"yield from CallWorkflow('c', {child})"
+
+
+def write(body, tmp_path):
+    """Return the file of a workflow."""
+    file = tmp_path / f"arriving_{tmp_path.name}.py"
+    file.write_text(CODE.format(indent(body, "    ")))
+    return file
+
+
+@pytest.mark.parametrize(
+    ("body", "is_reported"),
+    [
+        (guard(f"{STEP}; {call('passing')}"), True),
+        (guard(f"{STEP}; {call('passing')}", more=FAILED), True),
+        (guard(f"{STEP}; {call('above')}", "Expired"), True),
+        (guard(f"{STEP}; {call(repr('declaring'))}"), True),
+        (guard(f"{OWN}; {call('passing')}"), True),
+        (guard(call("passing"), "ERRORS"), True),
+        (guard(call("passing")), True),
+        (guard(f"{STEP}; {call('passing')}").replace("except", "except*"), True),
+        (
+            guard(f"{STEP}; yield from ForEach('e', card, lambda _: CallWorkflow('c', passing))"),
+            True,
+        ),
+        (guard(f"{STEP}.raises(Refusal); {call('refusing')}", "Refusal"), True),
+        (guard(f"{STEP}; yield from Compute('b', 'b').raises(Expired)"), True),
+        (f"with suppress(Declined):\n    {call('passing')}", True),
+        (guard(f"{STEP}; {call('declaring')}"), False),
+        (guard(f"{STEP}; {call('expiring')}", "(Expired, Declined)"), False),
+        (guard(call("passing"), "ERRORS", FAILED), False),
+        (guard(f"{STEP}; {call('handling')}"), False),
+        (guard(f"{STEP}; {call('refusing')}"), False),
+        (guard(f"{OWN}; {call('passing')}", more=FAILED), False),
+        (guard(f"{STEP}\n{guard(call('passing'), 'WorkflowFailed')}"), False),
+        (
+            guard(f"{STEP}; yield from Compute('b', 'b').raises(Expired)", "(Expired, Declined)"),
+            False,
+        ),
+    ],
+)
+def test_a_step_whose_error_misses_the_handler(body, is_reported, tmp_path):
+    """Another step, or the workflow's own code, may reach it."""
+    found = [each.severity for each in lint(write(body, tmp_path)) if each.code == "RPY28"]
+    assert found == ["error"] * is_reported
+
+
+TESTED = f"try: {STEP}\nexcept WorkflowFailed as error:\n    "
+
+
+@pytest.mark.parametrize(
+    ("body", "needs_classes"),
+    [
+        (guard(OWN), True),
+        (guard(f"card.refresh(); {STEP}"), True),
+        (guard(OWN, "(Expired, Declined)").replace("except", "except*"), True),
+        (guard(STEP, "Alias"), True),
+        (guard(STEP, "ERRORS"), True),
+        (guard(OWN, more="\nexcept WorkflowFailed: raise"), True),
+        (guard("check(card); yield from Parallel('p', pay(), pay())"), True),
+        ("yield from careful(card)", True),
+        (f"with suppress(Declined):\n    {STEP}", True),
+        (f"{TESTED}return isinstance(error, Declined)", True),
+        (f"{TESTED}match error:\n        case Declined(): pass", True),
+        (guard(OWN, more=FAILED), False),
+        (guard(OWN, "(Declined, WorkflowFailed)"), False),
+        (guard(guard(OWN), "WorkflowFailed"), False),
+        (guard(f"try: {STEP}\nexcept WorkflowFailed: raise Declined from None"), False),
+        (guard("yield from careful(card)", "WorkflowFailed"), False),
+        (guard("check(card); yield from Parallel('p', pay(), pay()).tolerate()"), False),
+        (guard("card[0]; yield from Compute('b', 'b').raises(LookupError)", "KeyError"), False),
+        (guard("check(card); yield from Compute('b', 'b').raises(*card)"), False),
+        (guard(OWN) + "  # raftoral: allow RPY28 because the step fails the run", False),
+    ],
+)
+def test_a_workflow_that_needs_the_newest_rules(body, needs_classes, tmp_path):
+    """One that handles the step's failure as a `WorkflowFailed` does not."""
+    [flow] = [each for each in load_workflows(str(write(body, tmp_path))) if each.name == "w"]
+    assert bool(Registry.of(flow).mailboxes["w", 1].caught_class) == needs_classes
