@@ -438,11 +438,14 @@ def test_a_bulk_retry_takes_the_runs_of_its_dialog(lenient: Page, day: Shop) -> 
 
 
 def test_a_payment_in_doubt_is_not_attempted_with_harmless_ones(page: Page, day: Shop) -> None:
-    """It has its own row, and its three verdicts fit on a phone's first screen."""
+    """It has its own row, and its three verdicts fit on a phone's first screen.
+
+    Without `retry`, a 401 would be in doubt too, since an earlier request of the attempt may have done the work.
+    """
     day.down.touch()
     day.client.deploy(
         "activity bank.take(status: int) -> string timeout 5s\n"
-        "workflow travel version 1 (status: int) {\n  compute payment = bank.take(status)\n  log payment\n}"
+        "workflow travel version 1 (status: int) {\n  compute payment = bank.take(status) retry 2\n  log payment\n}"
     )
     for run_id, status in (("t-1", 401), ("t-2", 503), ("t-3", 401)):
         day.client.wait(day.client.start("travel", status, id=run_id).id, or_parked=True)
