@@ -6,12 +6,15 @@ is guessed at: every unknown name gets the same text.
 
 from __future__ import annotations
 
+import sys
 from functools import wraps
 from inspect import iscoroutinefunction, markcoroutinefunction, unwrap
+from opcode import opmap
 from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from types import FrameType
 
 
 def parameters_of(function: Callable[..., Any]) -> str:
@@ -57,3 +60,22 @@ def explains_attributes(usage: str) -> Callable[[object, str], Any]:
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}. {usage}")
 
     return missing
+
+
+def check_not_imported(caller: FrameType | None, name: str) -> None:
+    """Raise an `ImportError` that names the main effects, if ``caller`` is at ``from raftoral import name``.
+
+    That statement discards the text of an `AttributeError`, which any other lookup must get.
+    """
+    if caller is None or caller.f_code.co_code[caller.f_lasti] != opmap["IMPORT_FROM"]:
+        return
+    package = sys.modules["raftoral"]
+    error = ImportError(
+        f"cannot import name {name!r} from 'raftoral'. A workflow takes a step with `Compute`, runs a child with "
+        "`CallWorkflow` or `StartWorkflow`, waits with `Sleep`, `ReceiveSignal` or `Approval`, and branches with "
+        "`Parallel`, `ForEach` or `Race`. `dir(raftoral)` lists all names",
+        name="raftoral",
+        path=package.__file__,
+    )
+    error.name_from = name  # Python's own suggestion of a similar name needs it.
+    raise error

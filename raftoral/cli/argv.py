@@ -16,7 +16,8 @@ class Line:
 
     ``name`` is the full name of ``command``, such as ``versions show``. ``given`` maps each parameter (an
     option's first flag, or an argument's name) to its values. ``pending`` is the option that still needs a value,
-    if any.
+    if any. ``surplus`` has the arguments that no parameter takes, and ``has_unknown`` says whether an option is
+    unknown.
     """
 
     def __init__(self, command: Any) -> None:
@@ -25,6 +26,8 @@ class Line:
         self.given: dict[str, list[str]] = {}
         self.pending: Any = None
         self.options_ended = False
+        self.surplus: list[str] = []
+        self.has_unknown = False
 
     def options(self) -> dict[str, Any]:
         """Return a mapping from each flag of the command to its option."""
@@ -52,6 +55,8 @@ class Line:
                 self.command, self.name = self.command.commands[word], f"{self.name} {word}".strip()
             elif param := self.expected():
                 self._assign(param, word)
+            else:
+                self.surplus.append(word)
         elif word == "--":
             self.options_ended = True
         elif word in ("-h", "--help"):
@@ -68,6 +73,7 @@ class Line:
         """Consume an option. Return False if it is a known boolean flag, which takes no value."""
         param = self.options().get(flag)
         if param is None:
+            self.has_unknown = True
             return True
         if param.is_flag:
             self._assign(param, flag if flag in param.secondary_opts else param.opts[0])

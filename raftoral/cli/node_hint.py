@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from typing import TextIO
 
-_ADVICE: Final = re.compile(r"(?:`|: )raftoral ([a-z][^`\n]*)")
+_ADVICE: Final = re.compile(r"(?:`|(?<!Usage): )raftoral ([a-z][^`\n]*)")
 
 _COMMANDS_MAX: Final = 100
 """How many different commands are remembered, since `tail` prints without end."""
