@@ -61,7 +61,7 @@ def _check_items(value: Any, kind: Any, options: _Options) -> None:
         fields |= {key: kinds[name] for name, keys in aliases_of(outer).items() for key in keys}
     for key, item in value.items() if isinstance(value, dict) else enumerate(value):
         if isinstance(item, dict | list | tuple):
-            declared = item_type(kind, key) if fields is None else fields.get(key, Any)
+            declared = item_type(kind, key) if fields is None else fields.get(str(key), Any)
             try:
                 check_keys(item, declared, options)
             except ValueMismatch as error:
@@ -106,7 +106,8 @@ def _converters(kind: Any) -> Callable[[_Options], Callable[[Any], Any]]:
         from pydantic import TypeAdapter
 
         config: Any = dict.fromkeys((*options, "arbitrary_types_allowed"), True)
-        return partial(TypeAdapter(kind, config=config).validate_python, strict=False)
+        adapter = TypeAdapter(kind, config=config)
+        return partial(adapter.validate_python, strict=False)
 
     return converter
 

@@ -37,7 +37,7 @@ class Missed(NamedTuple):
 
 def classes_in(names: Names, expression: ast.expr | None, depth: int = 0) -> Iterator[Target]:
     """Yield the classes that an `except` or an `isinstance` names, also through tuples and constants."""
-    match expression, expression and names.target(expression):
+    match expression, None if expression is None else names.target(expression):
         case None, _:
             yield Builtin("BaseException")
         case ast.Tuple(items), _:
