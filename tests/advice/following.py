@@ -159,7 +159,7 @@ def follow_in_process(message, entry, add="", **placeholders):
 
 def followed_entries():
     """Yield the entry of each call of `follow`, `follow_on` and `follow_in_process` in the tests."""
-    for path in (ROOT / "tests").rglob("test_*.py"):
+    for path in (ROOT / "tests").rglob("*.py"):
         if "from tests.advice.following import" in (source := path.read_text()):
             for node in ast.walk(ast.parse(source)):
                 match node:

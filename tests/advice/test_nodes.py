@@ -6,19 +6,21 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import BlockingNode, Node, Registry
+from raftoral import BlockingNode, Node, Registry, Worker
 from raftoral.client.stopped_folders import how_to_start
 from raftoral.client.wire import DEFAULT_URL, parse_address
-from raftoral.formats import NEWEST, upgrade_required_message
+from raftoral.formats import NEWEST, first_format, upgrade_required_message
 from raftoral.raft.log import OlderCopy
 from raftoral.registry.apps import load_workflows
 from raftoral.runtime.cluster.disk_rollback import record_disagreement
+from raftoral.runtime.monitoring.replica_check import _difference
 from raftoral.storage.opening import FolderStore
 from tests.advice import stuck
 from tests.advice.following import cli, follow, follow_in_process, refusal, stopping
 from tests.cli.advice import ROOT
 from tests.golden import folders
 from tests.harness.bench.processes import free_port
+from tests.machines.test_seats import plan, settled
 from tests.waiting import until, until_async
 
 pytestmark = pytest.mark.release
@@ -161,6 +163,8 @@ def test_a_feature_that_needs_an_upgrade_gets_it(start):
     node = upgraded(start, "2.0.0")
     refused = upgrade_required_message("rwf_approvals")
     assert "--finish" in follow(refused, "formats.py: upgrade", code=None)
+    unseated = plan(settled(4, number=first_format("seat") - 1)).why
+    assert "--finish" in follow(unseated, "machines/cluster/planner.py: upgrade", code=None)
     follow(refused, "formats.py: upgrade --finish")
     assert node.status().format == NEWEST
 
@@ -232,9 +236,15 @@ def test_each_way_on_from_a_damaged_folder(start, monkeypatch):
     assert "leader" in follow(refused, "storage/records.py: status", "--node n1", code=None)
     second.stop()
     first.stop()
+    said = cli("recover --data n3", None)
+    follow(said, "runtime/backup/recovery.py: restore", "last.backup --data other")
+    differing = _difference({1: b"a", 2: b"b"}, 7)
+    assert "1 run" in follow(
+        differing, "runtime/monitoring/replica_check.py: recover --data FOLDER", FOLDER="n2"
+    )
     follow(refused, "storage/records.py: recover", "--data n1 --also n2 --force-new-cluster")
     follow(refused, "storage/records.py: restore", "last.backup --data new")
-    assert [start(each).show("kept").name for each in ("n1", "new")] == ["signalled"] * 2
+    assert [start(each).show("kept").name for each in ("n1", "new", "other")] == ["signalled"] * 3
 
 
 def test_each_way_on_from_an_older_copy_of_a_folder(start):
@@ -340,3 +350,20 @@ def test_a_node_that_waits_for_others_is_restored(start):
         said, "runtime/cluster/joining.py: restore BACKUPS --data DIR", BACKUPS="backups", DIR="new"
     )
     assert start("new").show("kept").name == "signalled"
+
+
+def test_an_unused_activity_makes_room_for_a_workers(start, monkeypatch):
+    """The refused worker then starts."""
+    monkeypatch.setattr("raftoral.runtime.execution.remote.offering.ACTIVITIES_MAX", 1)
+    node = start(registry=Registry(), http="127.0.0.1:0", trust="all")
+
+    async def offer(activity):
+        async with Worker(Registry.of(activity), node.url):
+            pass
+
+    asyncio.run(offer(stuck.price))
+    refused = refusal(asyncio.run, offer(stuck.refuse))
+    until(lambda: all(each.state != "ready" for each in node.workers().takers if not each.node))
+    follow(refused, "runtime/execution/remote/offering.py: workers forget", "advice.price")
+    asyncio.run(offer(stuck.refuse))
+    assert "advice.refuse" in cli("workers")

@@ -30,7 +30,6 @@ from tests.advice import stuck
 from tests.advice.following import followed_entries
 from tests.cli.advice import VALUE, all_advice
 
-UNFOLLOWED = Path(__file__).with_name("unfollowed.txt")
 MENTIONS = Path(__file__).with_name("mentions.toml")
 FILLED = {"JSON": "3", "payload": "3", "result=...": "result=3"}
 """What a reader writes in the place of a placeholder."""
@@ -183,8 +182,8 @@ def test_the_advice_reaches_its_goal(node, workflow, message, advice, goal):
 
 
 @pytest.mark.long
-def test_a_new_command_in_a_message_needs_a_test(rewrite):
-    """`unfollowed.txt` lists the advice that is only parsed. Add a row or a `follow`, rather than a line there."""
+def test_a_new_command_in_a_message_needs_a_test():
+    """Add a row or a `follow`. If the message advises nothing, add it to `mentions.toml`."""
     found = {
         f"{file.removeprefix('raftoral/')}: {line}"
         for file, line, is_docstring in all_advice()
@@ -196,10 +195,7 @@ def test_a_new_command_in_a_message_needs_a_test(rewrite):
     mentions = {*chain(*tomllib.loads(MENTIONS.read_text()).values())}
     assert (calls | mentions) - found == set()
     assert (calls | followed) & mentions == set()
-    left = found - followed - calls - mentions
-    if rewrite:
-        UNFOLLOWED.write_text("".join(f"{each}\n" for each in sorted(left)))
-    assert left == {*UNFOLLOWED.read_text().splitlines()}
+    assert found - followed - calls - mentions == set()
 
 
 @pytest.mark.long

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftoral.security import certificates
+from raftoral import RaftoralError
+from raftoral.security import certificates, keys
 from tests.advice import stuck
 from tests.advice.following import cli, follow, follow_in_process, refusal, stopping
 from tests.waiting import until
@@ -124,3 +125,25 @@ def test_a_node_on_the_network_is_led_to_certificates(start):
     """The help has the commands that create them."""
     said = follow(cli("config --listen 192.0.2.1:7400", 2), "runtime/config.py: certs", code=None)
     assert all(each in said for each in ("init", "issue"))
+
+
+def test_a_key_file_gets_the_active_keys(start):
+    """An edit has left it with none of them, while its node runs."""
+    for each in ("keys", "'other keys'"):
+        cli(f"keys create {each}")
+    shutil.copy("keys", "their keys")
+    node = start(encryption="keys")
+    node.start(stuck.signalled, id="old")
+    keys._replace(Path("keys"), keys._read(Path("keys"))[0], keys._read(Path("other keys"))[1])
+
+    def starts():
+        try:
+            return node.start(stuck.signalled) and "started"
+        except RaftoralError as error:
+            return str(error)
+
+    refused = until(lambda: (said := starts()) != "started" and said)
+    follow(refused, "runtime/cluster/keys.py: keys merge VALUE OTHER", OTHER="their keys")
+    until(lambda: starts() == "started")
+    node.signal("old", "go", 3)
+    assert node.wait("old", 60).result == 3

@@ -430,3 +430,46 @@ def test_the_errors_of_an_imported_workflow_are_shown(folder):
     assert "typo" in follow(
         cli("check w.rwf", 1), "lang/check/real_children.py: check VALUE", code=1
     )
+
+
+def test_a_failed_run_whose_retry_is_not_refused_is_amended(start, monkeypatch):
+    """The refusal would otherwise take the place of this advice."""
+    monkeypatch.setattr(
+        "raftoral.runtime.control.retry.refusals.explain_own_failure", lambda *_, **__: ""
+    )
+    node = start()
+    deploy(1, "broken(n)")
+    ended(node, "r")
+    write(1)
+    follow(cli("show r"), "interface/explanations.py: amend", FILE)
+    cli("retry r")
+    assert node.wait("r", 60).result == 1
+
+
+def test_the_errors_beside_an_imported_workflow_are_shown(folder):
+    """They are in a test of its file, so only a run of the importing test meets them."""
+    Path("lib.rwf").write_text(
+        'workflow gate version 1 () -> int { return 3 }\ntest "own" for typo {}\n'
+    )
+    Path("w.rwf").write_text(
+        'import "lib.rwf" as lib\nworkflow w version 1 () { call n = lib.gate() }\n'
+        'test "t" for w {\n  mock lib.gate real\n}\n'
+    )
+    assert "typo" in follow(cli("test w.rwf", None), "testing/blocks.py: check VALUE", code=1)
+
+
+def test_a_run_that_the_node_or_mocks_cannot_replay_is_opened(start, monkeypatch):
+    """The debugger takes one that is too slow for the console, and `replay` one that no test can record."""
+    node = start()
+    deploy(1)
+    ended(node, "a")
+    monkeypatch.setattr("raftoral.runtime.history.replays.RESPONSE_TIMEOUT_S", 0)
+    monkeypatch.setattr(
+        "raftoral_repl.recording.generate._try_variant",
+        lambda *arguments: arguments[-1].append((0, "it differs")),
+    )
+    entered = 'continue\nrecord-test "t"\nexport a.rhx\n'
+    said = follow(
+        refusal(node.stops, "a"), "runtime/history/replays.py: repl", "a", stdin=entered, code=None
+    )
+    follow(said, "repl/raftoral_repl/recording/generate.py: replay", "a.rhx")

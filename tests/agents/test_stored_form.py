@@ -10,14 +10,17 @@ import pytest
 from pydantic_ai import Agent, ModelRetry, RunContext, ToolReturn
 from pydantic_ai.messages import ModelMessage
 
-from raftoral import UsageError, remember
+from raftoral import Compute, Registry, UsageError, activity, durable, remember
 from raftoral.agents import Durable
 from raftoral.replay.display.describe import describe
 from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.history import Remembered
+from tests.advice.following import follow_on
 from tests.agents import old_agent
 from tests.agents.playing import Scripted, attempt_with, fail_first, play
 from tests.agents.random_agents import IMAGE, VALUES, transcript
+from tests.runtime.virtual_node import virtual_node
+from tests.virtual import in_virtual_time
 
 OLD = json.loads(
     Path(__file__).with_name("parts_of_0_4.json").read_text(),
@@ -26,11 +29,30 @@ OLD = json.loads(
 
 
 def test_a_turn_without_by_is_recognized():
-    """It makes no request, and calls no tool."""
+    """It makes no request, and calls no tool. The advised command gives its step a result."""
     done = []
-    with attempt_with(dict(OLD["parts"])), pytest.raises(UsageError, match="had no `by`"):
+    with attempt_with(dict(OLD["parts"])), pytest.raises(UsageError, match="had no `by`") as caught:
         asyncio.run(old_agent.build(done).run("Refund."))
     assert done == []
+
+    @activity("stored.refund")
+    async def refund() -> int:
+        raise caught.value
+
+    @durable
+    def refunding():
+        return (yield from Compute("agent", refund))
+
+    @in_virtual_time
+    async def resolve():
+        async with virtual_node(Registry.of(refunding, refund)) as node:
+            await node.start(refunding, id="r")
+            await asyncio.sleep(1)
+            said, verdict = str(caught.value), "r agent --result 3"
+            await follow_on(said, "agents/keyed/matching.py: resolve", verdict, node=node)
+            assert (await node.reaches("r", "completed")).result == 3
+
+    resolve()
 
 
 @pytest.mark.long

@@ -24,7 +24,6 @@ EXPANSIONS = {
     "start --tls": ["start --tls FOLDER"],
     "start --encryption": ["start --encryption FILE"],
     # A refusal by `apply`, whose text is part of the format.
-    "fork --at VALUE": ["fork RUN --at N"],
 }
 NO_ADVICE = {
     *("VALUE (Python VALUE", "VALUE failed", "--node"),  # prose

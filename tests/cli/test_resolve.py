@@ -26,6 +26,7 @@ from raftoral.console import actions
 from raftoral.interface.explanations import cause_line
 from raftoral.runtime.visibility import counts
 from raftoral.sqlalchemy import Transactions
+from tests.advice.following import cli, follow
 from tests.runtime.control.hold_flows import CALLS, FAULTS, REGISTRY, many, pay, reset
 
 pytestmark = pytest.mark.long
@@ -91,8 +92,10 @@ def test_bulk_closes_the_entries_of_steps_that_have_ended_in_doubt(node):
     for run in ("lost", "once"):
         node.cancel(run)
         assert node.wait(run, 60).holds[0].ended
-    assert main(["bulk", "resolve", "--fail", "--in-doubt", "--yes"]) == 0
+    said = cli("bulk resolve --fail --in-doubt --yes")
     assert [len(node.show(run).holds) for run in ("lost", "once")] == [0, 1]
+    follow(said, "cli/runs/bulk.py: resolve", "once once --fail")
+    assert not node.show("once").holds
 
 
 def test_bulk_resolves_all_steps_of_a_run(node):

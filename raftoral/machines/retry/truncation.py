@@ -409,7 +409,7 @@ def start_of_compensations(events: Sequence[Event], *, or_end: bool = False) -> 
         first = next((at for at, event in enumerate(events) if _is_end_of(event, undone)), 1)
         raise UsageError(
             f"the workflow itself ended this run, some time after it had taken back `{min(undone)}`, and "
-            f"would end it so again. `raftoral fork --at {first}` begins another run from before that; "
+            f"would end it so again. `raftoral fork RUN --at {first}` begins another run from before that; "
             "the policy `retry_failed` starts this one anew"
         )
     return cut_at

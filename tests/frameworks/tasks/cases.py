@@ -56,6 +56,7 @@ from raftoral.runtime import engine
 from raftoral.security.keys import create_ring
 from raftoral.testing.histories import find_divergence, load
 from raftoral.transactions import hints, other_clusters, purging, task_relay, task_rows
+from tests.advice.following import follow
 from tests.frameworks.tasks.shop import jobs
 from tests.frameworks.tasks.shop.workflows import order
 from tests.restoring import restore_open
@@ -255,7 +256,8 @@ def test_a_task_that_ends_its_process_is_reported_each_time():
     other = jobs.echo.using(backend="isolated").enqueue(1)
     assert states(dying, other) == [("FAILED", "InterruptedError"), ("SUCCESSFUL",)]
     assert jobs.fail.module_path in node.show(dying.id).error.name
-    node.retry(dying.id)
+    said = node.show(dying.id).error.message
+    follow(said, "django/task_runs/execution.py: retry", dying.id, node=node)
     assert states(dying) == [("FAILED", "InterruptedError", "InterruptedError")]
     assert jobs.ledger() == ["die", "failed"] * 2
 

@@ -1,5 +1,6 @@
 """What a backup means for files: its own is durable, and it keeps those of the node while it is read."""
 
+import asyncio
 import errno
 from unittest.mock import Mock
 
@@ -8,6 +9,7 @@ import pytest
 from raftoral import BlockingNode, cli
 from raftoral.runtime.cluster import compaction
 from raftoral.system import platforms
+from tests.advice.following import cli_on, follow
 from tests.storage.disks import ENGINES
 
 
@@ -27,9 +29,10 @@ def test_a_compaction_reports_a_backup_that_is_being_read(node, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(compaction, "READERS_WAIT_S", 0.0)
         patch.setattr("raftoral.storage.sqlite.disk.READERS_WAIT_S", 0.0)
-        assert "is still reading" in node.compact()[0].problem
+        said = asyncio.run(cli_on(node.node, "compact", None))
+    assert "is still reading" in said
     assert [*parts]
-    assert node.compact()[0].problem == ""
+    assert "not fully" not in follow(said, "cli/runs/deletion.py: compact", node=node)
 
 
 @pytest.mark.parametrize(

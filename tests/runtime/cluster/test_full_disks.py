@@ -10,6 +10,7 @@ import pytest
 from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, activity, durable
 from raftoral.errors import DiskFull, StorageFailed
 from raftoral.storage.disk_space import GIB, DiskSpace, Level
+from tests.advice.following import follow_on
 from tests.harness.bench.processes import free_port
 from tests.waiting import until_async
 
@@ -174,6 +175,11 @@ def test_a_node_with_a_full_disk_makes_way_for_others_with_room(
         disks.clear()
         rest += await three.start(number)
         assert (await rest[-1].show("meanwhile")).result == 2
+        where = """--where 'id == "meanwhile"'"""
+        await follow_on(
+            str(failure), "runtime/cluster/node_reports.py: bulk delete", where, node=rest[-1]
+        )
+        assert await rest[-1].list() == []
         await asyncio.gather(*(node.stop() for node in rest))
 
     asyncio.run(main())
