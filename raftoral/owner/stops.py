@@ -8,6 +8,7 @@ it leaves behind.
 So a stopping owner *claims* each running attempt that is not safe to repeat: it records an `AttemptClaimed` with
 ``by_stop``. If no result follows that event, the step fails with ``Interrupted``, and `raftoral.owner.failure_table`
 *holds* it: the step stays open until an operator has looked at it. The same follows if the attempt's worker stops.
+A node that is removed from the cluster counts as stopping, since the end of its grace period cuts attempts off too.
 
 `raftoral.owner.attempts` proposes the claim, and `raftoral.owner.decisions` acts on it at the next owner.
 """

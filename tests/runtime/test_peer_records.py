@@ -177,6 +177,7 @@ WITHOUT_FIELDS = """
     run.is_held run.skipped run.left outbox.receipts node.ping run.check_update_start
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
     run.not_done check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
+    work.finish
     definition.calls check.running run.live_keys run.spent_keys run.blockers run.undone_by_hand approval.owner
     topic.undelivered run.in_saga
     request.result request.has_update run.input_hash

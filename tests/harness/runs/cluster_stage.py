@@ -17,6 +17,7 @@ from random import Random
 from types import SimpleNamespace
 
 from raftoral import NodeStopped, Registry, Unavailable
+from raftoral.errors import NodeRemoved
 from raftoral.ids import MANAGEMENT, GroupId, NodeId, Term
 from raftoral.machines.commands import AddNode
 from raftoral.machines.records import runs
@@ -69,6 +70,8 @@ class Member:
         """The futures of the callers that wait for this process, in the order of their arrival."""
         self.operations_left = 0
         """If positive, the process dies inside that many operations of its disk or network."""
+        self.is_removed = False
+        """Whether the node is meant to end, because it is being removed from the cluster."""
         store = NodeStore(self.disk)
         for group in GROUPS:
             store.group(group).bootstrap(SnapshotMeta(START_TIME, Term(1), ConfState(NODES)))
@@ -120,7 +123,9 @@ class Member:
             cluster.network.join(transport)
             try:
                 await engine.start()
-                cluster.note(await engine.failed)
+                error = await engine.failed
+                if not (self.is_removed and isinstance(error, NodeRemoved)):
+                    cluster.note(error)
             except Exception as error:
                 if not loop.dead and cluster.rolls_back(error):
                     cluster.events.after(0, self._restart, previous)
@@ -242,9 +247,9 @@ class _Client(Node):
         engine, items, item = await self._with_engine(first_item)
         while item is not None:
             yield item
-            member = self._cluster.members[engine.node - 1]
-            if member.engine is not engine:
-                raise Unavailable(f"node {member.id} has died")
+            member = next((each for each in self._cluster.members if each.engine is engine), None)
+            if member is None:
+                raise Unavailable(f"node {engine.node} has died")
             item = await member.ask(lambda _: anext(items, None))
 
 

@@ -1,4 +1,7 @@
-"""Three simulated nodes that never crash, but are all stopped: together as by `docker compose stop`, or in turn."""
+"""Three simulated nodes that never crash, but are all stopped: together as by `docker compose stop`, or in turn.
+
+Before such a stop, one of them may be removed from the cluster.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 from raftoral import Unavailable
-from tests.harness.runs.cluster_stage import ClusterPlayer, ClusterStage, Member
+from tests.harness.runs.cluster_stage import NODES, ClusterPlayer, ClusterStage, Member
 
 LATE_S = 14
 """A node that starts this much later than the others has lost its runs to them."""
@@ -33,11 +36,22 @@ class StoppingStage(ClusterStage):
     async def stop(self, **_how):
         """Stop all nodes. In turn, the owner of a run comes last, when it has no majority."""
         self._order = sorted(self.members, key=Member.owns_runs)
+        if len(self.members) == len(NODES) and self._grace and self.random.random() < 0.5:
+            await self._remove(self._order.pop())
         if self.random.random() < 0.5:
             await asyncio.gather(*map(_stop, self.members))
         else:
             for member in self._order:
                 await _stop(member)
+
+    async def _remove(self, member):
+        """Take a node out of the cluster for good. Its grace period may cut attempts off."""
+        member.is_removed = True
+        await self.node.remove_node(member.id, grace=self._grace)
+        self.members.remove(member)
+        while not member.main.done():  # noqa: ASYNC110 - it is on another loop
+            await asyncio.sleep(0.05)
+        member.kill()
 
 
 async def _stop(member):

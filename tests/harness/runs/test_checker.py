@@ -65,7 +65,7 @@ It may name its ``place``, and a ``mutant`` that restores the fault. ``warns`` h
 
 EXEMPT = {
     "AccessCalls": "tokens and certificates decide who may call, and change no run; see tests/api",
-    "ClusterCalls.remove_node": "needs several nodes; see `make soak LAYER=groups`",
+    "ClusterCalls.remove_node": "the place `stops` calls it in some stories",
     "ClusterCalls.set_replicas": "needs several nodes; see `make soak LAYER=groups`",
     "ClusterCalls.grow_groups": "the places `grown` and `growing` call it in every story",
     "ClusterCalls.set_time_back": "needs wrong clocks; see `make soak LAYER=health`",

@@ -93,7 +93,7 @@ def test_restarts_on_edited_and_earlier_code_keep_the_laws(place, seeds):
 @pytest.mark.release
 @pytest.mark.parametrize("variant", range(6))
 def test_a_stop_of_all_nodes_repeats_no_step(variant):
-    """The story's text chooses the order of the stops, their grace period, and how late the owner starts."""
+    """The story's text chooses the order of the stops, their grace period, a removal, and how late the owner starts."""
     steps = (["work", f"work{n}", {"takes": 3}] for n in (1, 2))
     story = story_of(*steps, actions=[{"do": "restart", "gap": 1 + variant / 100}])
     check(PLACES["stops"](story))

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from raftoral import activity, remember
+from raftoral import Registry, activity, remember
 from raftoral.ids import GroupId
 from raftoral.machines.records import runs
 from raftoral.machines.runs.unsafe_losses import AWAITED_MS
@@ -217,6 +217,49 @@ async def test_an_attempt_that_a_stop_cuts_off_is_held(tmp_path, how):
         assert (hold.in_doubt, calls) == (True, ["charge"])
         await site.client.resolve("r", "s", "again")
         assert (await result_of(site), len(calls)) == (SECRET, 2)
+
+
+@pytest.mark.parametrize(
+    ("place", "grace_s", "is_idempotent", "expected"),
+    [
+        ("owner", 0, False, "held"),
+        ("owner", 1, False, "held"),
+        ("worker", 1, False, "held"),
+        ("peer", 1, False, "held"),
+        ("owner", 1, True, "repeated"),
+        ("peer", 1, True, "repeated"),
+        ("owner", 60, False, "finished"),
+        ("peer", 60, False, "finished"),
+    ],
+)
+@in_virtual_time
+async def test_an_attempt_that_a_removal_cuts_off_is_held(
+    tmp_path, place, grace_s, is_idempotent, expected
+):
+    """The run's owner is removed from the cluster, or a peer that runs the step for that owner."""
+    calls = []
+    charge = charging(calls, idempotent=is_idempotent)
+    code = app(charge) if place == "owner" else app()
+    async with cluster(tmp_path, 3, lambda *_: code) as site:
+        if place == "worker":
+            await site.worker(charge)
+        elif place == "peer":
+            await site.add(3, registry=Registry(activities=[charge]))
+            await asyncio.sleep(1)
+        pods = await start_charge(site, calls)
+        removed = 3 if place == "peer" else pods[-1]
+        site.engines[removed] = site.engines.pop(removed)  # The client calls the first node.
+        await site.client.remove_node(site.engines[removed].node, grace=timedelta(seconds=grace_s))
+        if place == "peer":
+            await site.worker(charge)
+        if expected == "held":
+            await asyncio.sleep(10)
+            assert calls == ["charge"]
+            (hold,) = (await site.client.show("r")).holds
+            assert (hold.in_doubt, (await site.held("r"))[0]) == (True, "Interrupted")
+            await site.client.resolve("r", "s", "again")
+        assert (await result_of(site), len(calls)) == (SECRET, 1 if expected == "finished" else 2)
+        await eventually(site.engines[removed].failed.done)
 
 
 @in_virtual_time

@@ -1,4 +1,4 @@
-"""A graceful stop is no crash: it excuses no repetition."""
+"""Neither a graceful stop nor the removal of a node is a crash, so they excuse no repetition."""
 
 from __future__ import annotations
 
