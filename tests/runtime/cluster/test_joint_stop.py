@@ -245,7 +245,6 @@ async def test_an_attempt_that_a_removal_cuts_off_is_held(
             await site.worker(charge)
         elif place == "peer":
             await site.add(3, registry=Registry(activities=[charge]))
-            await asyncio.sleep(1)
         pods = await start_charge(site, calls)
         removed = 3 if place == "peer" else pods[-1]
         site.engines[removed] = site.engines.pop(removed)  # The client calls the first node.
@@ -260,6 +259,21 @@ async def test_an_attempt_that_a_removal_cuts_off_is_held(
             await site.client.resolve("r", "s", "again")
         assert (await result_of(site), len(calls)) == (SECRET, 1 if expected == "finished" else 2)
         await eventually(site.engines[removed].failed.done)
+
+
+@pytest.mark.parametrize("after_s", [0, 0.05, 0.1, 0.2])
+@in_virtual_time
+async def test_a_node_that_is_removed_right_after_its_join_strands_no_run(tmp_path, after_s):
+    """Its group has yet to report that it is a member."""
+    calls = []
+    charge = charging(calls, idempotent=True)
+    async with cluster(tmp_path, 3, lambda *_: app()) as site:
+        await site.add(3, registry=app(charge))
+        await asyncio.sleep(after_s)
+        await start_charge(site, calls)
+        await site.client.remove_node(site.engines[3].node, grace=timedelta(seconds=60))
+        await site.worker(charge)
+        assert (await result_of(site), calls) == (SECRET, ["charge"])
 
 
 @in_virtual_time
