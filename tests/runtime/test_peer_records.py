@@ -136,6 +136,9 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "approval.list": _row(_MAPS),
     "approval.show": _map(),
     "approval.check": _row(),
+    "approval.outcome": _map(),
+    "topic.kept": _row(None, None, None, _ROWS),
+    "schedule.record": _row(),
     "run.existing": _row(),
     "run.count": _ROWS,
     "run.causes": _each(_row(_row(), None, _ROWS)),
@@ -179,7 +182,7 @@ WITHOUT_FIELDS = """
     run.not_done check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
     work.finish
     definition.calls check.running run.live_keys run.spent_keys run.blockers run.undone_by_hand approval.owner
-    topic.undelivered run.in_saga
+    topic.undelivered run.in_saga run.copied_sagas run.saga_holders request.has_ended node.needed_groups topic.fates
     request.result request.has_update run.input_hash
 """
 """The methods that return nothing, one value, or a list of any length."""
@@ -364,6 +367,9 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
     assert EXTEND.keys() - responses.keys() <= {
         "run.damaged",
         "run.occupants",
+        "approval.outcome",
+        "schedule.record",
+        "topic.kept",
         "cluster.names",
         "log.remembered",
         "check.states",
