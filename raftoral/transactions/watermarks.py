@@ -5,14 +5,14 @@ only workers can reach that database. A signal is committed at 11:59, and its ti
 cannot look for pending rows. So after a pass, the relay reports a *watermark*: the time until which it has delivered
 every signal. The timer fires once that has reached 12:00 (`raftoral.runtime.transactions.remote_outboxes`).
 
-Two shards may both have a database `shop`, and the watermark of one says nothing about the other. Host names cannot
-tell them apart, since one server has many. So the name of an outbox ends in a digest of what identifies its server:
+Two shards may both have a database `shop`, and the watermark of one says nothing about the other. Addresses cannot tell
+them apart, since one server has many. So an outbox is named after what identifies its server, and then the address:
 
-    outbox:shop.raftoral_outbox@3fa9c102
+    outbox:shop.raftoral_outbox@3fa9c102/81d07e55
 
-That identity changes when the database moves, for example in a failover, and no run must then wait for the old one. So
-a new process whose outbox is not on record replaces those that differ only in the digest. A relay that is still at work
-finds its record gone, asks its server for the identity again, and adds that. Thus both shards end up on record.
+Watermarks count for all addresses of a server. Its identity changes in a restart or a failover, and no run must then
+wait for the old one. So a new process whose outbox is not on record replaces the one that had its address. A relay that
+is still at work then finds its record gone, asks its server for the identity again, and adds that.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from raftoral.errors import RaftoralError
-from raftoral.machines.cluster.outbox_relays import NAME_LENGTH_MAX, NAME_PREFIX, SERVER_MARK
+from raftoral.machines.cluster.outbox_relays import NAME_LENGTH_MAX, NAME_PREFIX
 from raftoral.runtime.transactions.remote_outboxes import ADD, IF_RECORDED, REPLACE
 from raftoral.transactions import outbox
 from raftoral.transactions.database import MYSQL, POSTGRESQL, schema_of
@@ -42,10 +42,16 @@ AFTER_ERROR_S: Final = 2.0
 def name_of(database: Database) -> str:
     """Return the name under which an outbox is recorded."""
     table = database.plain_name("outbox").rpartition(".")[2]
-    name = quote(f"{PurePath(database.database_name).name}.{table}", errors="backslashreplace")
-    identity = ascii([_server_of(database), schema_of(database, "outbox")])
-    suffix = SERVER_MARK + sha256(identity.encode()).hexdigest()[:8]
+    name = quote(
+        f"{PurePath(database.database_name).name}.{table}", safe="", errors="backslashreplace"
+    )
+    server = _digest([_server_of(database), schema_of(database, "outbox")])
+    suffix = f"@{server}/{_digest([database.hint_address, database.database_name])}"
     return (NAME_PREFIX + name)[: NAME_LENGTH_MAX - len(suffix)] + suffix
+
+
+def _digest(value: object) -> str:
+    return sha256(ascii(value).encode()).hexdigest()[:8]
 
 
 def _server_of(database: Database) -> object:

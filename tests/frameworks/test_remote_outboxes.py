@@ -116,9 +116,28 @@ def test_the_outboxes_of_two_shards_are_both_awaited(tmp_path):
     assert asyncio.run(main()) == "withdrawn"
 
 
-def test_a_database_that_has_moved_is_not_awaited_at_its_old_server(tmp_path):
-    """Its new workers replace the record."""
-    shop, moved = _two_shops(tmp_path)
+def test_a_new_shard_does_not_replace_one_whose_workers_are_stopped(tmp_path):
+    """It has another address."""
+    shop, shard = _two_shops(tmp_path)
+
+    async def main():
+        async with shop.node() as node:
+            async with await shop.worker(node):
+                await recorded(node)
+            async with await shard.worker(node):
+                await recorded(node, 2)
+                await node.start(claim, "timer", id="r")
+                await node.signal("r", "open")
+                remote = node._engine.services.receipts.remote_outboxes
+                await until_async(lambda: remote.open)
+                return len(remote.lacking())
+
+    assert asyncio.run(main()) == 2
+
+
+def test_a_new_server_at_the_same_address_replaces_the_old_one(tmp_path):
+    """No run waits for that."""
+    shop = Shop(tmp_path)
 
     async def main():
         async with shop.node() as node:
@@ -126,7 +145,9 @@ def test_a_database_that_has_moved_is_not_awaited_at_its_old_server(tmp_path):
                 await recorded(node)
             await node.start(claim, "timer", id="r")
             await node.signal("r", "open")
-            async with await moved.worker(node):
+            shop.engine.dispose()
+            (tmp_path / "shop.db").rename(tmp_path / "old.db")
+            async with await Shop(tmp_path).worker(node):
                 return await winner(node, "r")
 
     assert asyncio.run(main()) == "other"

@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 KEY: Final = b"relays"
 NAME_PREFIX: Final = "outbox:"
 NAME_LENGTH_MAX: Final = 200
-SERVER_MARK: Final = "@"
-"""Precedes the digest of the database's server, as in ``outbox:shop.raftoral_outbox@3fa9c102``."""
 
 
 def is_name(name: str) -> bool:
@@ -34,14 +32,24 @@ def is_name(name: str) -> bool:
     return name.startswith(NAME_PREFIX) and len(name) <= NAME_LENGTH_MAX
 
 
-def without_server(name: str) -> str:
-    """Return the part of an outbox's name that has its database and its table."""
-    return name.partition(SERVER_MARK)[0]
+def outbox_of(name: str) -> str:
+    """Return a name without its last part, which is the address by which some relays reach the server.
+
+    A whole name is ``outbox:DATABASE.TABLE@SERVER/ADDRESS``, with digests for the last two.
+    """
+    return name.partition("/")[0]
 
 
 def named(names: Iterable[str], name: str) -> list[str]:
-    """Return those of the ``names`` that are meant by one. Without a server, it means the outboxes of all servers."""
-    return [each for each in names if name in (each, without_server(each))]
+    """Return those of the ``names`` that are meant by one, which may omit its address, or its server too."""
+    return [each for each in names if name in (each, outbox_of(each), each.partition("@")[0])]
+
+
+def replaced_by(names: Iterable[str], name: str) -> set[str]:
+    """Return the outboxes that had the table and the address of ``name``, on another server."""
+    table, address = name.partition("@")[0], name.partition("/")[2]
+    same = (each for each in named(names, table) if each.endswith(f"/{address}"))
+    return {*map(outbox_of, same)} - {outbox_of(name)}
 
 
 def read(reader: Reader) -> dict[str, bool]:

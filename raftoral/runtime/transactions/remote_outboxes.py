@@ -35,8 +35,8 @@ log = OwnLogger("raftoral.node")
 POLL_S: Final = 0.1
 
 IF_RECORDED, ADD, REPLACE = "if recorded", "add", "replace"
-"""What a report does if its outbox is not on record: nothing; record it; or record it in the place of those that differ
-only in their server. `raftoral.transactions.watermarks` says why."""
+"""What a report does if its outbox is not on record: nothing; record it; or record it in the place of the one that had
+its address. `raftoral.transactions.watermarks` says why."""
 
 
 class RemoteOutboxes(Questions):
@@ -58,9 +58,10 @@ class RemoteOutboxes(Questions):
 
         ``how`` says what to do if the outbox is not on record. Return whether it is on record afterwards.
         """
-        self._watermarks[name] = watermark
+        outbox = outbox_relays.outbox_of(name)
+        self._watermarks[outbox] = watermark
         if not by_worker:
-            self._own.add(name)
+            self._own.add(outbox)
         if not self._routing.supports("ordered_inlets"):
             return True  # Nothing can be recorded before the upgrade is finished.
         recorded = outbox_relays.read(self._routing.topology)
@@ -70,7 +71,7 @@ class RemoteOutboxes(Questions):
         if name not in recorded or (by_worker and not recorded[name]):
             await self._routing.propose(MANAGEMENT, NoteRelay(name, by_worker).encode())
         if name not in recorded and how == REPLACE:
-            for other in outbox_relays.named(recorded, outbox_relays.without_server(name)):
+            for other in sorted(outbox_relays.replaced_by(recorded, name)):
                 await self._routing.propose(MANAGEMENT, ForgetOffers(other).encode())
         return True
 
@@ -80,9 +81,8 @@ class RemoteOutboxes(Questions):
 
     def lacking(self) -> list[str]:
         """Return the recorded outboxes that this node does not deliver."""
-        return [
-            each for each in outbox_relays.read(self._routing.topology) if each not in self._own
-        ]
+        recorded = map(outbox_relays.outbox_of, outbox_relays.read(self._routing.topology))
+        return sorted({*recorded} - self._own)
 
     def is_awaited(self) -> bool:
         """See `Questions.is_awaited`."""
@@ -129,7 +129,7 @@ class RemoteOutboxes(Questions):
                 latest[name] = max(watermark, latest.get(name, 0))
         for name, by_worker in outbox_relays.read(self._routing.topology).items():
             # Only nodes have had this outbox, and a release has removed it from all of them.
-            if is_whole and not by_worker and name not in latest:
+            if is_whole and not by_worker and outbox_relays.outbox_of(name) not in latest:
                 with suppress(RaftoralError):  # The next poll repeats it.
                     await self._routing.propose(MANAGEMENT, ForgetOffers(name).encode())
         return {name: latest.get(name, 0) for name in self.lacking()}
