@@ -28,10 +28,14 @@ class Inlet(NamedTuple):
     """In a `Parallel` of waits, the possible inlets of each wait. The group ends only if each gets a message."""
     is_pattern: bool = False
     """Whether ``name`` is a pattern, such as ``withdraw-*`` for ``f"withdraw-{claim}"``."""
+    is_doubtful: bool = False
+    """Whether this stands for an effect that is not known to be a wait at all, such as a method of a step's result."""
+    others: frozenset[Inlet] = frozenset()
+    """The inlets of other waits. A name that one of them takes does not match this pattern."""
 
     def takes(self, name: str) -> bool:
         """Return whether a message with this name may be for this inlet."""
         if not self.is_pattern:
             return name == self.name
         pattern = "*".join(map(glob.escape, self.name.split(ANY_TEXT)))
-        return fnmatchcase(name, pattern)
+        return fnmatchcase(name, pattern) and not any(each.takes(name) for each in self.others)

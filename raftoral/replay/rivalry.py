@@ -24,7 +24,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.replay import topic_ids
-from raftoral.replay.bytecode.lookahead import is_last, last_inlets, may_end
+from raftoral.replay.bytecode.lookahead import awaited_names, is_last, last_inlets, may_end
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.inlets import CALLBACK, SIGNAL, UPDATE, Inlet
 from raftoral.replay.joins import Join, live_branches
@@ -107,7 +107,7 @@ def rivals_of(replay: Replay, own: MessageWait) -> Rivals | None:
             elif isinstance(wait, AskWait) and wait.effect.name == topic_ids.SUBSCRIBE:
                 is_subscribing |= topic_ids.is_hub_id(wait.effect.target)
         if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
-            ahead |= _ahead_of(rival)
+            ahead |= {_narrowed(inlet, rival) for inlet in _ahead_of(rival)}
     return Rivals(open_now, ahead, is_subscribing) if open_now or ahead else None
 
 
@@ -161,6 +161,21 @@ def _ahead_of(branch: Branch) -> set[Inlet]:
             if isinstance(each.blocked, (*_WORK, Join)):
                 inner |= _ahead_of(each)
     return last_inlets(branch.generator, inner)
+
+
+def _narrowed(inlet: Inlet, branch: Branch) -> Inlet:
+    """Exclude from a doubtful inlet the names for which the workflow waits elsewhere.
+
+    A branch that ends with ``yield from steps[kind]()`` most likely takes a step. A note that has come early, for a
+    wait after the race, must not delay the signal that stops this branch, which would then run to its end and win.
+    """
+    if not inlet.is_doubtful:
+        return inlet
+    others = awaited_names(branch.generator)
+    while branch.join is not None:
+        branch = branch.join.parent
+        others |= awaited_names(branch.generator)
+    return inlet._replace(others=frozenset(each for each in others if each.kind == inlet.kind))
 
 
 def _is_contest(join: Join) -> bool:

@@ -119,6 +119,11 @@ def _wait_for(name, limit="1h"):
     return ReceiveSignal(name).timeout(limit)
 
 
+def _waits():
+    yield ReceiveSignal("withdraw")
+    yield ReceiveSignal("drop")
+
+
 def _fill(waits):
     waits.append(ReceiveSignal("withdraw"))
 
@@ -169,6 +174,8 @@ class Claim:
     def withdrawn(self):
         """Wait."""
         yield from ReceiveSignal(f"withdraw-{self.id}")
+
+    respond = withdrawn
 
 
 def _branch(code):
@@ -270,12 +277,20 @@ def test_a_name_is_known_as_far_as_the_code_shows_it(wait):
         ("yield from _decorated('withdraw')", {"withdraw", "*"}),
         ("text = 'w'\nyield from ReceiveSignal(text)", {"w"}),
         ("text += 'w'\nyield from ReceiveSignal(text)", {"7", "*w"}),
-        ("claim.verb = 'drop'\nyield from ReceiveSignal(claim.verb)", {"withdraw", "*"}),
+        ("claim.verb = 'drop'\nyield from ReceiveSignal(claim.verb)", {"withdraw", "drop", "*"}),
         ("yield from _listen_for('withdraw')", {"withdraw"}),
         ("yield from functools.partial(_listen, 'withdraw')()", {"withdraw"}),
+        ("claim.next = claim.withdrawn\nyield from claim.next()", {"withdraw-*", "*"}),
+        (
+            "n = {'a': {'b': 'x'}}\nn['a']['b'] = 'w'\nyield from ReceiveSignal(n['a']['b'])",
+            {"x", "w"},
+        ),
+        ("yield from Race(None, *_waits())", {"withdraw", "drop", "*"}),
         # What cannot be followed may be any wait.
         ("yield from loaded.withdrawn()", {"*"}),
         ("yield from Withdrawal()", {"*"}),
+        ("yield from loaded.respond()", {"*"}),
+        ("waits = [step()]\n_fill(waits)\nyield from Race(None, *waits)", {"*"}),
         ("yield from getattr(claim, 'withdrawn')()", {"*"}),
         ("waits = []\n_fill(waits)\nyield from Race(None, *waits)", {"*"}),
     ],
@@ -307,6 +322,18 @@ def test_no_wait_is_overlooked(code, expected):
 def test_steps_are_no_waits(code):
     """Otherwise the signal that stops them would wait for the outbox, or for an unrelated message."""
     assert last_inlets(_branch(code)) == set()
+
+
+def test_the_list_of_a_loop_that_is_under_way_is_known():
+    """No instruction reads its variable again."""
+
+    def branch():
+        stages = [step, step]
+        for stage in stages:
+            yield from stage()
+
+    next(generator := branch())
+    assert last_inlets(generator) == set()
 
 
 def test_a_parallel_needs_a_message_for_each_of_its_waits():

@@ -43,6 +43,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.introspection import read_global, read_member, stored_attribute
 from raftoral.replay.bytecode.expressions import (
     ANYTHING,
+    Assignment,
     Attribute,
     Call,
     Collection,
@@ -63,7 +64,7 @@ from raftoral.replay.effects import waits
 from raftoral.replay.effects.activities import Activity
 from raftoral.replay.effects.base import Effect
 from raftoral.replay.effects.branches import ForEach, Group, Parallel, Race
-from raftoral.replay.effects.cells import Checkpoint
+from raftoral.replay.effects.cells import Cell, Checkpoint
 from raftoral.replay.effects.definitions import Workflow
 from raftoral.replay.effects.sagas import Saga
 from raftoral.replay.effects.topics import Topic
@@ -100,9 +101,11 @@ class _Text(NamedTuple):
 
 
 _UNKNOWN: Final = _Text(ANY_TEXT)
+_HANDLE: Final = _Text(ANY_TEXT)
+"""An unknown value that may be a checkpoint or an accepted update, and so may have the `_INSTANT_METHODS`."""
 _ANY_WAIT: Final = (
-    Inlet(SIGNAL, ANY_TEXT, outbox=True, is_pattern=True),
-    Inlet(UPDATE, ANY_TEXT, is_pattern=True),
+    Inlet(SIGNAL, ANY_TEXT, outbox=True, is_pattern=True, is_doubtful=True),
+    Inlet(UPDATE, ANY_TEXT, is_pattern=True, is_doubtful=True),
 )
 
 
@@ -162,11 +165,17 @@ class Scope:
         """The function's expressions and control flow."""
         return function_of(self.code)
 
+    def ahead(self, assignments: Iterable[Assignment]) -> list[Expression]:
+        """Return the values of those assignments that the code can still reach."""
+        reachable = self.function.reachable(self.start, with_handlers=True)
+        return [each.value for each in assignments if each.at in reachable]
+
 
 class Evaluator:
-    """Answers one question about one branch, within the limits above."""
+    """Answers one question. With ``finds_all``, a generator stands for all its waits, and not only its last ones."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, finds_all: bool = False) -> None:
+        self._finds_all = finds_all
         self._expressions_left, self._nesting = EXPRESSIONS_MAX, 0
 
     # ------------------------------------------------------------------ generators
@@ -187,13 +196,13 @@ class Evaluator:
         """Walk back from the ``exits`` to the nearest effects that take time. Also say if a path has none."""
         function, found, may_pass = scope.function, set[Inlet | _Effect](), False
         ahead = function.reachable(scope.start, with_handlers=True)
-        todo = sorted(ahead.intersection(exits))
+        todo = sorted(ahead.intersection(function.yields if self._finds_all else exits))
         seen = {*todo}
         while todo:
             if (n := todo.pop()) in function.yields:
                 effects = self._yielded(scope, n)
                 found |= effects - {_Effect.INSTANT}
-                if _Effect.INSTANT not in effects:
+                if _Effect.INSTANT not in effects or self._finds_all:
                     continue
             previous = function.previous.get(n, ())
             may_pass |= scope.start in previous
@@ -255,15 +264,15 @@ class Evaluator:
             case Variable(name):
                 return self._variable(name, scope)
             case Attribute(of, name):
-                return [it for each in self._values(of, scope) for it in _attribute(each, name)]
+                present = [it for each in self._values(of, scope) for it in _attribute(each, name)]
+                return [*present, *self._assigned(f".{name}", scope)]
             case Item(of, index):
                 keys = self._values(index, scope)
                 return [it for each in self._values(of, scope) for it in self._items(each, keys)]
             case Each(of):
-                return [it for each in self._values(of, scope) for it in self._iterate(each)]
+                return self._elements(of, scope)
             case Result(effect):
-                is_callback = self._effects(effect, scope) == {_Effect.CALLBACK}
-                return [_Effect.STEP if is_callback else _UNKNOWN]
+                return [*map(_result_of, self._effects(effect, scope))]
             case Call():
                 return self._call(expression, scope)
             case Joined(parts):
@@ -289,11 +298,21 @@ class Evaluator:
             found += self._present_value(name, scope)
         elif scope.outer is not None and name in scope.code.co_freevars:
             found += self._variable(name, scope.outer)
-        ahead = scope.function.reachable(scope.start, with_handlers=True)
-        assignments = scope.function.assignments.get(name, ())
-        found += self._all((each.value for each in assignments if each.at in ahead), scope)
+        found += self._assigned(name, scope)
+        if any(map(_is_collection, found)) and self._is_lent(name, scope):
+            found.append(_UNKNOWN)
         scope.known[name] = found or [_UNKNOWN]
         return scope.known[name]
+
+    def _assigned(self, name: str, scope: Scope) -> _Values:
+        """Return what the code may still assign to a variable, or to an attribute such as ``.wait`` of any object."""
+        return self._all(scope.ahead(scope.function.assignments.get(name, ())), scope)
+
+    def _is_lent(self, name: str, scope: Scope) -> bool:
+        """Return whether another function of the application may add to the collection in a variable."""
+        callees = self._all(scope.ahead(scope.function.borrowers.get(name, ())), scope)
+        is_passed = any(type(each) in (FunctionType, MethodType, _Unbuilt) for each in callees)
+        return is_passed or name in scope.code.co_cellvars
 
     def _present_value(self, name: str, scope: Scope) -> _Values:
         """Return what a variable holds at the start of its scope, unless the code replaces that before any use."""
@@ -303,10 +322,20 @@ class Evaluator:
         # Another branch can assign a variable of a closure, or change a list that was passed to both branches.
         if name in code.co_freevars or name in code.co_cellvars:
             return _or_changed(value)
-        if not scope.function.is_live(name, scope.start):
+        # Without an assignment ahead, it may have been read already, as the list of a loop that is under way.
+        is_assigned = any(scope.ahead(scope.function.assignments.get(name, ())))
+        if is_assigned and not scope.function.is_live(name, scope.start):
             return []
         is_parameter = name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
         return _or_changed(value) if is_parameter and _is_collection(value) else [value]
+
+    def _elements(self, iterated: Expression, scope: Scope) -> _Values:
+        # In `Race(None, *waits())`, each effect that the generator yields becomes a branch, and not only its last.
+        before = self._finds_all
+        self._finds_all = before or isinstance(iterated, Call)
+        collections = self._values(iterated, scope)
+        self._finds_all = before
+        return [it for each in collections for it in self._iterate(each)]
 
     def _iterate(self, collection: Any) -> _Values:
         """Return what a loop over a value may give."""
@@ -345,6 +374,8 @@ class Evaluator:
         if isinstance(method := call.callee, Attribute):
             for receiver in self._values(method.of, scope):
                 yield from self._call_method(receiver, method.name, call, scope)
+            for callee in self._assigned(f".{method.name}", scope):
+                yield from self._call_value(callee, call, scope)
         else:
             for callee in self._values(call.callee, scope):
                 yield from self._call_value(callee, call, scope)
@@ -361,7 +392,9 @@ class Evaluator:
             return [_Text(_PLACEHOLDERS[name].sub(ANY_TEXT, receiver))]
         if _is_collection(receiver):
             return self._computed_from([receiver, *self._all(call.args, scope)])
-        if name in _INSTANT_METHODS and (receiver is _UNKNOWN or _is_ours(kind.__module__)):
+        if name in _INSTANT_METHODS and (
+            receiver is _HANDLE or kind in (Cell, waits.AcceptedUpdate)
+        ):
             return [_Effect.INSTANT]
         methods = _attribute(receiver, name)
         return [it for each in methods for it in self._call_value(each, call, scope)]
@@ -441,6 +474,13 @@ def _completed(given: Call, scope: Scope, call: Call) -> Call:
     args = (*(_Argument(each, scope) for each in given.args), *call.args)
     keywords = {name: _Argument(each, scope) for name, each in given.keywords.items()}
     return Call(_Argument(given.callee, scope), args, keywords | call.keywords, call.unpacked)
+
+
+def _result_of(effect: Inlet | _Effect) -> _Text | _Effect:
+    if effect is _Effect.CALLBACK:
+        return _Effect.STEP  # Its only method is `wait`.
+    is_update = isinstance(effect, Inlet) and effect.kind == UPDATE
+    return _HANDLE if is_update or effect is _Effect.INSTANT else _UNKNOWN
 
 
 def _is_ours(module: object) -> bool:

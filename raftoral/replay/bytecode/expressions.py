@@ -162,6 +162,9 @@ class Function:
         self.returns: dict[int, Expression] = {}
         self.raises: set[int] = set()
         self.assignments: dict[str, list[Assignment]] = {}
+        """By the name of a variable, or by that of an attribute with a dot before it."""
+        self.borrowers: dict[str, list[Assignment]] = {}
+        """The functions to which each variable is passed, and which may change it."""
         self.previous: dict[int, list[int]] = {}
         """The instructions that can precede each, unless an exception is raised."""
         self._loads: dict[str, set[int]] = {}
@@ -291,6 +294,9 @@ class Function:
                 self.returns[n] = stack[-1]
             case "RAISE_VARARGS":
                 self.raises.add(n)
+            case "STORE_ATTR":
+                name = f".{self._all[n].argval}"
+                self.assignments.setdefault(name, []).append(Assignment(n, stack[-2]))
             case "STORE_SUBSCR":
                 value, collection, key = stack[-3:]
                 self._add_to(collection, n, Collection([value], [key]))
@@ -298,7 +304,11 @@ class Function:
                 pass
 
     def _note_additions(self, n: int, call: Call) -> None:
-        """Record a call such as ``waits.append(wait)`` as an assignment."""
+        """Record a call such as ``waits.append(wait)`` as an assignment, and one such as ``fill(waits)``."""
+        is_generator_expression = isinstance(call.callee, Constant)  # It only reads its argument.
+        for each in (*call.args, *call.keywords.values()):
+            if isinstance(each, Variable) and not is_generator_expression:
+                self.borrowers.setdefault(each.name, []).append(Assignment(n, call.callee))
         if not isinstance(method := call.callee, Attribute):
             return
         if method.name in _ADDING_METHODS:
@@ -308,8 +318,13 @@ class Function:
             self._add_to(method.of, n, Either((*call.args, added)) if call.args else added)
 
     def _add_to(self, collection: Expression, n: int, added: Expression) -> None:
-        if isinstance(collection, Variable):
-            self.assignments.setdefault(collection.name, []).append(Assignment(n, added))
+        # In `names["claim"]["stop"] = x`, it is `names` that gains a collection with `x`.
+        while isinstance(collection, Item):
+            added = Collection([added], [collection.index])
+            collection = collection.of
+        if isinstance(collection, Variable | Attribute):
+            name = collection.name if isinstance(collection, Variable) else f".{collection.name}"
+            self.assignments.setdefault(name, []).append(Assignment(n, added))
 
 
 def _resized(stack: _Stack, size: int) -> _Stack:

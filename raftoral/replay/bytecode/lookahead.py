@@ -8,24 +8,23 @@ A third branch receives notes in a ``while True``. No note can end that branch, 
 A *last* wait is one after which the generator can end without another effect that takes time. The result describes
 each by its *inlet*: the kind and the name of its message. `expressions` rebuilds what the code yields, and `evaluation`
 finds the values that this may have. Nothing is called. So of ``f"withdraw-{claim.id}"`` only the pattern ``withdraw-*``
-is known, and an effect that cannot be followed counts as a wait for any message. That may delay a message
-needlessly, until the branch's steps have ended. Any guess instead could let the later message win.
+is known, and an effect that cannot be followed counts as a *doubtful* wait for any message.
 
 No replay depends on the result. It only makes the run's node delay a message (`raftoral.owner.barrier`).
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from types import GeneratorType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftoral.replay.bytecode.evaluation import Evaluator, Scope
+from raftoral.replay.inlets import ANY_TEXT, Inlet
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-
-    from raftoral.replay.inlets import Inlet
 
 
 class Declared(NamedTuple):
@@ -88,3 +87,12 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
         # If this frame must wait again before it returns, the waits of the frames inside it are not last.
         before_return = returning.inlets | (before_return if returning.may_pass else set())
     return before_return | before_raise
+
+
+def awaited_names(generator: object) -> frozenset[Inlet]:
+    """Return the waits anywhere in a generator's functions, and in those they call, unless a name is wholly unknown."""
+    if isinstance(scopes := _scopes(generator), Declared):
+        return frozenset()
+    evaluator = Evaluator(finds_all=True)
+    whole = (evaluator.ending(replace(scope, start=0), exits=()) for scope in scopes)
+    return frozenset(each for ending in whole for each in ending.inlets if each.name != ANY_TEXT)

@@ -401,6 +401,35 @@ async def test_the_pattern_of_the_later_message_hides_no_earlier_one(form):
         assert (await node.reaches("r", "completed", 30)).result == "no"
 
 
+class _Shipment:
+    def run(self):
+        yield from Compute("ship", work, 20, "shipped").best_effort()
+
+
+def _pack_and_ship():
+    yield from Compute("pack", work, 20).best_effort()
+    yield from _Shipment().run()
+
+
+@durable
+def stoppable():
+    """Race a branch whose last effect is unknown, and read a note afterwards."""
+    won = yield from Race("race", stop=ReceiveSignal("stop"), work=_pack_and_ship())
+    yield from ReceiveSignal("note")
+    return won.name
+
+
+@virtual
+async def test_a_signal_for_later_delays_no_stop_of_an_unknown_effect():
+    """The workflow awaits that name elsewhere."""
+    TOKENS.clear()
+    async with virtual_node(Registry.of(stoppable, work)) as node:
+        await started(node, stoppable)
+        await node.signal("r", "note")
+        await node.signal("r", "stop")
+        assert ((await node.reaches("r", "completed", 8)).result, TOKENS["last"]) == ("stop", None)
+
+
 @activity
 async def undeclared() -> None:
     """Fail until it is mended."""
