@@ -5,17 +5,21 @@ runs for the step, so it does not look wrong, but it misses the child's error. `
 whether any step can reach a handler. This module looks at each step, and counts only what the source shows for certain.
 
 Code *handles* an error if it has an `except` or a `suppress` for it that does more than raise it again.
+
+A step counts where it is yielded. In `yield from guarded(Compute(...))`, the helper may handle its error, so the step
+is only *possible* there. That can make a workflow need the newest rules, but never refuses it.
 """
 
 from __future__ import annotations
 
 import ast
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.lint.declared_errors import Declarations, is_failure_class, project_classes
 from raftoral.lint.kinds import Names, innermost_call
 from raftoral.lint.modules import Class, Function, Variable, own_nodes
-from raftoral.lint.names import Builtin
+from raftoral.lint.names import Builtin, External
 from raftoral.lint.uses import role_decorator
 
 if TYPE_CHECKING:
@@ -26,6 +30,19 @@ if TYPE_CHECKING:
 _DEPTH_MAX: Final = 20
 _EVERY_ERROR: Final = (Builtin("Exception"), Builtin("BaseException"))
 _DECISIONS: Final = (ast.If, ast.Match, ast.Return, ast.Break, ast.Continue)
+_DEFERRED: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.GeneratorExp)
+_COLLECTIONS: Final = (ast.List, ast.Tuple, ast.Dict, ast.Starred, ast.keyword)
+
+
+class _Use(Enum):
+    """What the source shows about a node."""
+
+    POSSIBLE = auto()
+    """It may run elsewhere, or under a handler that cannot be read."""
+    EVALUATED = auto()
+    """It runs here. If it creates a step, that may be yielded elsewhere."""
+    YIELDED = auto()
+    """The steps that it creates are yielded here."""
 
 
 class Missed(NamedTuple):
@@ -103,6 +120,50 @@ def handled_around(names: Names, node: ast.AST) -> list[Target]:
     ]
 
 
+def _parts(names: Names, node: ast.AST, use: _Use) -> list[tuple[ast.AST, _Use]]:
+    """Return the children of a node that is no effect, each with its use."""
+    parts, yielded = [*ast.iter_child_nodes(node)], list[ast.AST]()
+    match node, use:
+        case _, _Use.POSSIBLE:
+            pass
+        case (ast.YieldFrom(value), _) | (ast.Lambda(_, value), _Use.YIELDED):
+            yielded = [value]
+        case ast.ListComp(value) | ast.GeneratorExp(value) | ast.DictComp(_, value), _Use.YIELDED:
+            yielded = [value]
+        case ast.IfExp(_, first, second), _Use.YIELDED:
+            yielded = [first, second]
+        case ast.Name(name), _Use.YIELDED:
+            parts = yielded = _only_value(names, name)
+        case _, _Use.YIELDED if isinstance(node, _COLLECTIONS):
+            yielded = parts
+        case _ if isinstance(node, _DEFERRED) or _may_swallow(names, node):
+            use = _Use.POSSIBLE
+        case _:
+            pass
+    rest = use if use is _Use.POSSIBLE else _Use.EVALUATED
+    return [(each, _Use.YIELDED if each in yielded else rest) for each in parts]
+
+
+def _only_value(names: Names, name: str) -> list[ast.AST]:
+    """Return the value of a local variable that is assigned once and used once."""
+    function = names.function.node
+    if sum(isinstance(it, ast.Name) and it.id == name for it in ast.walk(function)) != 2:
+        return []
+    return [
+        each.value
+        for each in own_nodes(function)
+        if isinstance(each, ast.Assign) and getattr(each.targets[0], "id", "") == name
+    ]
+
+
+def _may_swallow(names: Names, node: ast.AST) -> bool:
+    """Return whether a node is a `with` whose context manager may be the application's own."""
+    return isinstance(node, ast.With) and not all(
+        isinstance(names.target(getattr(each.context_expr, "func", each.context_expr)), External)
+        for each in node.items
+    )
+
+
 class Arrivals:
     """The errors of the class ``caught`` that leave some statements, and the helpers that these use."""
 
@@ -115,45 +176,64 @@ class Arrivals:
     ) -> None:
         """``parents`` are the workflows that are being read already, if the statements are a child's."""
         self._caught, self._parents = caught, parents
-        self._seen = {names.function}
+        self._seen = {(names.function, use) for use in _Use}
         self.is_declared = False
         """Whether a step or a child declares the class, so that the handler gets its error."""
-        self.is_raised = False
-        """Whether the code raises the class as a `WorkflowFailed`, which fails a run without being declared."""
+        self.is_certain = False
+        """Whether such a step is yielded here, or the code raises the class as a `WorkflowFailed`."""
         self.children: list[Missed] = []
         """The children that fail with the class, but do not declare it."""
         self.subclasses: list[Class] = []
         """The subclasses that a step declares without the class."""
-        self._read(names, statements)
+        self._read(names, [(each, _Use.EVALUATED) for each in statements])
 
-    def _read(self, names: Names, statements: Iterable[ast.AST]) -> None:
-        pending = [*statements]
-        for node in pending:  # The list grows during iteration.
-            if isinstance(node, ast.Call) and (effect := names.effect(node)) is not None:
-                pending += self._read_effect(names, node, effect)
+    def _read(self, names: Names, pending: list[tuple[ast.AST, _Use]]) -> None:
+        seen = set()
+        for node, use in pending:  # The list grows during iteration.
+            if (node, use) in seen:
                 continue
-            parts = [*ast.iter_child_nodes(node)]
+            seen.add((node, use))
+            if isinstance(node, ast.Call) and (effect := names.effect(node)) is not None:
+                own = use if use is _Use.YIELDED else _Use.POSSIBLE
+                pending += [(each, own) for each in self._read_effect(names, node, effect, own)]
+                continue
+            parts = _parts(names, node, use)
             if any(self._is_caught_by(names, each) for each in handled_by(names, node)):
-                parts = [each for each in parts if each not in getattr(node, "body", ())]
-            elif isinstance(node, ast.Raise) and node.exc is not None:
+                parts = [each for each in parts if each[0] not in getattr(node, "body", ())]
+            elif isinstance(node, ast.Raise) and node.exc and use is not _Use.POSSIBLE:
                 raised = names.target(getattr(node.exc, "func", node.exc))
                 if isinstance(raised, Class) and is_failure_class(names, raised):
-                    self.is_raised |= self._caught in project_classes(names, raised)
+                    self.is_certain |= self._caught in project_classes(names, raised)
+            elif isinstance(node, ast.Call):
+                self._read_helper(names, names.target(node.func), use)
             elif isinstance(node, ast.Name | ast.Attribute):
-                self._read_helper(names, names.target(node))
+                own = use if use is _Use.YIELDED else _Use.POSSIBLE
+                self._read_helper(names, names.target(node), own)
             pending += parts
 
     def _is_caught_by(self, names: Names, target: Target) -> bool:
         own = (self._caught, *project_classes(names, self._caught))
         return catches_steps(target) or target in own
 
-    def _read_helper(self, names: Names, target: Target | None) -> None:
-        if isinstance(target, Function) and target not in self._seen:
-            self._seen.add(target)
-            if role_decorator(target, names) is None:
-                self._read(Names.of(names.project, target), target.node.body)
+    def _read_helper(self, names: Names, target: Target | None, use: _Use) -> None:
+        """Read a function whose call has the use ``use``."""
+        if not isinstance(target, Function) or (target, use) in self._seen:
+            return
+        self._seen.add((target, use))
+        if role_decorator(target, names) is not None:
+            return
+        is_generator = any(isinstance(each, ast.YieldFrom) for each in own_nodes(target.node))
+        if target.node.decorator_list or (is_generator and use is _Use.EVALUATED):
+            use = _Use.POSSIBLE
+        body = target.node.body
+        pending: list[tuple[ast.AST, _Use]] = [
+            (each, use if use is _Use.POSSIBLE else _Use.EVALUATED) for each in body
+        ]
+        if not is_generator:
+            pending += [(it.value, use) for it in body if isinstance(it, ast.Return) and it.value]
+        self._read(Names.of(names.project, target), pending)
 
-    def _read_effect(self, names: Names, call: ast.Call, effect: str) -> list[ast.AST]:
+    def _read_effect(self, names: Names, call: ast.Call, effect: str, use: _Use) -> list[ast.AST]:
         """Read an effect with its chain of options, and return the parts that may have further steps."""
         chain = [call]
         while isinstance(inner := getattr(chain[-1].func, "value", None), ast.Call):
@@ -161,13 +241,18 @@ class Arrivals:
         if any(getattr(each.func, "attr", "") == "tolerate" for each in chain):
             return []
         if effect not in ("Compute", "CallWorkflow"):
-            return [*ast.iter_child_nodes(call)]
+            return [chain[-1].func, *(it for each in chain for it in (*each.args, *each.keywords))]
         declared = Declarations()
         for each in chain:
             declared.read(names, each, effect)
         if declared.declares(names, self._caught):
             self.is_declared = True
-        elif not declared.may_declare(names, self._caught) and innermost_call(call) is chain[-1]:
+            self.is_certain |= use is _Use.YIELDED
+        elif (
+            use is _Use.YIELDED
+            and not declared.may_declare(names, self._caught)
+            and innermost_call(call) is chain[-1]
+        ):
             below = (each for each in declared.errors if isinstance(each, Class))
             self.subclasses += [it for it in below if self._caught in project_classes(names, it)]
             if effect == "CallWorkflow" and len(chain[-1].args) > 1:
@@ -191,7 +276,8 @@ class Arrivals:
         declared.read_function(names, child)
         is_declared = declared.declares(names, self._caught)
         has_subclass = any(each not in declared.errors for each in inner.subclasses)
-        if is_declared or inner.is_declared or inner.is_raised or inner.children or has_subclass:
+        is_bare = len(child.node.decorator_list) == 1  # Another decorator may handle the error.
+        if is_declared or (is_bare and (inner.is_certain or inner.children or has_subclass)):
             function = child.node.name
             remedies = [f"pass the function `{function}` instead of its name"] * is_named
             remedies += [f"declare it on `{function}`: `@durable(raises=({{0}},))`"] * (

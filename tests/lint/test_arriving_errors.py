@@ -63,6 +63,15 @@ def refusing():
     yield from ()
     raise Refusal("Refusal")
 
+def guarded(flow):
+    try:
+        yield from flow() if callable(flow) else flow
+    except WorkflowFailed:
+        pass
+
+def payment():
+    return Compute(None, charge)
+
 @durable
 def w(card):
 {}
@@ -124,6 +133,35 @@ def test_a_step_whose_error_misses_the_handler(body, is_reported, tmp_path):
     """Another step, or the workflow's own code, may reach it."""
     found = [each.severity for each in lint(write(body, tmp_path)) if each.code == "RPY28"]
     assert found == ["error"] * is_reported
+
+
+@pytest.mark.parametrize(
+    ("child", "is_reported"),
+    [
+        (f"e = Compute(None, charge)\n{guard('yield from e')}", False),
+        (f"def attempt(): {STEP}\n{guard('yield from attempt()')}", False),
+        (f"attempt = lambda: pay()\n{guard('yield from attempt()')}", False),
+        ("yield from guarded(pay)", False),
+        ("yield from guarded(pay())", False),
+        ("yield from guarded(payment())", False),
+        ("yield from guarded(Compute(None, charge))", False),
+        ("yield from guarded(CallWorkflow('c', passing))", False),
+        ("yield from Parallel('p', guarded(pay))", False),
+        ("e = Parallel('p', a=pay()); yield from e.tolerate(1)", False),
+        (f"class Quiet: ...\nwith Quiet(): {STEP}", False),
+        ("e = Compute(None, charge); yield from e", True),
+        (f"def attempt(): {STEP}\nyield from attempt()", True),
+        ("yield from payment()", True),
+        ("yield from Parallel('p', a=pay())", True),
+        ("yield from Parallel('p', *[pay() for _ in range(2)])", True),
+        ("yield from ForEach('e', [1], pay)", True),
+    ],
+)
+def test_a_step_counts_where_it_is_yielded(child, is_reported, tmp_path):
+    """A child may write a step in one place, and handle its error in another."""
+    file = write(guard(f"{STEP}; {call('child')}", more=FAILED), tmp_path)
+    file.write_text(f"{file.read_text()}\n@durable\ndef child():\n{indent(child, '    ')}\n")
+    assert [each.code for each in lint(file)].count("RPY28") == is_reported
 
 
 TESTED = f"try: {STEP}\nexcept WorkflowFailed as error:\n    "
