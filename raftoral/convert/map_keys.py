@@ -1,7 +1,12 @@
 """Refuse raw data in which two keys of a map become one.
 
 A caller sends ``{"1": 5, "01": 7}`` for a model's ``dict[int, int]``. Pydantic converts both keys to 1 and keeps the
-last item, so the 5 would be lost without an error. `check_keys` converts the keys first, as their library will.
+last item, so the 5 would be lost without an error.
+
+The types alone do not always tell: a union may have a member that keeps the keys, and a validator may add the items up.
+So `check_keys` runs after the validation, and predicts none of its choices. It walks the data once, with every
+*reading* that the types allow for each part. It refuses a map if each reading loses an item, or if the result of the
+validation shows the loss.
 
 It applies to values that arrive, and never to those that an earlier release has stored.
 """
@@ -9,90 +14,255 @@ It applies to values that arrive, and never to those that an earlier release has
 from __future__ import annotations
 
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from types import GenericAlias, NoneType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftoral.convert.classes import cached_by_type
 from raftoral.convert.constraints import UNIONS
 from raftoral.convert.generics import unwrap_alias
-from raftoral.convert.hints import parts_of
-from raftoral.convert.layouts import field_types, is_root, layout_of
-from raftoral.convert.models import aliases_of, item_type, match_score
+from raftoral.convert.hints import WITH_METADATA, has_fields, parts_of
+from raftoral.convert.layouts import field_types, is_root, layout_of, pydantic_fields
+from raftoral.convert.models import item_type
 from raftoral.convert.places import ValueMismatch, path_segment
 from raftoral.convert.plain_decode import from_plain
 from raftoral.values.tagged import BUILTIN, outer_tag
 
 _TEXT_OPTIONS: Final = ("str_to_lower", "str_to_upper", "str_strip_whitespace")
+_EXTRA: Final = "__pydantic_extra__"
+_CONTAINERS: Final = (dict, list, tuple)
+_SCALARS: Final = (NoneType, bool, int, float, str, bytes)
 
 type _Options = tuple[str, ...] | None
 """The `_TEXT_OPTIONS` of the Pydantic class around a value; None outside of one."""
 
+type _Path = tuple[str | int, ...]
 
-def check_keys(value: Any, kind: Any, options: _Options = None) -> None:
-    """Raise `ValueMismatch` if two keys of a map in raw data become the same key of its declared type."""
-    if not isinstance(value, dict | list | tuple) or not (options or _converts_keys(kind)):
-        return
+
+class _Reading(NamedTuple):
+    """One type as which a part of the data may have been read."""
+
+    kind: Any
+    result: Any = None
+    """What the validation has made of the part, or None if that is unknown."""
+    options: _Options = None
+    is_rewritten: bool = False
+    """Whether the application's code gets the part before its library does."""
+
+
+def check_keys(value: Any, kind: Any, result: Any = None) -> None:
+    """Raise `ValueMismatch` if raw data loses an item of a map. ``result`` is its converted form, if known."""
+    if isinstance(value, _CONTAINERS) and _converts_keys(kind):
+        _check(value, [_Reading(kind, result)])
+
+
+def _check(value: Any, declared: list[_Reading]) -> None:
     if outer_tag(value)[:1] not in ("", BUILTIN):
         return  # An object, whose keys are converted already.
-    while (inner := unwrap_alias(kind)) is not kind:
-        kind = inner
-    outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
-    if outer in UNIONS:
-        _check_union(value, parts, options)
-    elif isinstance(outer, type) and outer not in (Any, object):
-        if hasattr(outer, "__pydantic_validator__"):
-            options = _options_of(outer)
-        if is_root(outer):
-            check_keys(value, field_types(kind)["root"], options)
-            return
-        if isinstance(value, dict) and parts and issubclass(outer, Mapping):
-            _check_map(value, parts[0], options)
-        _check_items(value, kind, options)
-
-
-def _check_items(value: Any, kind: Any, options: _Options) -> None:
-    outer, fields = typing.get_origin(kind) or kind, None
-    if isinstance(value, dict) and (layout := layout_of(outer)) is not None:
-        kinds = field_types(kind)
-        fields = {each.key: kinds.get(each.attribute, Any) for each in layout.fields} | kinds
-        fields |= {key: kinds[name] for name, keys in aliases_of(outer).items() for key in keys}
-    for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-        if isinstance(item, dict | list | tuple):
-            declared = item_type(kind, key) if fields is None else fields.get(str(key), Any)
+    readings = [each for each in _members(declared) if _may_take(each.kind, value)]
+    if not any(each.options or _converts_keys(each.kind) for each in readings):
+        return
+    if isinstance(value, dict) and len(value) > 1:
+        _check_map(value, readings)
+    parts: dict[_Path, dict[int, list[_Reading]]] = {}
+    for index, reading in enumerate(readings):
+        for path, inner in _parts(value, reading):
+            parts.setdefault(path, {}).setdefault(index, []).append(inner)
+    for path, by_reading in parts.items():
+        if isinstance(item := _at(value, path), _CONTAINERS):
+            ignoring = [_Reading(Any)] * (len(by_reading) < len(readings))
             try:
-                check_keys(item, declared, options)
+                _check(item, [it for each in by_reading.values() for it in each] + ignoring)
             except ValueMismatch as error:
-                raise error.inside(path_segment(key)) from None
+                raise error.inside("".join(map(path_segment, path))) from None
 
 
-def _check_union(value: Any, members: tuple[Any, ...], options: _Options) -> None:
-    """Check the members that the data resembles most, unless one of them takes a map's keys as they are."""
-    scores = [match_score(value, each) for each in members]
-    errors = []
-    for member in (it for it, score in zip(members, scores, strict=True) if score == max(scores)):
-        try:
-            check_keys(value, member, options)
-        except ValueMismatch as error:
-            errors.append(error)
+def _members(declared: list[_Reading]) -> list[_Reading]:
+    """Resolve the unions, aliases and root models in some readings, and return each outcome once."""
+    members, seen, pending = [], [], [*declared]
+    for each in pending:  # The list grows during iteration.
+        kind = each.kind
+        if (key := (kind, id(each.result), each.options, each.is_rewritten)) in seen:
+            continue
+        seen.append(key)
+        outer = typing.get_origin(kind) or kind
+        if hasattr(outer, "__pydantic_validator__") and isinstance(outer, type):
+            result = each.result if type(each.result) is outer else None
+            each = _Reading(kind, result, _options_of(outer), each.is_rewritten)
+        if (inner := unwrap_alias(kind)) is not kind:
+            is_rewritten = each.is_rewritten or any(
+                map(_rewrites, getattr(kind, "__metadata__", ()))
+            )
+            pending.append(each._replace(kind=inner, is_rewritten=is_rewritten))
+        elif outer in UNIONS:
+            pending += [each._replace(kind=member) for member in typing.get_args(kind)]
+        elif isinstance(outer, type) and is_root(outer):
+            pending.append(_field(each, "root"))
         else:
-            outer = typing.get_origin(member) or member
-            if outer in (Any, dict, list, Mapping) and not _converts_keys(member):
-                return
-    if errors:
-        raise errors[0]
+            members.append(each)
+    return members
 
 
-def _check_map(value: dict[Any, Any], key_kind: Any, options: _Options) -> None:
-    count = len(value)
-    # The conversion itself reports a key that does not fit, and an application's validator may raise anything.
-    with suppress(Exception):
-        convert = _converters(GenericAlias(dict, (key_kind, NoneType)))(options)
-        count = len(convert(dict.fromkeys(value)))
-    if count < len(value):
+def _may_take(kind: Any, value: Any) -> bool:
+    outer = typing.get_origin(kind) or kind
+    other_shape = (list, set, frozenset) if isinstance(value, dict) else (dict,)
+    return outer not in (*_SCALARS, *other_shape, None, typing.Literal)
+
+
+def _is_map(kind: Any) -> bool:
+    outer = typing.get_origin(kind) if typing.get_args(kind) else None
+    return isinstance(outer, type) and issubclass(outer, Mapping) and not has_fields(outer)
+
+
+# ------------------------------------------------------------------ the parts of a value
+def _parts(value: Any, reading: _Reading) -> Iterator[tuple[_Path, _Reading]]:
+    """Yield the place and the reading of each part of a value."""
+    kind, result = reading.kind, reading.result
+    outer = typing.get_origin(kind) or kind
+    if not isinstance(outer, type) or outer in (Any, object):
+        return
+    if isinstance(value, dict) and layout_of(outer) is not None:
+        yield from _fields(value, reading)
+        return
+    keys = [*value] if isinstance(value, dict) else range(len(value))
+    if hasattr(outer, "__required_keys__") and isinstance(result, Mapping):
+        results = [*map(result.get, keys)]
+    else:
+        results = _items(result)
+    for key, inner in zip(
+        keys, results if len(results) == len(keys) else [None] * len(keys), strict=True
+    ):
+        if isinstance(value[key], _CONTAINERS):
+            yield (key,), reading._replace(kind=item_type(kind, key), result=inner)
+
+
+def _fields(value: dict[Any, Any], reading: _Reading) -> Iterator[tuple[_Path, _Reading]]:
+    outer = typing.get_origin(reading.kind) or reading.kind
+    layout, infos, used = layout_of(outer), pydantic_fields(outer), set()
+    for field in layout.fields if layout else ():
+        alias = getattr(infos.get(field.attribute), "validation_alias", None) or field.key
+        choices = (*getattr(alias, "choices", [alias]), field.key, field.attribute)
+        paths = dict.fromkeys(tuple(getattr(each, "path", [each])) for each in choices)
+        used |= {path[0] for path in paths}
+        for path in paths:
+            if isinstance(_at(value, path), _CONTAINERS):
+                yield path, _field(reading, field.attribute)
+    if _EXTRA in _types_in(reading.kind):
+        extra = _field(reading, _EXTRA)
+        rest = {key: item for key, item in value.items() if key not in used}
+        for each in _members([extra]):
+            yield from _parts(rest, each)
+
+
+def _field(reading: _Reading, name: str) -> _Reading:
+    """Return the reading of a field of a class."""
+    outer = typing.get_origin(reading.kind) or reading.kind
+    result = getattr(reading.result, name, None) if type(reading.result) is outer else None
+    is_rewritten = reading.is_rewritten or _rewrites_field(outer, name)
+    return _Reading(_types_in(reading.kind).get(name, Any), result, reading.options, is_rewritten)
+
+
+def _at(value: Any, path: _Path) -> Any:
+    try:
+        for key in path:
+            value = value[key]
+    except LookupError, TypeError:
+        return None
+    return value
+
+
+def _items(result: Any) -> list[Any]:
+    if isinstance(result, Mapping):
+        return [*result.values()]
+    return [*result] if isinstance(result, Sequence) else []
+
+
+@cached_by_type
+def _types_in(kind: Any) -> dict[str, Any]:
+    """Return the types of the fields of a class, and that of its map of extra fields."""
+    is_open = getattr(kind, "model_config", {}).get("extra") == "allow"
+    extra = WITH_METADATA.of(kind).get(_EXTRA) if is_open else None
+    return field_types(kind) | ({_EXTRA: extra} if extra else {})
+
+
+# ------------------------------------------------------------------ the application's validators
+def _rewrites(metadata: Any) -> bool:
+    """Return whether an annotation may change raw data before Pydantic converts it."""
+    if type(metadata).__name__ == "FieldInfo":
+        return any(map(_rewrites, metadata.metadata))
+    has_schema = hasattr(metadata, "__get_pydantic_core_schema__")
+    return has_schema and type(metadata).__name__ != "AfterValidator"
+
+
+def _rewrites_field(kind: Any, name: str) -> bool:
+    """Return whether a method of a class may change the raw data of a field before Pydantic converts it."""
+    if (found := getattr(kind, "__pydantic_decorators__", None)) is None:
+        return False
+    tables = (
+        found.model_validators,
+        found.root_validators,
+        found.field_validators,
+        found.validators,
+    )
+    return getattr(kind, "__pydantic_custom_init__", False) or any(
+        each.info.mode != "after" and {name, "*"} & {*getattr(each.info, "fields", "*")}
+        for table in tables
+        for each in table.values()
+    )
+
+
+# ------------------------------------------------------------------ the keys of one map
+def _check_map(value: dict[Any, Any], readings: list[_Reading]) -> None:
+    kept_by = cache(partial(_kept_items, value))
+    is_certain, is_shown = True, False
+    for each in readings:
+        kept = None
+        if _is_map(each.kind):
+            kept = kept_by(
+                _converters(GenericAlias(dict, (typing.get_args(each.kind)[0], int))), each.options
+            )
+        is_certain &= kept is not None and not each.is_rewritten
+        is_shown |= kept is not None and _shows_loss([*value.values()], kept, each)
+    if is_certain or is_shown:
         raise ValueMismatch("two keys of this map become the same key")
+
+
+def _kept_items(
+    value: dict[Any, Any], converter: Callable[[_Options], Any], options: _Options
+) -> dict[Any, int] | None:
+    """Return the position of the item that each converted key keeps, or None if no keys become one."""
+    # A key may not fit this member of a union, and an application's validator may raise anything.
+    with suppress(Exception):
+        kept: dict[Any, int] = converter(options)({key: at for at, key in enumerate(value)})
+        if len(kept) < len(value):
+            return kept
+    return None
+
+
+def _shows_loss(items: list[Any], kept: dict[Any, int], reading: _Reading) -> bool:
+    """Return whether the result has just the converted keys, and no validator has merged the other items into it."""
+    result = reading.result
+    if not isinstance(result, Mapping) or result.keys() != kept.keys():
+        return False
+    if not reading.is_rewritten:
+        return True
+    # An item such as 0 or [] would leave no trace in a sum.
+    positions = {*kept.values()}
+    is_missed = any(item for at, item in enumerate(items) if at not in positions)
+    return is_missed and all(_is_unchanged(items[at], result[key]) for key, at in kept.items())
+
+
+def _is_unchanged(item: Any, result: Any) -> bool:
+    """Return whether a result visibly holds a raw item and nothing else."""
+    if not isinstance(item, _CONTAINERS):
+        return bool(item == result) or str(item) == str(result)
+    items, results = _items(item), _items(result)
+    if isinstance(item, dict) and hasattr(result, "model_fields_set"):
+        is_same = result.model_fields_set == item.keys()
+        results = [getattr(result, key) for key in item] if is_same else []
+    return len(items) == len(results) and all(map(_is_unchanged, items, results))
 
 
 @cached_by_type
@@ -120,7 +290,7 @@ def _options_of(kind: Any) -> tuple[str, ...]:
 @cached_by_type
 def _converts_keys(kind: Any) -> bool:
     """Return whether a type may have a map whose keys are not taken as they are, at any depth."""
-    for part in parts_of(kind, field_types):
+    for part in parts_of(kind, _types_in):
         outer, parts = typing.get_origin(part), typing.get_args(part)
         if isinstance(outer, type) and issubclass(outer, Mapping):
             if parts and parts[0] is not str and parts[0] is not Any:

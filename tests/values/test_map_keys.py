@@ -11,10 +11,19 @@ from uuid import UUID
 import msgspec
 import pydantic
 import pytest
-from pydantic import BaseModel, Field, RootModel, StringConstraints, create_model
+from pydantic import (
+    AliasPath,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    RootModel,
+    StringConstraints,
+    create_model,
+)
 
 from raftoral import Approval, Compute, InvalidInput, ReceiveSignal, Registry, activity, durable
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES
+from raftoral.convert.map_keys import check_keys
 from raftoral.registry.mail import checked_decision
 from raftoral.registry.screening import Screening
 from raftoral.replay.rules import RELEASE_2_0
@@ -100,6 +109,86 @@ def test_keys_that_stay_text_are_accepted():
     kind = model(dict[int, int] | dict[str, int])
     stored = checked_decision({"shares": TWICE}, kind, EXACT_VALUES, Screening())
     assert EXACT_VALUES.read(stored, kind).shares == TWICE
+
+
+def add_up(shares):
+    """Merge the items of equal keys."""
+    return {int(key): sum(n for it, n in shares.items() if int(it) == int(key)) for key in shares}
+
+
+class Merging(Split):
+    """Merges equal keys itself."""
+
+    _merge = pydantic.field_validator("shares", mode="before")(add_up)
+
+
+class Passing(Split):
+    """Has a validator that leaves the keys to Pydantic."""
+
+    _fill = pydantic.model_validator(mode="before")(lambda data: {"shares": {}} | data)
+
+
+class Open(BaseModel, extra="allow"):
+    """Declares the type of its extra fields."""
+
+    __pydantic_extra__: dict[str, dict[int, int]]
+
+
+@pytest.mark.parametrize("values", [EXACT_VALUES, RELEASE_2_0.values])
+@pytest.mark.parametrize(
+    ("kind", "shares"),
+    [
+        (Merging, {0: 12}),
+        (model(Annotated[dict[int, int], BeforeValidator(add_up)]), {0: 12}),
+        (model(dict[int, str] | dict[int | str, int]), TWICE),
+    ],
+)
+def test_a_map_that_loses_nothing_is_accepted(kind, shares, values):
+    """A validator has merged the items, or the union has kept the keys."""
+    stored = checked_decision({"shares": TWICE}, kind, values, Screening())
+    assert values.read(stored, kind).shares == shares
+
+
+@pytest.mark.parametrize(
+    ("kind", "given"),
+    [
+        (Passing, {"shares": TWICE}),
+        (Open, {"other": TWICE}),
+        (model(dict[int, int] | dict[str, list[int]]), {"shares": TWICE}),
+        (model(list[dict[int, int]] | list[dict[str, list[int]]]), {"shares": [TWICE]}),
+        (model(Split | dict[str, int]), {"shares": {"shares": TWICE}}),
+        (
+            create_model("Model", s=(dict[int, int], Field(validation_alias=AliasPath("a", 0)))),
+            {"a": [TWICE]},
+        ),
+    ],
+)
+def test_a_loss_behind_a_choice_of_the_model(kind, given):
+    """Its validator, union or alias decides how the map is read."""
+    with pytest.raises(InvalidInput, match=SAME):
+        checked_decision(given, kind, EXACT_VALUES, Screening())
+
+
+def test_a_recursive_union_is_walked_once():
+    """The keys at the bottom are converted as often as those of a flat value."""
+    calls = []
+    key = Annotated[int, pydantic.AfterValidator(lambda it: calls.append(it) or it)]
+
+    class Left(BaseModel):
+        shares: dict[key, int] = {}
+        next: "Left | Right | None" = None
+
+    class Right(Left): ...
+
+    Left.model_rebuild()
+    Right.model_rebuild()
+    given, counts = {"shares": {"1": 1, "2": 2}}, []
+    for _ in range(8):
+        given = {"next": given}
+        calls.clear()
+        check_keys(given, Left)
+        counts.append(len(calls))
+    assert counts == [2] * 8
 
 
 def test_what_is_stored_is_read_as_before():
