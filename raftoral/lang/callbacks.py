@@ -33,10 +33,11 @@ def check_callback(
     Raises `InvalidInput` if the value has another type, unless the workflow handles the resulting ``BadResult``.
     Callbacks in different blocks may share a name; then the value needs one of their types.
     """
-    awaits = [each[1:] for each in _awaits(unit.body, {}, is_handled=False) if each[0] == name]
+    found = _awaits(unit.body, opened={}, is_handled=False)
+    awaits = [(kind, is_handled) for awaited, kind, is_handled in found if awaited == name]
     matches, problem = [], ""
     for kind, _ in awaits:
-        decoder = _Screen(unit, f"callback {name}", checks_offsets=checks_offsets)
+        decoder = _UnknownFieldFinder(unit, f"callback {name}", checks_offsets=checks_offsets)
         try:
             decoder.value(given, kind, f"callback {name}")
         except TypeMismatch as mismatch:
@@ -50,15 +51,16 @@ def check_callback(
 
 def unknown_in_result(unit: Unit, activity: str, given: object) -> list[UnknownKey]:
     """Describe the fields of an activity's valid result that the run will ignore."""
-    decoder = _Screen(unit, "result", checks_offsets=False)
-    with suppress(TypeMismatch):  # Only an `ActivityDecoder` takes money in both of its forms.
-        decoder.value(
-            given, next(kind for name, _, kind, *_ in unit.activities if name == activity), "result"
-        )
+    decoder = _UnknownFieldFinder(unit, "result", checks_offsets=False)
+    result_type = next(kind for name, _, kind, *_ in unit.activities if name == activity)
+    # A valid result can still fail here, since this decoder does not take money as a map, as the run's does. The
+    # fields that were found until then are returned.
+    with suppress(TypeMismatch):
+        decoder.value(given, result_type, "result")
     return decoder.unknown
 
 
-class _Screen(Decoder):
+class _UnknownFieldFinder(Decoder):
     """Decodes as the run does, and describes the undeclared fields.
 
     The description has no path, since the keys of maps may be secret.

@@ -187,7 +187,18 @@ class Diagnostics:
         is_slip: bool = False,
     ) -> None:
         """Add a warning. Warnings do not prevent compilation."""
-        self.add(Diagnostic(code, message, span, label, (), help, (), "warning", fixes, is_slip))
+        self.add(
+            Diagnostic(
+                code,
+                message,
+                span,
+                label,
+                help=help,
+                severity="warning",
+                fixes=fixes,
+                is_slip=is_slip,
+            )
+        )
 
     def explain_optional(self, cause: Label, end: int) -> None:
         """Add a label to the first error about an optional type between that label and the offset ``end``."""
@@ -244,9 +255,8 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
 
 def _are_opposites(word: str, other: str) -> bool:
     """Return whether two names differ only in a part that reverses their meaning."""
-    return word.lower() != other.lower() and _OPPOSITES.sub("", word.lower()) == _OPPOSITES.sub(
-        "", other.lower()
-    )
+    word, other = word.lower(), other.lower()
+    return word != other and _OPPOSITES.sub("", word) == _OPPOSITES.sub("", other)
 
 
 def similarity(word: str, other: str) -> float:
@@ -256,7 +266,8 @@ def similarity(word: str, other: str) -> float:
     ratio = SequenceMatcher(None, word[:80], other[:80]).ratio()
     is_swapped = len(word) > 1 and sorted(word) == sorted(other)
     sounds = {re.sub("[aeiouy]+", "a", text) for text in (word, other)}
-    return (ratio + 1) / 2 if is_swapped or (len(word) > 2 and len(sounds) == 1) else ratio
+    differs_in_vowels = len(word) > 2 and len(sounds) == 1
+    return (ratio + 1) / 2 if is_swapped or differs_in_vowels else ratio
 
 
 def did_you_mean(word: str, known: Iterable[str], otherwise: str = "") -> str:

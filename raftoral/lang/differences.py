@@ -46,8 +46,10 @@ def moved_parameters(old: Unit, new: Unit) -> list[str]:
         ("signal", old.signals, new.signals),
         ("update", old.updates, new.updates),
     ):
-        kept = _by_name(after)
-        lists += [(f"{noun} {row[0]}", row[1], kept[row[0]][1]) for row in before if row[0] in kept]
+        kept = {name: fields for name, fields, *_ in after}
+        lists += [
+            (f"{noun} {name}", fields, kept[name]) for name, fields, *_ in before if name in kept
+        ]
     return [
         f"{owner}: {text}"
         for owner, before, after in lists
@@ -71,15 +73,17 @@ def _compare(old: Unit, new: Unit) -> dict[str, bool]:
     read.type("the result", old.output, new.output)
     for text in moved_parameters(old, new):
         sent.add(text, breaks=True)
-    for before, after in sent.names("signal", old.signals, new.signals):
-        sent.fields(f"signal {before[0]}", before[1], after[1])
-    for before, after in sent.names("update", old.updates, new.updates):
-        sent.fields(f"update {before[0]}", before[1], after[1])
-        fits = read.fits(before[2], after[2])
-        if before[2] != after[2]:
-            read.add(f"update {before[0]} has a different result type", breaks=not fits)
-    for before, after in sent.names("query", old.queries, new.queries):
-        read.type(f"query {before[0]}", before[1], after[1])
+    signals = sent.names("signal", old.signals, new.signals)
+    for (name, fields, *_), (_, new_fields, *_) in signals:
+        sent.fields(f"signal {name}", fields, new_fields)
+    updates = sent.names("update", old.updates, new.updates)
+    for (name, fields, result), (_, new_fields, new_result) in updates:
+        sent.fields(f"update {name}", fields, new_fields)
+        fits = read.fits(result, new_result)
+        if result != new_result:
+            read.add(f"update {name} has a different result type", breaks=not fits)
+    for (name, kind, *_), (_, new_kind, *_) in sent.names("query", old.queries, new.queries):
+        read.type(f"query {name}", kind, new_kind)
     errors, new_errors = dict(old.errors), dict(new.errors)
     for name in new.raises:
         if name not in old.raises:
@@ -122,23 +126,24 @@ class _Comparison:
         """Compare two lists of ``[name, type, default]``."""
         before, after = _by_name(old), _by_name(new)
         for name, row in after.items():
+            _, kind, _ = row
             is_required = self._is_sent and _is_required(row)
             if name not in before:
-                text = f"{owner}: {name} ({show(row[1])}) is new"
+                text = f"{owner}: {name} ({show(kind)}) is new"
                 if _is_required(row):
                     text += " and required"
                 self.add(text, breaks=is_required)
                 continue
-            self.type(f"{owner}: {name}", before[name][1], row[1])
+            _, old_kind, _ = before[name]
+            self.type(f"{owner}: {name}", old_kind, kind)
             if is_required and not _is_required(before[name]):
                 self.add(f"{owner}: {name} is now required", breaks=True)
         for name in before.keys() - after.keys():
             self.add(f"{owner}: {name} was removed", breaks=True)
 
     def type(self, subject: str, old: Node, new: Node) -> None:
-        fits = self.fits(
-            old, new
-        )  # Even if they are equal, since it queues their records and enums.
+        # Call it for equal types too: a record may have changed its fields, and `fits` notes it for `finish`.
+        fits = self.fits(old, new)
         if old != new:
             self.add(f"{subject} changed from {show(old)} to {show(new)}", breaks=not fits)
 
@@ -171,7 +176,8 @@ class _Comparison:
 
 def _is_required(field: Node) -> bool:
     """Return whether a sender must give a field: it has no default, and its type is not optional."""
-    return not field[2] and field[1][0] != "optional"
+    _, kind, default = field
+    return not default and kind[0] != "optional"
 
 
 def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
@@ -193,7 +199,8 @@ def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
                 case ["record" | "enum", str(kind)] if kind in tables.keys() - seen:
                     seen.add(kind)
                     prefixes += [f"record {kind}:", f"case of {kind} "]
-                    todo.append(tables[kind][1])
+                    _, fields_or_cases = tables[kind]
+                    todo.append(fields_or_cases)
                 case list(parts):
                     todo += parts
                 case _:
@@ -209,7 +216,7 @@ def _callback_types(unit: Unit) -> dict[str, dict[str, Node]]:
     todo = [unit.body]
     while todo:
         match todo.pop():
-            case ["callback" | "approval", int(), str(name), list(kind), _, _]:
+            case ["callback" | "approval", int(_slot), str(name), list(kind), _, _]:
                 kinds.setdefault(name, {})[show(kind)] = kind
             case list(parts) if parts[:1] != ["const"]:
                 todo += parts

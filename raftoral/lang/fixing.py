@@ -32,7 +32,8 @@ def apply_fixes(text: str, fixes: Iterable[Fix]) -> tuple[str, int]:
 
 def _overlap(edit: tuple[int, int, str], other: tuple[int, int, str]) -> bool:
     """Return whether two (start, end, text) edits overlap or start at the same offset."""
-    return (edit[0] < other[1] and other[0] < edit[1]) or edit[0] == other[0]
+    (start, end, _), (other_start, other_end, _) = edit, other
+    return (start < other_end and other_start < end) or start == other_start
 
 
 def apply_safe_fixes(

@@ -239,7 +239,7 @@ class _Layout:
             return self._lay_out_chain(rule, children)
         if rule in ("args", "params"):
             items = self._items(rule, children)
-            return _Piece(rule, _first(children[0]), _last(children[-1]), "", items)
+            return _Piece(rule, _first(children[0]), _last(children[-1]), doc="", items=items)
         if rule in MEMBERS and _text(children[-1]) == "," and not self._needs_comma(children):
             _drop_comma(children.pop(), children[-1])
         return self._lay_out_sequence(rule, children)
@@ -255,11 +255,8 @@ class _Layout:
         precedence = _PRECEDENCE.get(_text(operators[0]), "comparison")
         head: Doc = _doc(left)
         rest: list[Doc] = []
-        if (
-            isinstance(left, _Piece)
-            and left.chain
-            and left.precedence == precedence != "comparison"
-        ):
+        may_chain = precedence != "comparison"
+        if isinstance(left, _Piece) and left.chain and left.precedence == precedence and may_chain:
             # Extend the existing chain. Its groups share one list, and only the last group is printed.
             head, rest = left.chain
         rest.append(Line())
@@ -431,7 +428,7 @@ def _is_leaf(member: _Piece) -> bool:
 def _allow_one_line_block(member: _Piece) -> None:
     """Allow a statement's block on one line if it is its only block, comes last and has one simple statement."""
     match member.blocks:
-        case [_Block(group, close, True)] if close is member.last:
+        case [_Block(group, close, leaf=True)] if close is member.last:
             group.broken = False
         case _:
             pass
@@ -461,11 +458,9 @@ def _space(rule: str, before: Tok | None, after: Tok) -> str:
         return ""
     if rule in _TIGHT and before.text != ",":
         return ""
-    if after.text == "(" and (
-        rule == "decode" or before.kind in ("NAME", "UNAME") or before.text in (")", "]")
-    ):
-        return ""
-    return " "
+    # A parenthesis sticks to what is called, as in `f(x)`, but not to a keyword or an operator, as in `given (x)`.
+    is_callee = rule == "decode" or before.kind in ("NAME", "UNAME") or before.text in (")", "]")
+    return "" if after.text == "(" and is_callee else " "
 
 
 def _first(child: _Child) -> Tok:

@@ -38,7 +38,8 @@ def split(source: Source) -> tuple[Source, dict[str, Source]]:
     files = {}
     for number, mark in enumerate(marks):
         end = marks[number + 1].start() if number + 1 < len(marks) else len(source.text)
-        files[mark[1]] = Source(mark[1], source.text[mark.end() : end])
+        path = mark[1]
+        files[path] = Source(path, source.text[mark.end() : end])
     return Source(source.path, source.text[: marks[0].start()]), files
 
 

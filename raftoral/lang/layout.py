@@ -192,7 +192,8 @@ class Printer:
                 if following == 0:
                     return True
                 following -= 1
-                todo.append(rest[following][1:])
+                _, is_broken, next_doc = rest[following]
+                todo.append((is_broken, next_doc))
                 in_part = False
             broken, item = todo.pop()
             match item:

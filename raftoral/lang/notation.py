@@ -50,7 +50,7 @@ class RwfNotation(Notation):
         try:
             return self._inspect()
         except UsageError:
-            return Inspector(Source("", ""), None)
+            return Inspector(Source(path="", text=""), load=None)
 
     def value(self, value: Any, role: Role = "any", name: str = "", columns: int = 0) -> str:
         """Format a value; see `Notation.value`."""
@@ -99,9 +99,8 @@ class RwfNotation(Notation):
             case "input":
                 return workflow.inputs
             case "child input":
-                params = (
-                    child.params for key, child in workflow.children.items() if key[0] == name
-                )
+                children = workflow.children.items()  # By name and version.
+                params = (child.params for (called, _), child in children if called == name)
                 return next(params, {})
             case "signal" | "update":
                 shape = workflow.shapes.get(f"{role} {last_key(name)}")

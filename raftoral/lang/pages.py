@@ -63,7 +63,8 @@ def _parse_page(text: str) -> Page:
     title = _TITLE.match(head)
     assert title is not None
     why = " ".join(head[title.end() :].split())
-    return Page(title[1], title[2], why, text, (_parse_example(wrong), _parse_example(right)))
+    code, summary = title.groups()
+    return Page(code, summary, why, text, (_parse_example(wrong), _parse_example(right)))
 
 
 def _parse_example(text: str) -> Example:

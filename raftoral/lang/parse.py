@@ -88,8 +88,9 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
 
     def parse_interpolation(start: int, end: int) -> ast.Expr:
         try:
-            piece = TextSlice(source.text, start, end)
-            return cast("ast.Expr", parser.parse(piece, start="single_expr"))
+            # A slice keeps the offsets of the whole text, so the nodes get the right spans.
+            inside = TextSlice(source.text, start, end)
+            return cast("ast.Expr", parser.parse(inside, start="single_expr"))
         except UnexpectedInput:
             help_ = (
                 "interpolation has no format specifiers: use `{round(x, 2)}`; write `\\{` for a literal brace",

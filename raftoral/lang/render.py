@@ -71,8 +71,9 @@ def _show_first_fix(diagnostic: Diagnostic, source: Source) -> list[str]:
     for number in numbers[:_LINES_MAX]:
         line_edits = tuple(edit for edit in edits if source.place(edit.span.start)[0] == number)
         count = 1 + sum(edit.text.count("\n") for edit in line_edits)
-        lines = apply_fixes(source.text, [Fix("", line_edits)])[0].split("\n")[number - 1 :][:count]
-        lines = [line.strip() for line in lines]
+        fixed, _ = apply_fixes(source.text, [Fix(title="", edits=line_edits)])
+        # The edits have turned this line into ``count`` lines.
+        lines = [line.strip() for line in fixed.split("\n")[number - 1 :][:count]]
         if max(map(len, lines)) <= _LINE_MAX:
             words = "write " + ", and on the next line ".join(f"`{line}`" for line in lines)
             place = (

@@ -128,8 +128,8 @@ class Scope:
             message = f"`{name}` is used before it is declared"
             self.diagnostics.error("RWF0202", message, span, "declared further down")
             return
-        for expired in [variable for variable in self.variables if variable.name.text == name][-1:]:
-            inside = Label(expired.name.span, "declared here, in a block that has ended")
+        if expired := [variable for variable in self.variables if variable.name.text == name]:
+            inside = Label(expired[-1].name.span, "declared here, in a block that has ended")
             self.diagnostics.error(
                 "RWF0201",
                 f"cannot find `{name}` in {self.where}",
@@ -160,11 +160,11 @@ def _check_reserved(name: Ident, diagnostics: Diagnostics, *, assigned: bool) ->
     """
     if name.text not in (keywords() if assigned else RESERVED):
         return
-    soft = name.text not in RESERVED
+    may_name_a_value = name.text not in RESERVED
     diagnostics.error(
         "RWF0110",
         f"`{name.text}` is a keyword",
         name.span,
-        "cannot be assigned to" if soft else "cannot be used as a name",
+        "cannot be assigned to" if may_name_a_value else "cannot be used as a name",
         help=(f"use a more specific name, or `{name.text}_`",),
     )

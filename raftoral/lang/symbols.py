@@ -33,6 +33,9 @@ _DEFINED: Final[dict[type, Kind]] = {
 _MEMBERS: Final[dict[type, Kind]] = {ast.Param: "field", ast.Variant: "case", ast.Branch: "branch"}
 """Members, which are named after a dot or before a colon and are never in scope by themselves."""
 
+_NOWHERE: Final = Span(-1, -1)
+"""The scope of a member: it contains no offset."""
+
 _MENTIONED: Final = ("field", "case", "branch", "signal", "update", "callback", "input")
 """The kinds of symbol whose uses the checker reports."""
 
@@ -128,7 +131,11 @@ class Index:
             for use in symbol.uses
             if use.start <= offset <= use.end
         ]
-        return symbols[min(candidates)[2]] if candidates else None
+        if not candidates:
+            return None
+        # The shortest span wins, and then a declaration over a use.
+        _, _, number = min(candidates)
+        return symbols[number]
 
     def rename_edits(self, symbol: Symbol, name: str) -> dict[Span, str]:
         """Return the replacement text for each span that must change to rename a symbol.
@@ -167,7 +174,7 @@ class Index:
         if before is not None and kind == "workflow":
             before.uses.append(name.span)
         else:
-            symbol = self._add_symbol(kind, name, item, None)
+            symbol = self._add_symbol(kind, name, item, scope=None)
             self._globals.setdefault((kind, name.text), symbol)
 
     def _arguments(self, kind: Kind, owner: str, args: tuple[ast.Arg, ...]) -> None:
@@ -206,6 +213,10 @@ class Index:
 
     def _has(self, kind: Kind, name: str) -> bool:
         return (kind, name) in self._globals or (kind, name) in self.qualified
+
+    def _is_import_alias(self, name: str) -> bool:
+        """Return whether a name means an imported file here. A local variable of that name would hide it."""
+        return self._has("file", name) and not any(name in block for block in self._blocks)
 
     def _refer_mocked(self, name: str, span: Span) -> None:
         """Record what a test mocks or counts: an activity, a workflow, or the workflow of ``workflow.message``."""
@@ -302,9 +313,7 @@ class Index:
             case ast.Name(span, name):
                 if not self._use(name, span):
                     self._refer(name, span, "function", "file")
-            case ast.Member(span, ast.Name(_, alias), member) if self._has(
-                "file", alias
-            ) and not any(alias in block for block in self._blocks):
+            case ast.Member(span, ast.Name(_, alias), member) if self._is_import_alias(alias):
                 self._refer(f"{alias}.{member.text}", span, "function", *_TYPES)
             case ast.TypeName(span, name):
                 self._refer(name, span, *_TYPES)
@@ -322,7 +331,7 @@ class Index:
                 self._walk(callee)
                 self._arguments("function", function, args)
             case ast.Param() | ast.Variant() | ast.Branch():
-                self._add_symbol(_MEMBERS[type(node)], node.name, node, Span(-1, -1))
+                self._add_symbol(_MEMBERS[type(node)], node.name, node, scope=_NOWHERE)
                 self._children(node)
             case ast.RetryPolicy(_, name_):
                 self._refer(name_.text, name_.span, "policy")
@@ -473,9 +482,9 @@ class Index:
                 self._walk((node.args, answer_))
             case ast.MockReal(_, name_):
                 self._refer(name_.text, name_.span, "workflow")
-            case ast.TestDef(_, _, None, _, steps):
+            case ast.TestDef(workflow=None, steps=steps):  # A test of functions.
                 self._walk(steps)
-            case ast.TestDef(_, _, ast.Ident() as name_, _, steps):
+            case ast.TestDef(workflow=ast.Ident() as name_, steps=steps):
                 self._refer(name_.text, name_.span, "workflow")
                 self._blocks.append(self._test_scope(name_.text))
                 for step in steps:

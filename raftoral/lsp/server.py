@@ -113,16 +113,16 @@ class _OpenDocument:
             lines = between.count("\n")
             column = (0 if lines else column) + self.units(between[between.rfind("\n") + 1 :])
             bits = sum(1 << MODIFIERS.index(mark) for mark in token.marks)
-            word = self.units(text[token.start : token.end])
+            length = self.units(text[token.start : token.end])
             encoded += [
                 lines,
                 column if lines else column - previous_column,
-                word,
+                length,
                 KINDS.index(token.kind),
                 bits,
             ]
             previous_column, previous_end = column, token.end
-            column += word
+            column += length
         return encoded
 
     def edits(self, fix: Fix) -> list[lsp.TextEdit]:
@@ -281,7 +281,8 @@ def _register_navigation(server: Server) -> None:
         found = None if offset is None else text.current.hover(offset)
         if found is None:
             return None
-        return lsp.Hover(lsp.MarkupContent(lsp.MarkupKind.Markdown, found[0]), text.range(found[1]))
+        markdown, span = found
+        return lsp.Hover(lsp.MarkupContent(lsp.MarkupKind.Markdown, markdown), text.range(span))
 
     @server.feature(
         lsp.TEXT_DOCUMENT_COMPLETION, lsp.CompletionOptions(trigger_characters=[".", " "])
@@ -315,7 +316,9 @@ def _register_navigation(server: Server) -> None:
             )
             for candidate in candidates
         ]
-        return lsp.SignatureHelp(shown, 0, candidates[0].active) if candidates else None
+        if not candidates:
+            return None
+        return lsp.SignatureHelp(shown, active_signature=0, active_parameter=candidates[0].active)
 
     @server.feature(lsp.TEXT_DOCUMENT_DEFINITION)
     def definition(params: lsp.DefinitionParams) -> lsp.Location | None:
@@ -344,8 +347,8 @@ def _register_navigation(server: Server) -> None:
         text = server.open[params.text_document.uri]
         file = text.current.read.file
         return [
-            lsp.DocumentSymbol(name, _SYMBOLS[kind], text.range(whole), text.range(place))
-            for kind, name, place, whole in (outline(file) if file else ())
+            lsp.DocumentSymbol(name, _SYMBOLS[kind], text.range(whole), text.range(name_span))
+            for kind, name, name_span, whole in (outline(file) if file else ())
         ]
 
 
@@ -437,8 +440,8 @@ def _format_edits(text: _OpenDocument) -> list[lsp.TextEdit]:
         return lsp.Position(line, 0)
 
     return [
-        lsp.TextEdit(lsp.Range(start_of(start), start_of(end)), "".join(after[to:until]))
-        for _, start, end, to, until in _changes(before, after)
+        lsp.TextEdit(lsp.Range(start_of(start), start_of(end)), "".join(after[new_start:new_end]))
+        for _, start, end, new_start, new_end in _changes(before, after)
     ]
 
 

@@ -16,8 +16,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.editor.completion import Document
 
-# In order: the callee before a parenthesis, the keyword of a definition, a test's signal or update, a test's header,
-# a workflow's header, and the name of a named argument. They match text without strings and comments.
+# These patterns match text whose strings and comments are blanked out. Above each is an example of what it matches.
 _CALLEE: Final = re.compile(r"([A-Za-z_][\w.]*)(?:\s+version\s+(\d+))?\s*\Z")
 _DEFINED: Final = re.compile(r"\b(?:fn|activity|workflow)\s+\Z")
 _SENT: Final = re.compile(r"\bat\b[^\n{}]*\b(?:signal|update)\s+\Z")
@@ -26,7 +25,7 @@ _WORKFLOW: Final = re.compile(r"\bworkflow\s+([\w.]+)(?:\s+version\s+(\d+))?")
 _NAMED: Final = re.compile(r"\s*(\w+)\s*:")
 # The workflow of a `send`, and the text before the workflow of a `send` or an `await`.
 _TARGET: Final = re.compile(r"\bsend\s+(?:\w+\s*(?::[^=\n]*)?=\s*)?([\w.]+)(?:\s+version\s+(\d+))?")
-_ASKED: Final = re.compile(r"\b(?:send\s+(?:\w+\s*=\s*)?|await\s+)\Z")
+_BEFORE_OTHER_RUN: Final = re.compile(r"\b(?:send\s+(?:\w+\s*=\s*)?|await\s+)\Z")
 
 
 class Signature(NamedTuple):
@@ -61,8 +60,9 @@ def signatures(text: str, offset: int, known: Document) -> list[Signature]:
 
 def _find_open_call(masked: str) -> tuple[int, list[str]] | None:
     """Return the offset of the innermost unclosed parenthesis, and the arguments after it."""
+    # Read backwards. ``closed`` counts the closing brackets that still lack their opening ones.
     closed = 0
-    ends = [len(masked)]
+    ends = [len(masked)]  # Where each argument ends, the last one first.
     for position in range(len(masked) - 1, -1, -1):
         match masked[position]:
             case ")" | "]" | "}":
@@ -87,7 +87,8 @@ def _active_parameter(arguments: Sequence[str], names: Sequence[str]) -> int:
     named = _NAMED.match(arguments[-1])
     if named is None:
         return len(arguments) - 1
-    return names.index(named[1]) if named[1] in names else len(names)
+    name = named[1]
+    return names.index(name) if name in names else len(names)
 
 
 def _callee_signatures(
@@ -97,7 +98,7 @@ def _callee_signatures(
     callee = _CALLEE.search(before)
     if callee is None or _DEFINED.search(before, 0, callee.start()):
         return
-    name, version = callee[1], callee[2]
+    name, version = callee.groups()
     start = before[: callee.start()]
     if name == "given" and (tests := _TESTED.findall(before)):
         name, version = tests[-1]
@@ -105,7 +106,7 @@ def _callee_signatures(
         name, version = around[-1]
     elif name == "start" and start.rstrip().endswith("with") and (sent := _TARGET.findall(start)):
         name, version = sent[-1]
-    elif _ASKED.search(start):
+    elif _BEFORE_OTHER_RUN.search(start):
         return  # The argument is a run's id, not the workflow's input.
     elif _SENT.search(start) or start.endswith(")."):
         yield from _message_signatures(name, known)

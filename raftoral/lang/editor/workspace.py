@@ -44,8 +44,11 @@ class Workspace:
         changed = {
             n: old for n, (old, new) in enumerate(zip(before, after, strict=False), 1) if old != new
         }
-        if len(before) != len(after) and min(changed, default=len(before)) < len(before):
-            return self  # Lines may have moved.
+        # The editor's positions refer to the text as written. If the repair has changed the number of lines anywhere
+        # but at the end, they would point to other lines.
+        changes_only_end = min(changed, default=len(before)) >= len(before)
+        if len(before) != len(after) and not changes_only_end:
+            return self
         workspace = Workspace(lambda path: text if path == file else self._read(path))
         workspace.broken_lines = changed
         return workspace
@@ -81,7 +84,8 @@ class Workspace:
         bundle = imports.bundle_imports(
             Source(str(file), self._read(file) or ""), self.loader(file)
         )
-        return any((file.parent / path).resolve() == other for path in imports.split(bundle)[1])
+        _, imported = imports.split(bundle)
+        return any((file.parent / path).resolve() == other for path in imported)
 
     def occurrences(
         self, file: Path, symbol: Symbol, files: Collection[Path]
@@ -131,7 +135,7 @@ class Workspace:
         }
         renamed = Workspace(lambda path: texts.get(path) or self._read(path))
         # Also a file without either name may import two types that now have the same one.
-        for other in dict.fromkeys([home, *self._candidates(file, symbol, files, "")]):
+        for other in dict.fromkeys([home, *self._candidates(file, symbol, files, part="")]):
             errors = _errors(renamed.check(other))
             if errors and len(errors) > len(_errors(self.document(other))):
                 raise UsageError(errors[0].message + (f" in {other.name}" if other != file else ""))

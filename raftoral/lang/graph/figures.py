@@ -90,7 +90,7 @@ def sequence(flow: Flow) -> Figure:
 def _stack(figures: list[Figure], *, ends: bool) -> Figure:
     """Stack figures on a common axis. ``ends`` is whether the result has no exit at the bottom."""
     if not figures:
-        return Figure(0, 0, 0, ends=False, paint=lambda canvas, x, y: None)
+        return Figure(width=0, height=0, axis=0, ends=False, paint=lambda canvas, x, y: None)
     axis = max(figure.axis for figure in figures)
     right = max(figure.width - figure.axis for figure in figures)
     height = sum(figure.height for figure in figures) + GAP * (len(figures) - 1)
@@ -156,9 +156,8 @@ def _step(step: Step) -> Figure:
     small = [line for row in step.clauses for line in wrap(row, LINE_CHARS_MAX + 6)]
     undo = f"compensated by {step.undo}" if step.undo else ""
     small += [undo] if undo else []
-    widths = [indent + len(row) * CHAR_WIDTH for row in text] + [
-        len(row) * SMALL_CHAR_WIDTH for row in small
-    ]
+    widths = [indent + len(row) * CHAR_WIDTH for row in text]
+    widths += [len(row) * SMALL_CHAR_WIDTH for row in small]
     width = max([*widths, 90]) + 30
     height = 13 + LINE_HEIGHT * (len(text) + len(small))
 
@@ -350,13 +349,12 @@ def _frame(frame: Frame) -> Figure:
 def _lanes(lanes: Lanes) -> Figure:
     """Return lanes side by side between two bars."""
     columns = [_lane(branch, lanes.place) for branch in lanes.lanes]
-    gives_ = [may_give(branch.flow) for branch in lanes.lanes]
+    may_give_each = [may_give(branch.flow) for branch in lanes.lanes]
     tall = max(lane_figure.height for lane_figure in columns)
     wide = sum(lane_figure.width for lane_figure in columns) + 14 * (len(columns) - 1)
     text = truncate(f"{lanes.kind}: {lanes.text}", 64)
-    width = max(
-        wide, 2 * (len(text) * SMALL_CHAR_WIDTH + 14)
-    )  # Keep the title left of the incoming line.
+    # The title must fit left of the incoming line, which is in the middle.
+    width = max(wide, 2 * (len(text) * SMALL_CHAR_WIDTH + 14))
     head, pad = 26.0, 12.0
     height = head + 6 + pad + tall + pad + 6
 
@@ -365,7 +363,7 @@ def _lanes(lanes: Lanes) -> Figure:
         canvas.bar(x, y + head, width, lanes.kind)
         canvas.arrow([(x + width / 2, y), (x + width / 2, y + head)])
         left, top = x + (width - wide) / 2, y + head + 6 + pad
-        for column, has_give in zip(columns, gives_, strict=True):
+        for column, has_give in zip(columns, may_give_each, strict=True):
             canvas.frame(left, top, column.width, tall, f"lane {lanes.kind}", lanes.place)
             middle, canvas.needs = left + column.axis, lanes.place
             canvas.arrow([(middle, top - pad), (middle, top + 10)])

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 DEPTH_MAX: Final = 32
 
-_COMMA = re.compile(r",? ?([)\]])|(?<=[(\[]) ")
+_BRACKET_PADDING = re.compile(r",? ?([)\]])|(?<=[(\[]) ")
 
 Kind: TypeAlias = Literal[
     "answer", "approval", "await", "call", "callback", "cancel", "checkpoint", "compute", "let", "log", "send",
@@ -228,7 +228,7 @@ class _Reader:
         if "\n" not in text:
             return text
         plain = STRING_OR_COMMENT.sub(lambda token: "" if token[0][0] == "#" else token[0], text)
-        return _COMMA.sub(r"\1", " ".join(plain.split()))
+        return _BRACKET_PADDING.sub(r"\1", " ".join(plain.split()))
 
     def _balance_parentheses(self, start: int, end: int) -> tuple[int, int]:
         """Widen a span to balance its parentheses: the span of `(a + b) * c` starts at `a`."""
@@ -278,11 +278,8 @@ class _Reader:
             case ast.Sleep(_, value, until):
                 return [Step("sleep", f"until {self.text(value)}" if until else self.text(value))]
             case ast.AnswerStmt(_, update, fails, value):
-                return [
-                    Step(
-                        "answer", f"{update.text} {'fails' if fails else 'with'} {self.text(value)}"
-                    )
-                ]
+                how = "fails" if fails else "with"
+                return [Step("answer", f"{update.text} {how} {self.text(value)}")]
             case ast.Send():
                 return [self._send(stmt)]
             case ast.Subscribe(_, signal, key, since):
@@ -333,9 +330,8 @@ class _Reader:
                     # A later arm has no statement of its own. A run has reached it if it has reached the `if`, but not
                     # this arm's block.
                     if arm is not arms[-1]:
-                        rest = (
-                            replace(rest[0], place=f"{self._place(stmt)} -{_first_place(then)}"),
-                        )
+                        place = f"{self._place(stmt)} -{_first_place(then)}"
+                        rest = (replace(rest[0], place=place),)
                     yes_no = (Branch("yes", then), Branch("no", rest))
                     rest = (Choice(self.text(arm.condition), yes_no),)
                 return rest
@@ -356,7 +352,7 @@ class _Reader:
                 return nodes
             case ast.Saga(_, block):
                 return [Frame("saga", "saga: compensated on failure", self.block(block))]
-            case ast.Parallel(_, _, _, _, _, name, branches):
+            case ast.Parallel(name=name, branches=branches):
                 lanes = tuple(Branch(b.name.text, self.block(b.block)) for b in branches)
                 words = self._with_options("all of them", stmt)
                 return [Lanes("parallel", words + (f", as {name.text}" if name else ""), lanes)]

@@ -235,20 +235,24 @@ class Canvas:
 
 def _path(points: Sequence[tuple[float, float]]) -> str:
     """Return the SVG path through points, with rounded corners."""
-    words = [f"M{points[0][0]:.1f} {points[0][1]:.1f}"]
-    for before, here, after in zip(points, points[1:], points[2:], strict=False):
-        a, b = _towards(here, before), _towards(here, after)
-        words.append(f"L{a[0]:.1f} {a[1]:.1f}Q{here[0]:.1f} {here[1]:.1f} {b[0]:.1f} {b[1]:.1f}")
-    words.append(f"L{points[-1][0]:.1f} {points[-1][1]:.1f}")
-    return "".join(words)
+    (first_x, first_y), (last_x, last_y) = points[0], points[-1]
+    commands = [f"M{first_x:.1f} {first_y:.1f}"]
+    for before, corner, after in zip(points, points[1:], points[2:], strict=False):
+        # Draw a line to just before the corner, and from there a curve to just after it.
+        (in_x, in_y), (out_x, out_y) = _towards(corner, before), _towards(corner, after)
+        x, y = corner
+        commands.append(f"L{in_x:.1f} {in_y:.1f}Q{x:.1f} {y:.1f} {out_x:.1f} {out_y:.1f}")
+    commands.append(f"L{last_x:.1f} {last_y:.1f}")
+    return "".join(commands)
 
 
 def _towards(corner: tuple[float, float], other: tuple[float, float]) -> tuple[float, float]:
     """Return the point where a rounded corner begins: up to 7 pixels from ``corner`` towards ``other``."""
-    delta = (other[0] - corner[0], other[1] - corner[1])
-    length = max(abs(delta[0]), abs(delta[1]), 0.1)
-    part = min(7, length / 2) / length
-    return corner[0] + delta[0] * part, corner[1] + delta[1] * part
+    (x, y), (other_x, other_y) = corner, other
+    dx, dy = other_x - x, other_y - y
+    length = max(abs(dx), abs(dy), 0.1)  # Not 0, even if the points are the same.
+    share = min(7, length / 2) / length  # The other half is left for the next corner.
+    return x + dx * share, y + dy * share
 
 
 def svg(workflow: ast.WorkflowDef, source: Source) -> str:

@@ -56,6 +56,7 @@ def refuted_lines(
     lines = set()
     for error in errors:
         line_guesses = guesses.get(line := repaired.place(error.span.start)[0], ())
+        # RWF0001 is the plain syntax error, whose repair inserts, deletes or replaces a token by trial.
         is_blind = any(guess.code == "RWF0001" for guess in line_guesses)
         if not (line_guesses and all(map(_is_complete, line_guesses))):
             continue
@@ -104,14 +105,15 @@ def independent_errors(
     names = {word for n in uncertain_lines for word in _WORD.findall(before[n])} - keywords()
     for error in errors:
         n = repaired.place(error.span.start)[0] - 1
-        if (
-            any(definition_starts[n] == definition_starts[m] for m in uncertain_lines)
-            and error.code not in _LINE_LOCAL_CODES
-        ):
+        # If a `return` was blanked out, for example, its function now seems to lack one.
+        shares_definition = any(
+            definition_starts[n] == definition_starts[m] for m in uncertain_lines
+        )
+        if shares_definition and error.code not in _LINE_LOCAL_CODES:
             continue
-        if n not in uncertain_lines and names.isdisjoint(
-            _WORD.findall(repaired.text[slice(*error.span)])
-        ):
+        # An uncertain line may have declared one of its names, which then seems undefined elsewhere.
+        uses_uncertain_name = not names.isdisjoint(_WORD.findall(repaired.text[slice(*error.span)]))
+        if n not in uncertain_lines and not uses_uncertain_name:
             yield from _map_to_original(error, written, repaired)
 
 
@@ -148,7 +150,8 @@ def _original_offset(offset: int, written: Source, repaired: Source) -> int | No
     if old == new:
         return start + column - 1
     if max(len(old), len(new)) <= 2 * LINE_MAX:
-        for a, b, size in SequenceMatcher(None, old, new, autojunk=False).get_matching_blocks():
-            if b <= column - 1 <= b + size:
-                return start + a + column - 1 - b
+        matcher = SequenceMatcher(a=old, b=new, autojunk=False)
+        for in_old, in_new, size in matcher.get_matching_blocks():
+            if in_new <= column - 1 <= in_new + size:
+                return start + in_old + column - 1 - in_new
     return None

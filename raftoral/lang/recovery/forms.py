@@ -76,6 +76,7 @@ def example_at(masked: str, offset: int) -> str:
         return "a test decides an approval like `at 2h callback NAME returns VALUE`"
     head = masked[max(start, offset - 300) : offset]
     words = [*_CLAUSE.findall(head), *reversed(_FIRST.findall(head))]
+    # Failing those, take the enclosing definition, unless it has a body: an example of its header would not help there.
     around = re.findall(r"(?m)^\w+", masked[max(0, start - 3_000) : start + 1])[-1:]
     words += [word for word in around if word not in ("workflow", "fn", "test")]
     return next(

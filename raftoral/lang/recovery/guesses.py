@@ -34,37 +34,15 @@ _PLACEHOLDERS: Final = {
 
 _TOKEN: Final = re.compile(r'"[^"\n]*"|\d[\w.]*|\w+|->|=>|[=!<>]=|\.\.\.?|\?[?.]|//|.?', re.DOTALL)
 _PAIRS: Final = {"(": ")", "[": "]", "{": "}"}
+# The symbols that are tried as insertions and replacements, in this order.
 _SYMBOLS: Final = (
-    ",",
-    ":",
-    "=",
-    "{",
-    "()",
-    "(",
-    ".",
-    "->",
-    "..",
-    ">",
-    "<",
-    "[",
-    ")",
-    "]",
-    "}",
-    "==",
-)
+    ",", ":", "=", "{", "()", "(", ".", "->", "..", ">", "<", "[", ")", "]", "}", "==",
+)  # fmt: skip
+# Symbols that are easily written for one another.
+_SEPARATORS: Final = frozenset({",", ":", "=", ".", "->", "=>", "..", "...", "-", "|"})
 _OFTEN_MISSING: Final = (
-    "let",
-    "return",
-    "as",
-    "else",
-    "then",
-    "timeout",
-    "max",
-    "raises",
-    "on",
-    "case",
-    "expect",
-)
+    "let", "return", "as", "else", "then", "timeout", "max", "raises", "on", "case", "expect",
+)  # fmt: skip
 _BLOCK_HEADER: Final = re.compile(
     r"(\} *)?(if|else|for|while|try|catch|finally|match|case|saga|race|parallel|branch|on|after"
     r"|fn|workflow|record|enum|error|test|await)\b"
@@ -140,6 +118,15 @@ def _edit(start: int, end: int, new: str) -> tuple[Edit, ...]:
     return (Edit(Span(start, end), new),)
 
 
+class _Recent(NamedTuple):
+    """A token at or shortly before an error: its text, the token before it, and what the parser allows in its place."""
+
+    span: Span
+    word: str
+    previous: Token
+    accepted: set[str]
+
+
 class UnexpectedToken:
     """A syntax error: the token at offset ``at`` cannot follow ``tokens``."""
 
@@ -148,15 +135,14 @@ class UnexpectedToken:
         self.masked = mask_strings(text).replace(CLOSE, "}")
         self._span = Span(*_TOKEN.match(self.masked, at).span())  # type: ignore[union-attr]
         self._last = tokens[-1]
-        spans = [
-            self._span,
-            *(Span(token.start, token.end) for token in tokens[:-7:-1] if token.kind),
-        ]
+        # The last six, newest first. The list starts with a dummy token, which has no kind.
+        earlier = [token for token in tokens[:-7:-1] if token.kind]
+        spans = [self._span, *(Span(token.start, token.end) for token in earlier)]
         self._recent = [
-            (span, text[slice(*span)], previous, scanner.accepted(previous))
+            _Recent(span, text[slice(*span)], previous, scanner.accepted(previous))
             for span, previous in zip(spans, reversed(tokens), strict=False)
         ]
-        """The bad token and those before it, each as (span, text, previous token, tokens accepted there)."""
+        """The bad token, and then those before it. The parser often notices a mistake a few tokens late."""
         # The offsets of the brackets that are still open.
         self._open: list[int] = []
         for token in tokens:
@@ -180,11 +166,10 @@ class UnexpectedToken:
     # -------------------------------------------------------------- known patterns
     def habits(self) -> Iterator[Guess]:
         """Yield guesses for syntax from other languages, and for constructs in the wrong context."""
+        # The error is in a `"""` that has no partner. The repair ends the string, and the blocks, at the file's end.
         if self._text.count('"""') % 2 and 0 <= self.at - (start := self._text.rfind('"""')) < 3:
-            span, edits = (
-                Span(start, start + 3),
-                _edit(len(self._text), len(self._text), '"""' + "}" * len(self._open)),
-            )
+            span = Span(start, start + 3)
+            edits = _edit(len(self._text), len(self._text), '"""' + "}" * len(self._open))
             yield Guess(
                 "RWF0002",
                 "unterminated string",
@@ -193,7 +178,8 @@ class UnexpectedToken:
                 'end it with `"""`',
                 is_confident=True,
             )
-        if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.masked[self.at :]):
+        is_first_token = len(self._tokens) == 1
+        if is_first_token and re.match(r"---|[\w-]+:|[{<]", self.masked[self.at :]):
             help_ = "a file starts like `workflow order version 1 (id: string) { ... }`"
             yield Guess(
                 "RWF0005",
@@ -202,9 +188,9 @@ class UnexpectedToken:
                 self._blank_out(0, len(self.masked)),
                 help=help_,
             )
-        if comment := re.compile(r"/\*.*\n(?s:.*?)\*/").match(
-            self.masked, self.at - self.masked.startswith("*", self.at), self.at + 5_000
-        ):
+        # A `/* ... */` over several lines. After a value, its `/` parses as a division, and the error is at the `*`.
+        slash = self.at - 1 if self.masked.startswith("*", self.at) else self.at
+        if comment := re.compile(r"/\*.*\n(?s:.*?)\*/").match(self.masked, slash, self.at + 5_000):
             message = "each line of a comment must start with `#`"
             yield Guess(
                 "RWF0005",
@@ -212,37 +198,37 @@ class UnexpectedToken:
                 Span(comment.start(), comment.start() + 2),
                 self._blank_out(*comment.span()),
             )
-        for line in dict.fromkeys(
-            line_at(self.masked, span.start)[0] for span, *_ in self._recent[:3]
-        ):
+        # Search the lines of the last three tokens, each line once. A line is given by the offset of its code.
+        lines = (line_at(self.masked, each.span.start)[0] for each in self._recent[:3])
+        for line in dict.fromkeys(lines):
             yield from self._indented_block(line)
             yield from self._match_as_value(line)
-            for start, end, message, new, help_, safe in find_habits(
-                SYNTAX, self._text, self.masked, line
-            ):
-                if new is None and start <= self.at and end >= self._last.end:
-                    yield Guess("RWF0005", message, Span(start, end), help=help_, safe=safe)
-                elif new is not None and start <= self._span.end and new != self._text[start:end]:
-                    span = minimal_edit(start, self._text[start:end], new).span
-                    gap = _PLACEHOLDERS["INT" if "retry" in new else "NAME"]
-                    edits = _edit(
-                        start,
-                        end,
-                        new.replace("…", gap) if "…" not in self._text[start:end] else new,
-                    )
-                    yield Guess(
-                        "RWF0005",
-                        message,
-                        span,
-                        edits,
-                        "",
-                        help_,
-                        None,
-                        safe,
-                        True,
-                        PLACEHOLDER not in edits[0].text,
-                    )
+            yield from self._listed_habits(line)
         yield from self._guess_misplaced()
+
+    def _listed_habits(self, line: int) -> Iterator[Guess]:
+        """Yield a guess for each pattern of the table `SYNTAX` that matches in a line and may explain the error."""
+        matches = find_habits(SYNTAX, self._text, self.masked, line)
+        for start, end, message, new, help_, safe in matches:
+            old = self._text[start:end]
+            if new is None:
+                # Without a rewrite, the guess cannot be tested. So the match must reach the place of the error.
+                if start <= self.at and end >= self._last.end:
+                    yield Guess("RWF0005", message, Span(start, end), help=help_, safe=safe)
+            elif start <= self._span.end and new != old:
+                # A rewrite has "…" where the author must supply a value. A placeholder makes that parse.
+                gap = _PLACEHOLDERS["INT" if "retry" in new else "NAME"]
+                repaired = new if "…" in old else new.replace("…", gap)
+                yield Guess(
+                    "RWF0005",
+                    message,
+                    minimal_edit(start, old, new).span,
+                    _edit(start, end, repaired),
+                    help=help_,
+                    safe=safe,
+                    is_confident=True,
+                    is_complete=PLACEHOLDER not in repaired,
+                )
 
     def _indented_block(self, line: int) -> Iterator[Guess]:
         """Yield repairs for an indented block that starts with a colon, a keyword or nothing instead of a brace."""
@@ -252,12 +238,9 @@ class UnexpectedToken:
         opener = re.search(r":$| +(?i:then|do|begin)\b|:(?= [^:]*$)|(?<![{,(])$", code)
         if not _BLOCK_HEADER.match(code) or opener is None:
             return
-        start, end, last = (
-            line + opener.start(),
-            line + opener.end(),
-            self._end_of_indented_block(line),
-        )
-        if end < last == line + len(code):
+        start, end = line + opener.start(), line + opener.end()
+        last = self._end_of_indented_block(line)
+        if end < last == line + len(code):  # The body is on the same line: `if x: return 1`.
             edits = _edit(start, end, " {") + _edit(last, last, " }")
             yield Guess(
                 "RWF0005",
@@ -277,9 +260,9 @@ class UnexpectedToken:
                 is_complete=True,
             )
         elif end < last:
-            word = re.compile(r"(\s*(?i:end(?: ?(?:if|for|while))?|fi|done)\b(?! *=))?").match(
-                self.masked, last
-            )
+            # The body is indented below. A word that closes it, such as `end`, `endif` or `fi`, is removed.
+            closer = re.compile(r"(\s*(?i:end(?: ?(?:if|for|while))?|fi|done)\b(?! *=))?")
+            word = closer.match(self.masked, last)
             edits = (
                 _edit(start, end, " {")
                 + _edit(last, last, f" {CLOSE}")
@@ -296,36 +279,33 @@ class UnexpectedToken:
 
     def _match_as_value(self, line: int) -> Iterator[Guess]:
         """Yield a repair for `match` used as an expression: move the `return`, `give` or assignment into each case."""
-        head = re.compile(r"(return |give |\w+ = )match .*\{$", re.MULTILINE).match(
-            self.masked, line
-        )
-        if head is None:
+        header = re.compile(r"(return |give |\w+ = )match .*\{$", re.MULTILINE)
+        if (head := header.match(self.masked, line)) is None:
             return
+        prefix, prefix_span = head[1], Span(*head.span(1))  # Such as "return ".
+        # It matches up to the start of a case's block, unless that is empty or starts with `fail` or `return`.
         cases = re.compile(r"^ *case .*?\{\s*+(?!fail |return )(?=[^}])", re.MULTILINE)
-        edits = _edit(*head.span(1), "")
+        edits = _edit(*prefix_span, "")
         for case in cases.finditer(self.masked, head.end(), self._end_of_indented_block(line)):
-            edits += _edit(case.end(), case.end(), head[1])
-        message = f"`match` is a statement, not an expression: move `{head[1]}...` into each case"
-        yield Guess(
-            "RWF0005", message, Span(*head.span(1)), edits, is_confident=True, is_complete=True
-        )
+            edits += _edit(case.end(), case.end(), prefix)
+        message = f"`match` is a statement, not an expression: move `{prefix}...` into each case"
+        yield Guess("RWF0005", message, prefix_span, edits, is_confident=True, is_complete=True)
 
     def _guess_misplaced(self) -> Iterator[Guess]:
         """Yield guesses for a keyword that is assigned to, or used where its construct is not allowed."""
         for span, word, _, accepted in self._recent[:2]:
             rest = self.masked[span.end : span.end + 80]
-            if (
-                word in keywords() - RESERVED
-                and self._starts_line(span.start)
-                and re.match(r" *=(?!=)", rest)
-            ):
-                message, help_ = (
-                    f"`{word}` is a keyword",
-                    f"use a more specific name, or `{word}_`",
-                )
+            # A keyword that is not reserved, such as `start`, may name a value, but `start = 5` does not parse.
+            is_assigned = self._starts_line(span.start) and re.match(r" *=(?!=)", rest)
+            if word in keywords() - RESERVED and is_assigned:
+                message = f"`{word}` is a keyword"
+                help_ = f"use a more specific name, or `{word}_`"
                 yield Guess("RWF0110", message, span, label="cannot be assigned to", help=help_)
-            if word in accepted or accepted.isdisjoint(("}", "workflow")):
+            # The other guesses are for a word where a statement, a member of a block or a definition could start.
+            may_start_something = not accepted.isdisjoint(("}", "workflow"))
+            if word in accepted or not may_start_something:
                 continue
+            # The first words of the earlier lines that are indented like this one.
             above = re.findall(
                 rf"(?m)^ {{{self._indent(span.start)}}}(\w+)",
                 self.masked[max(0, span.start - 9_000) : span.start],
@@ -338,12 +318,9 @@ class UnexpectedToken:
             for words, context in _CONTEXTS.items():
                 if word in words.split():
                     yield Guess("RWF0005", f"`{word}` {context}", span, label="not allowed here")
-            if (
-                word in ITEMS
-                and "let" in accepted
-                and self._starts_line(span.start)
-                and self._indent(span.start)
-            ):
+            # A definition inside a body. If it is not indented, a `}` is more likely missing before it.
+            is_indented = self._starts_line(span.start) and self._indent(span.start)
+            if word in ITEMS and "let" in accepted and is_indented:
                 yield Guess(
                     "RWF0005",
                     f"`{word}` must be outside of workflows and functions",
@@ -359,16 +336,9 @@ class UnexpectedToken:
         """Yield repairs that change a single token or bracket."""
         yield from self._unterminated_string()
         for span, word, _, accepted in self._recent[:4]:
-            keyword = (
-                word.isidentifier()
-                and word not in keywords()
-                and closest_match(word, accepted & keywords())
-            )
-            if keyword:
-                message, label = (
-                    f"unknown keyword `{word}`",
-                    f"did you mean `{keyword}`?",
-                )
+            is_name = word.isidentifier() and word not in keywords()
+            if is_name and (keyword := closest_match(word, accepted & keywords())):
+                message, label = f"unknown keyword `{word}`", f"did you mean `{keyword}`?"
                 yield Guess(
                     "RWF0003",
                     message,
@@ -380,12 +350,10 @@ class UnexpectedToken:
                     is_complete=True,
                 )
         for span, word, previous, _ in self._recent[:3]:
-            if (
-                word == self._text[previous.start : previous.end]
-                and word not in ")]}"
-                and not self._starts_line(span.start)
-                and (previous.end < span.start or word in ",:")
-            ):
+            # `let let x` or `a,, b` in one line. A pair such as `))` or `++` is not taken for a repetition.
+            is_same = word == self._text[previous.start : previous.end] and word not in ")]}"
+            is_separate = previous.end < span.start or word in ",:"
+            if is_same and is_separate and not self._starts_line(span.start):
                 yield Guess(
                     "RWF0001",
                     f"`{word}` is repeated",
@@ -396,12 +364,11 @@ class UnexpectedToken:
                 )
         yield from self._braces()
         yield from self._unclosed()
-        for span, _, previous, accepted in self._recent[:3]:
-            if (
-                self._starts_line(span.start)
-                or span == self._span
-                or self._text[slice(*span)] in (*CLAUSES, "{")
-            ):
+        for span, word, previous, accepted in self._recent[:3]:
+            # The parser may have taken what follows a gap for the missing value: the first word of the next line, a
+            # clause such as `timeout`, or the `{` of a block. So the gap may be before the bad token.
+            may_follow_gap = self._starts_line(span.start) or word in (*CLAUSES, "{")
+            if may_follow_gap or span == self._span:
                 yield from self._guess_unfinished(span, previous, accepted)
         for span, word, previous, accepted in self._recent:
             yield from self._guess_insertions(span, previous, accepted)
@@ -410,7 +377,9 @@ class UnexpectedToken:
     def _unterminated_string(self) -> Iterator[Guess]:
         start, end = line_at(self.masked, self.at)
         line = self._text[start:end]
-        if line.replace(r"\"", "").count('"') % 2 and len(line) < 300:
+        has_odd_quotes = line.replace(r"\"", "").count('"') % 2
+        if has_odd_quotes and len(line) < 300:
+            # Try a closing quote at each place where a string usually ends, from the right.
             for found in [*re.finditer(r"[,)\]]| \}| \{$| for |$", line)][::-1]:
                 at, quote = start + found.start(), start + line.rfind('"', 0, found.start())
                 if quote >= start:
@@ -428,24 +397,25 @@ class UnexpectedToken:
     def _braces(self) -> Iterator[Guess]:
         """Locate a missing or extra ``}`` by the indentation, because the parser detects it only much later."""
         surplus = self.masked.count("{") - self.masked.count("}")
+        if not surplus:
+            return
+        # The offset of each open `{`, and the indentation of its line.
         opened: list[tuple[int, int]] = []
-        end = indent = 0
-        for current in (
-            [*(Span(token.start, token.end) for token in self._tokens[1:]), self._span]
-            if surplus
-            else ()
-        ):
-            char, is_first = (
-                self.masked[current.start : current.start + 1],
-                "\n" in self.masked[end : current.start],
-            )
+        end = indent = 0  # The end of the previous token, and the indentation of the current line.
+        for current in [*(Span(token.start, token.end) for token in self._tokens[1:]), self._span]:
+            char = self.masked[current.start : current.start + 1]
+            is_first = "\n" in self.masked[end : current.start]
             indent = self._indent(current.start) if is_first else indent
             start, outer = opened[-1] if opened else (0, -1)
-            if surplus > 0 and is_first and indent + (char == "}") <= outer:
+            # A block's lines are indented deeper than the line that opens it. Only its `}` is level with that line.
+            has_left_block = indent < outer if char == "}" else indent <= outer
+            if surplus > 0 and is_first and has_left_block:
                 yield self._closed(start, end)
             if char == "{":
                 opened.append((current.start, indent))
             elif char == "}":
+                # A `}` is suspect if it is indented like the block's contents, or if it stands within a line that
+                # deeper lines follow.
                 if surplus < 0 and (
                     indent > outer
                     or (not is_first and self._end_of_indented_block(current.start) > current.end)
@@ -465,11 +435,8 @@ class UnexpectedToken:
     def _closed(self, opening: int, end: int) -> Guess:
         """Return the repair that closes, at offset ``end``, the bracket at offset ``opening``."""
         symbol = self.masked[opening]
-        message, span, close = (
-            f"this `{symbol}` is never closed",
-            Span(opening, opening + 1),
-            _PAIRS[symbol],
-        )
+        message = f"this `{symbol}` is never closed"
+        span, close = Span(opening, opening + 1), _PAIRS[symbol]
         if "\n" not in self.masked[opening:end]:
             edits = _edit(end, end, (" " if self.masked[opening + 1] == " " else "") + close)
             return Guess(
@@ -483,14 +450,12 @@ class UnexpectedToken:
         """Yield repairs for the innermost open bracket: correct a wrong closing bracket, or insert a missing one."""
         if not self._open:
             return
-        opening, word = self._open[-1], self._recent[0][1]
+        opening, word = self._open[-1], self._recent[0].word
         close = _PAIRS[self.masked[opening]]
-        is_short = self.masked.count(self.masked[opening]) > self.masked.count(close)
-        if is_short and word in _PAIRS.values() and word != close:
-            message, other = (
-                f"`{self.masked[opening]}` must be closed by `{close}`",
-                Label(Span(opening, opening + 1), "opened here"),
-            )
+        lacks_close = self.masked.count(self.masked[opening]) > self.masked.count(close)
+        if lacks_close and word in _PAIRS.values() and word != close:
+            message = f"`{self.masked[opening]}` must be closed by `{close}`"
+            other = Label(Span(opening, opening + 1), "opened here")
             yield Guess(
                 "RWF0004",
                 message,
@@ -500,7 +465,7 @@ class UnexpectedToken:
                 is_confident=True,
                 is_complete=True,
             )
-        if is_short:
+        if lacks_close:
             for token in self._tokens[:-30:-1]:
                 if token.start >= opening:
                     yield self._closed(opening, token.end)
@@ -524,12 +489,10 @@ class UnexpectedToken:
             (" as", "a name"),
             (" returns", "a value"),
         ):
-            if (
-                symbol.strip() in accepted
-                and len(accepted) < 6
-                and "(" not in accepted
-                and (symbol == ":" or not self._starts_line(previous.start))
-            ):
+            # Guess the symbol where the parser allows little else, as the `=` after `let total`.
+            is_forced = symbol.strip() in accepted and len(accepted) < 6 and "(" not in accepted
+            # A word that starts its line may be a field without a type, but is not taken for half an assignment.
+            if is_forced and (symbol == ":" or not self._starts_line(previous.start)):
                 message = f"`{symbol.strip()}` and {what} are missing"
                 yield Guess(
                     "RWF0001",
@@ -539,10 +502,10 @@ class UnexpectedToken:
                     is_confident=True,
                 )
         for kind in [terminal for terminal in _PLACEHOLDERS if terminal in accepted][:1]:
-            what = {".": "the name of a field", ":": "a type", "->": "a type", "<": "a type"}.get(
-                last, DESCRIPTIONS[kind]
-            )
-            message = f"{'a value' if 'DURATION' in accepted else what} is missing after `{last}`"
+            after = {".": "the name of a field", ":": "a type", "->": "a type", "<": "a type"}
+            # Where a duration is allowed, any expression is.
+            what = "a value" if "DURATION" in accepted else after.get(last, DESCRIPTIONS[kind])
+            message = f"{what} is missing after `{last}`"
             yield Guess(
                 "RWF0001",
                 message,
@@ -558,13 +521,12 @@ class UnexpectedToken:
                 at, text = span.start, f"{new} "
             else:
                 is_spaced = new.isalpha() or new in ("=", "==", "->", "{", "}")
-                at, text = (
-                    previous.end,
-                    (" " if is_spaced else "")
-                    + new
-                    + (" " if is_spaced and previous.end == span.start else ""),
-                )
+                left = " " if is_spaced else ""
+                right = " " if is_spaced and previous.end == span.start else ""
+                at, text = previous.end, left + new + right
+            # Trust an insertion right at the error if the parser allows little else there, or if it is a comma.
             is_confident = span == self._span and (len(accepted) < 5 or new == ",")
+            # Where many tokens would do, one that happens to make the source parse says little about the intent.
             is_any_operator = "+" in accepted and new in ("==", "<", ">", ".")
             is_any_keyword = new.isalpha() and new not in _OFTEN_MISSING and len(accepted) > 8
             is_unlikely = is_any_operator or is_any_keyword
@@ -585,36 +547,23 @@ class UnexpectedToken:
             return
         message = f"unmatched `{word}`" if word in ")]}" else f"`{word:.30}` is not allowed here"
         is_value = word[0].isalnum() or word[0] == '"'
+        # A deletion must neither leave two spaces in a row, nor join the words on both sides into one.
         blank = self._text[span.end : span.end + 1] == " " and self._text[span.start - 1].isspace()
+        joins_words = self._text[span.start - 1 : span.end + 1].replace(word, "").isalnum()
         yield Guess(
             "RWF0001",
             message,
             span,
-            _edit(
-                span.start,
-                span.end + blank,
-                " "
-                if self._text[span.start - 1 : span.end + 1].replace(word, "").isalnum()
-                else "",
-            ),
+            _edit(span.start, span.end + blank, " " if joins_words else ""),
             _expected(accepted),
             is_complete=not is_value,
             is_unlikely=is_value and word not in keywords() and span != self._span,
         )
         for new in (choices := _choices(accepted)):
-            is_alike = similarity(word, new) > 0.6 or {word, new} <= {
-                ",",
-                ":",
-                "=",
-                ".",
-                "->",
-                "=>",
-                "..",
-                "...",
-                "-",
-                "|",
-            }
-            is_unlikely = not (is_alike or (len(choices) < 5 and word.isalpha() == new.isalpha()))
+            is_alike = similarity(word, new) > 0.6 or {word, new} <= _SEPARATORS
+            # Among few choices, a word for a word or a symbol for a symbol is plausible too.
+            is_one_of_few = len(choices) < 5 and word.isalpha() == new.isalpha()
+            is_unlikely = not (is_alike or is_one_of_few)
             message = f"expected `{new}`, found `{word:.30}`"
             space = " " if new in ("=", "->") and not self._text[span.start - 1].isspace() else ""
             yield Guess(
@@ -630,12 +579,13 @@ class UnexpectedToken:
     def unexpected(self) -> Guess:
         """Return a plain diagnosis: the token that the parser found, and what it expected."""
         span, word, last, accepted = self._recent[0]
-        if (
-            self._starts_line(self.at)
-            and accepted != {"="}
-            and not accepted & {"}", "$END"}
-            and (not word or STATEMENT_START.match(self._text, self.at))
-        ):
+        # If a new statement starts, or the file ends, in the middle of a construct, blame the line before it.
+        starts_anew = self._starts_line(self.at) and (
+            not word or STATEMENT_START.match(self._text, self.at)
+        )
+        may_end_here = accepted & {"}", "$END"}
+        follows_lone_name = accepted == {"="}
+        if starts_anew and not may_end_here and not follows_lone_name:
             message = "this line is incomplete" if word else "unexpected end of file"
             return Guess("RWF0001", message, Span(last.start, last.end), label=_expected(accepted))
         if word == '"':
@@ -655,10 +605,10 @@ class UnexpectedToken:
         if word and (not word[0].isascii() or not word[0].isprintable() or word in "$@`~^&\\'!"):
             message, label = describe_bad_character(word[0])
             return Guess("RWF0002", message, Span(self.at, self.at + 1), label=label)
-        if accepted == {"="} and "let" in self._recent[1][3]:
-            span, word, _, accepted = self._recent[
-                1
-            ]  # The previous word was parsed as an assignment target.
+        # The parser reads an unknown word at the start of a statement as the target of an assignment, and fails only at
+        # the next token. Blame that word.
+        if follows_lone_name and "let" in self._recent[1].accepted:
+            span, word, _, accepted = self._recent[1]
         return Guess(
             "RWF0001",
             f"unexpected `{word:.30}`" if word else "unexpected end of file",
@@ -675,11 +625,9 @@ class UnexpectedToken:
             start, deepest = anchor, self._indent(anchor) + 1
             while deepest and start >= 0:
                 start, end = line_at(self.masked, start)
-                if (
-                    start < end
-                    and self._indent(start) < deepest
-                    and self.masked[start] not in ")]}{"
-                ):
+                # Going up, an enclosing statement is a line that is indented less, and does not start with a bracket.
+                is_outer = start < end and self._indent(start) < deepest
+                if is_outer and self.masked[start] not in ")]}{":
                     deepest, end = self._indent(start), self._end_of_indented_block(start)
                     more = re.compile(
                         rf"\s*\n[ \t]{{{deepest}}}(?=[)\]{{}}]|else\b|catch\b|finally\b)"
@@ -692,14 +640,10 @@ class UnexpectedToken:
 
 def _choices(accepted: set[str]) -> list[str]:
     """Return the symbols and keywords to try. Where a field may start, keywords are names and are skipped."""
-    words = (
-        []
-        if {"let", "workflow"} <= accepted
-        else sorted(accepted & keywords() - {"true", "false", "none"})
-    )
-    return [terminal for terminal in _SYMBOLS if terminal.replace("()", "(") in accepted] + sorted(
-        words, key=lambda word: word != "let"
-    )
+    is_field_start = {"let", "workflow"} <= accepted  # Only there are both of these words allowed.
+    words = [] if is_field_start else sorted(accepted & keywords() - {"true", "false", "none"})
+    symbols = [symbol for symbol in _SYMBOLS if symbol.replace("()", "(") in accepted]
+    return symbols + sorted(words, key=lambda word: word != "let")
 
 
 def _expected(accepted: set[str]) -> str:
@@ -714,14 +658,10 @@ def _expected(accepted: set[str]) -> str:
     ):
         if needed <= accepted:
             return f"expected {what}"
-    if (
-        "+" in accepted
-    ):  # Any operator may follow a complete value, so list only the tokens that end it.
+    # Any operator may follow a complete value, so list only the tokens that end it.
+    if "+" in accepted:
         accepted = accepted & {"{", "}", ")", "]", ",", "else", "then", "in"}
-    names = sorted(
-        {
-            DESCRIPTIONS.get(terminal, f"`{terminal}`")
-            for terminal in accepted - {"UNAME" if "NAME" in accepted else "", "EDITION"}
-        }
-    )
+    # "A name" covers a capitalized name too. The optional `edition` of a workflow's header is not suggested.
+    listed = accepted - {"UNAME" if "NAME" in accepted else "", "EDITION"}
+    names = sorted({DESCRIPTIONS.get(terminal, f"`{terminal}`") for terminal in listed})
     return f"expected {' or '.join(names[:5])}" if names else "nothing is allowed here"

@@ -69,16 +69,16 @@ def find_habits(
     start, end = line_at(masked, offset)
     for habit in habits if end - start <= LINE_MAX else ():
         for occurrence in re.finditer(habit.pattern, masked[start:end]):
+            # Take the groups from the real text, so that strings have their contents. Group 0 is the whole match, and a
+            # group that took no part is empty.
             groups = [text[start + a : start + b] for a, b in occurrence.regs]
             new = (
                 habit.rewrite(*groups[1:])
                 if callable(habit.rewrite)
                 else habit.rewrite and _expand_groups(habit.rewrite, groups)
             )
-            message, help_ = (
-                _expand_groups(habit.message, groups),
-                _expand_groups(habit.help, groups),
-            )
+            message = _expand_groups(habit.message, groups)
+            help_ = _expand_groups(habit.help, groups)
             yield HabitMatch(
                 start + occurrence.start(),
                 start + occurrence.end(),
@@ -104,7 +104,7 @@ def _operator(foreign: str, native: str) -> Habit:
 
 def _advice(pattern: str, message: str, help_: str) -> Habit:
     """Return a habit that has help text but no rewrite."""
-    return Habit(pattern, message, None, help_)
+    return Habit(pattern, message, rewrite=None, help=help_)
 
 
 def _string(inside: str) -> str:
@@ -134,23 +134,26 @@ def _compound_assignment(name: str, sign: str, value: str) -> str:
 
 
 LINE_MAX: Final = 200
-_S: Final = r"(?:^|(?<=\{ ))"
-_E: Final = r"(?= *;?(?: *\}(?: +\})*)?$)"
-"""Patterns for the start and the end of a statement."""
-# Fragments that match, in order: a dotted name, balanced arguments, the start of an assignment, the position at
-# which a value starts, and a type.
+"""A longer line is not searched. That bounds the time that the patterns take."""
+
+# Fragments of patterns. The first two match the start and the end of a statement, also in a one-line block.
+_START: Final = r"(?:^|(?<=\{ ))"
+_END: Final = r"(?= *;?(?: *\}(?: +\})*)?$)"
 _PATH: Final = r"(?<![\w.])([A-Za-z_][\w.]*)"
 _ARGS: Final = r"((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+)"
-_BIND: Final = _S + r"(?:(?:let|var|const) +)?(\w+) *:?= *"
+_BIND: Final = _START + r"(?:(?:let|var|const) +)?(\w+) *:?= *"
 _VALUE: Final = r"(?:(?<== )|(?<=return )|(?<=log )|(?<=give )|(?<=: )|(?<=\())(?<![=!<>]= )"
 _VALUE_END: Final = r"(?= *(?:[,)}]|$))"
-_INDEXED: Final = "index a map with square brackets"
 _TYPE: Final = r"([\w.]+(?:<[\w<>, ?]*>)?)"
 _FAILS: Final = "raise|throw|panic|abort"
 _CLAUSES: Final = (
     "retry|timeout|backoff|jitter|deadline|heartbeat|key|limit|version|sleep|log|max|await|compute"
 )
 _ACTS: Final = "log|return|fail|compute|sleep|break|continue|give"
+_CURRENCIES: Final = {"$": "USD", "€": "EUR", "£": "GBP"}
+
+# Messages and help that several habits share.
+_INDEXED: Final = "index a map with square brackets"
 _COMPUTE: Final = "an activity must be called with `compute`, as a separate statement"
 _COMMENT: Final = "comments start with `#`"
 _QUOTES: Final = "strings use plain double quotes"
@@ -213,7 +216,7 @@ SYNTAX: Final = (
     ),
     # Maps
     Habit(
-        _S + r"(?:del|delete) +(\w+)\[(.+)\]" + _E,
+        _START + r"(?:del|delete) +(\w+)\[(.+)\]" + _END,
         "a map never changes; `without` returns a copy that lacks a key",
         r"\1 = without(\1, \2)",
     ),
@@ -236,7 +239,7 @@ SYNTAX: Final = (
     Habit(
         r"\b(\d+) *(?i:(ms|milli\w*|sec\w*|min(?:utes?|s)?|hours?|hrs?|days?|weeks?)\b|(?-i:([smhdwSHD]))\b)",
         _DURATION,
-        lambda n, a, b: _unit(n, a or b),
+        lambda number, word, letter: _unit(number, word or letter),
     ),
     _advice(
         r"\b\d+ *(?:mo|months?|y|years?|M)\b",
@@ -256,7 +259,7 @@ SYNTAX: Final = (
     Habit(
         r"([$€£])([\d.]+)|([\d.]+) ?([$€£])",
         "an amount ends in a currency code, not a symbol",
-        lambda a, n, m, b: n + m + {"$": "USD", "€": "EUR", "£": "GBP"}[a or b],
+        lambda sign, number, number2, sign2: number + number2 + _CURRENCIES[sign or sign2],
     ),
     Habit(
         r'(?<= )(?:version +["v]?|v)(\d+)[\d."]*',
@@ -294,7 +297,7 @@ SYNTAX: Final = (
         r"\1 \2",
     ),
     Habit(
-        _S + r"for +(?!.*(?:\bin\b|[;:]))([^{]*[<>=][^{]*?) *\{",
+        _START + r"for +(?!.*(?:\bin\b|[;:]))([^{]*[<>=][^{]*?) *\{",
         "a loop with a condition uses `while`, and needs a bound",
         r"while \1 max … {",
     ),
@@ -326,16 +329,16 @@ SYNTAX: Final = (
     Habit(r"for +(?:_, *)?([\w, ]+?) *:= *range\b", _LOOP, r"for \1 in"),
     Habit(r"^parallel +(for [^{]*)", "`parallel` goes after the loop header", r"\1parallel "),
     Habit(
-        _S + r"(?:loop|forever|for|do|repeat) *\{",
+        _START + r"(?:loop|forever|for|do|repeat) *\{",
         "every loop needs a condition and a bound",
         "while true max … {",
     ),
     Habit(
-        _S + r"until +([^{]*?) *\{",
+        _START + r"until +([^{]*?) *\{",
         "there is no `until` loop; use `while not`",
         r"while not (\1) max … {",
     ),
-    Habit(_S + r"unless +([^{]*?) *\{", "there is no `unless`", r"if not (\1) {"),
+    Habit(_START + r"unless +([^{]*?) *\{", "there is no `unless`", r"if not (\1) {"),
     Habit(r"^(while .*)\blimit\b", "the bound of a loop is written `max`", r"\1max"),
     Habit(_VALUE + r"([^?]+?) +\? +([^:]+?) *: *", _CHOICE, r"if \1 then \2 else "),
     Habit(_VALUE + r"(\S.*?) +if +(.+?) +else +", _CHOICE, r"if \2 then \1 else "),
@@ -411,28 +414,31 @@ SYNTAX: Final = (
     Habit(r"(?<![\w)\]])!(?!=) *", "`!` is written `not`", "not "),
     Habit(r" *;+", "statements do not end in `;`", "", safe=True),
     Habit(
-        _S + r"(\w+) *([-+*/])= *(.+?)" + _E, r"there is no `\2=`", _compound_assignment, safe=True
+        _START + r"(\w+) *([-+*/])= *(.+?)" + _END,
+        r"there is no `\2=`",
+        _compound_assignment,
+        safe=True,
     ),
-    Habit(_S + r"(\w+)([-+])\2", r"there is no `\2\2`", r"\1 = \1 \2 1", safe=True),
-    Habit(_S + r"(\w+) *:=", "declare a new variable with `let`", r"let \1 ="),
-    Habit(_S + r"(\w+: *[\w<>?, ]+ =)", "declare a new variable with `let`", r"let \1"),
+    Habit(_START + r"(\w+)([-+])\2", r"there is no `\2\2`", r"\1 = \1 \2 1", safe=True),
+    Habit(_START + r"(\w+) *:=", "declare a new variable with `let`", r"let \1 ="),
+    Habit(_START + r"(\w+: *[\w<>?, ]+ =)", "declare a new variable with `let`", r"let \1"),
     Habit(
-        _S + r"(\w+)\.(\w+) *=(?!=) *(.+?)" + _E,
+        _START + r"(\w+)\.(\w+) *=(?!=) *(.+?)" + _END,
         "values are immutable; assign a copy with the new field",
         r"\1 = {...\1, \2: \3}",
     ),
     Habit(
-        _S + r'(\w+)\[(?:("_*")|([^"{}\]]+))\] *=(?!=) *(.+?)' + _E,
+        _START + r'(\w+)\[(?:("_*")|([^"{}\]]+))\] *=(?!=) *(.+?)' + _END,
         "values are immutable; assign a copy",
         _with_entry,
     ),
     _advice(
-        _S + r"(\w+)\[.*\] *=(?!=)",
+        _START + r"(\w+)\[.*\] *=(?!=)",
         "values are immutable; assign a copy",
         r'for a map: `\1 = {...\1, "{key}": value}`; for a list: `[... for i, x in \1]`',
     ),
     Habit(
-        _S + r"(\w+)\.(?:append|push|add)\(" + _ARGS + r"\)",
+        _START + r"(\w+)\.(?:append|push|add)\(" + _ARGS + r"\)",
         "lists are immutable; build a longer one with `+`",
         r"\1 = \1 + [\2]",
     ),
@@ -529,7 +535,7 @@ SYNTAX: Final = (
         "a type name must start with a capital letter",
         lambda word, name: f"{word} {name.title().replace('_', '')}",
     ),
-    Habit(_S + r"(?:const|val|final)\b", "inside a block, declare a value with `let`", "let"),
+    Habit(_START + r"(?:const|val|final)\b", "inside a block, declare a value with `let`", "let"),
     Habit(
         r"^(?:(?:const|let|var) +)?(\w+)(?= *=)",
         "at the top level, declare a value with `const` and a name in capitals",
@@ -607,7 +613,7 @@ SYNTAX: Final = (
         r"\1 else",
     ),
     Habit(
-        _S + r"time\.Sleep\((\d+) *\* *time\.(\w+)\)",
+        _START + r"time\.Sleep\((\d+) *\* *time\.(\w+)\)",
         "`sleep` is a statement, and its duration needs a unit",
         lambda n, unit: f"sleep {_unit(n, unit)}",
     ),
@@ -616,7 +622,7 @@ SYNTAX: Final = (
         r"there is no `\0`",
         "a block ends with `}`, and a run with `return` or `fail`",
     ),
-    Habit(_S + rf"(?:{_FAILS})\(" + _ARGS + r"\)", "raise an error with `fail`", r"fail \1"),
+    Habit(_START + rf"(?:{_FAILS})\(" + _ARGS + r"\)", "raise an error with `fail`", r"fail \1"),
     Habit(
         r"\bawait +(sleep|compute|call|parallel|race)\b",
         r"`\1` already waits, so it needs no `await`",
@@ -633,7 +639,7 @@ SYNTAX: Final = (
         "at",
     ),
     Habit(
-        _S
+        _START
         + r"(?:print(?:ln)?|echo|console\.\w+|fmt\.Print\w*|log(?:ger|ging)?\.\w+)\("
         + _ARGS
         + r"\)",
@@ -641,17 +647,17 @@ SYNTAX: Final = (
         r"log \1",
     ),
     Habit(
-        _S + r"(?:await +)?(?:time|asyncio)\.sleep\((\d+)\)",
+        _START + r"(?:await +)?(?:time|asyncio)\.sleep\((\d+)\)",
         "`sleep` is a statement, and its duration needs a unit",
         r"sleep \1s",
     ),
     Habit(
-        _S + r"(?:wait|await|delay|pause|sleep|timer)(?: +for)? +(?=\d|until\b)",
+        _START + r"(?:wait|await|delay|pause|sleep|timer)(?: +for)? +(?=\d|until\b)",
         "use `sleep` to wait for a time",
         "sleep ",
     ),
     Habit(
-        _S + r"(?:wait|await|receive|wait_for)(?: +for)?(?: +signal)? +(\w+)(?:\(\))?",
+        _START + r"(?:wait|await|receive|wait_for)(?: +for)?(?: +signal)? +(\w+)(?:\(\))?",
         "wait for a signal with `await` and its name",
         r"await \1",
     ),
@@ -662,23 +668,23 @@ SYNTAX: Final = (
     Habit(_BIND + r"(await +[\w.]+\([^,]*\))", "name the result with `as`", r"\2 as \1"),
     Habit(_BIND + r"send +(?=[\w.]+\()", "name the response after `send`", r"send \1 = "),
     Habit(
-        _S + r"(?:(?:signal|update) +)?(?=[\w.]+\([^()]+\)\.\w+\()",
+        _START + r"(?:(?:signal|update) +)?(?=[\w.]+\([^()]+\)\.\w+\()",
         "a message to a run starts with `send`",
         "send ",
     ),
     Habit(
-        _S + r"(answer +\w+) +(?:= *)?(?!with\b|fails\b)(?=\S)",
+        _START + r"(answer +\w+) +(?:= *)?(?!with\b|fails\b)(?=\S)",
         "the response follows `with`",
         r"\1 with ",
     ),
     Habit(
-        _S + r"(answer +\w+)$",
+        _START + r"(answer +\w+)$",
         "an update without a result is answered `with none`",
         r"\1 with none",
     ),
     Habit(_BIND + r"(await +\w+|race|parallel)", "name the result with `as`", r"\2 as \1"),
     Habit(
-        _S + r"(compute|call|start) +([\w.]+\(" + _ARGS + r"\)) *(?:as|->|into) +(\w+)",
+        _START + r"(compute|call|start) +([\w.]+\(" + _ARGS + r"\)) *(?:as|->|into) +(\w+)",
         "the name of the result comes first",
         r"\1 \4 = \2",
     ),
@@ -688,23 +694,25 @@ SYNTAX: Final = (
         r"make it a separate statement: `compute x = \1(...)`, and use `x` here",
     ),
     _advice(
-        _S + r"(?:compute |let |var )?\w+, *\w+ *:?=",
+        _START + r"(?:compute |let |var )?\w+, *\w+ *:?=",
         "only one name can be bound to a result",
         "put several values into a record; handle errors with `try { ... } catch as e { ... }`",
     ),
-    Habit(_S + rf"(?:{_FAILS})(?: +new)?\b(?!\()", "raise an error with `fail`", "fail", safe=True),
     Habit(
-        _S
+        _START + rf"(?:{_FAILS})(?: +new)?\b(?!\()", "raise an error with `fail`", "fail", safe=True
+    ),
+    Habit(
+        _START
         + r"(?:(?:await|yield(?: from)?|task|run|do|step|exec(?:ute)?|invoke|activity) +)?(?=[\w.]+\()",
         _COMPUTE,
         "compute ",
     ),
     Habit(
-        _S + r"(?:assert|ensure|check|require) +(?!.* else\b)(.+?)(?:, *(\"_*\"))?" + _E,
+        _START + r"(?:assert|ensure|check|require) +(?!.* else\b)(.+?)(?:, *(\"_*\"))?" + _END,
         "`require` needs `else` and the error to fail with",
         lambda test, why: f"require {test} else {why or '…'}",
     ),
-    Habit(r"\breturn" + _E, "`return` needs a value", "return none"),
+    Habit(r"\breturn" + _END, "`return` needs a value", "return none"),
     Habit(
         r"\bretry\b(?! +\d)",
         "`retry` needs the number of attempts",
@@ -745,7 +753,7 @@ SYNTAX: Final = (
     ),
     _advice(r"^(query \w+) *=", "a query needs a result type", r"`\1 -> string = ...`"),
     Habit(
-        _S + r"(log|fail) +([A-Za-z]+(?: [A-Za-z]+)+)" + _E,
+        _START + r"(log|fail) +([A-Za-z]+(?: [A-Za-z]+)+)" + _END,
         "a string needs double quotes",
         r'\1 "\2"',
     ),
@@ -756,18 +764,20 @@ SYNTAX: Final = (
         "remove this line",
     ),
     _advice(
-        _S + r"(?:pass|noop|\.\.\.)" + _E,
+        _START + r"(?:pass|noop|\.\.\.)" + _END,
         r"`\0` is not a statement; a block may be empty",
         "remove it",
     ),
-    _advice(_S + r"defer .*", "use `finally` for cleanup", "`try { ... } finally { compute ... }`"),
     _advice(
-        _S + r"(?:go|spawn) .*|\b(?:Promise\.all|asyncio\.gather)\(.*",
+        _START + r"defer .*", "use `finally` for cleanup", "`try { ... } finally { compute ... }`"
+    ),
+    _advice(
+        _START + r"(?:go|spawn) .*|\b(?:Promise\.all|asyncio\.gather)\(.*",
         "use `parallel` for concurrent work",
         _BRANCHES,
     ),
     _advice(
-        _S + r"(?:goto|jump) .*",
+        _START + r"(?:goto|jump) .*",
         "there is no `goto`",
         "repeat with `while c max 10 { ... }`, and exit with `break` or `return`",
     ),
@@ -878,22 +888,24 @@ MEANING: Final = (
     Habit(_BIND + r"(?=[\w.]+\()", "this is a workflow; use `call`", r"call \1 = "),
     Habit(_BIND + r"(\w+)\(\)", r"`\2` is a signal; wait for it with `await`", r"await \2 as \1"),
     Habit(
-        _S + r"await +sleep\((.*)\)", "`sleep` already waits, so it needs no `await`", r"sleep \1"
+        _START + r"await +sleep\((.*)\)",
+        "`sleep` already waits, so it needs no `await`",
+        r"sleep \1",
     ),
-    Habit(_S + r"await +([\w.]+\(.*\)) +as +(\w+)", _COMPUTE, r"compute \2 = \1"),
-    Habit(_S + r"await +(?=[\w.]+\()", _COMPUTE, "compute "),
-    Habit(_S + r"(?:call|start)\b", "this is an activity; use `compute`", "compute"),
-    Habit(_S + r"compute\b", "this is a workflow; use `call`", "call"),
-    Habit(_S + r"compute\b", "this is a function; bind its result with `let`", "let"),
+    Habit(_START + r"await +([\w.]+\(.*\)) +as +(\w+)", _COMPUTE, r"compute \2 = \1"),
+    Habit(_START + r"await +(?=[\w.]+\()", _COMPUTE, "compute "),
+    Habit(_START + r"(?:call|start)\b", "this is an activity; use `compute`", "compute"),
+    Habit(_START + r"compute\b", "this is a workflow; use `call`", "call"),
+    Habit(_START + r"compute\b", "this is a function; bind its result with `let`", "let"),
     _word("yes", "true"),
     _word("no", "false"),
     _word("this", "self"),
     Habit(r"\breturn(?= [A-Z])", "raise an error with `fail` instead of returning it", "fail"),
-    Habit(_S + r"return\b", "a branch ends with `give`", "give"),
+    Habit(_START + r"return\b", "a branch ends with `give`", "give"),
     Habit(r"^(workflow [\w.]+)(?=\()", "start with `version 1`", r"\1 version 1 ", safe=True),
-    Habit(_S + r"give\b", "a workflow or a function ends with `return`", "return"),
+    Habit(_START + r"give\b", "a workflow or a function ends with `return`", "return"),
     Habit(
-        _S + r"(?:checkpoint|var|let) +(\w+)(?= *=)",
+        _START + r"(?:checkpoint|var|let) +(\w+)(?= *=)",
         "declare it once, and then only assign to it",
         r"\1",
     ),
@@ -907,12 +919,12 @@ MEANING: Final = (
     Habit(
         r'("_*")(?: % |\.format(?=\())(\(.*\)|[\w.]+)|fmt\.Sprintf\(("_*"),(.*)\)',
         "interpolate values into a string with braces",
-        lambda a, b, c, d: _interpolate(a + c, b + d),
+        lambda text, values, go_text, go_values: _interpolate(text + go_text, values + go_values),
     ),
     Habit(
         r"(\d+) *\* *time\.(\w+)|timedelta\((\w+): *(\d+)\)",
         _DURATION,
-        lambda n, a, b, m: _unit(n + m, a + b),
+        lambda go_number, go_unit, unit, number: _unit(go_number + number, go_unit + unit),
     ),
     Habit(
         r"\bbackoff [a-z]+\b",
@@ -926,7 +938,7 @@ MEANING: Final = (
     ),
     Habit(r"\b(?:Math|math|strings|Object)\.", r"built-in functions have no `\0` prefix", ""),
     Habit(
-        r"\b(fails? [A-Z]\w*|else [A-Z]\w*)" + _E, "construct an error with parentheses", r"\1()"
+        r"\b(fails? [A-Z]\w*|else [A-Z]\w*)" + _END, "construct an error with parentheses", r"\1()"
     ),
     Habit(
         r"\bretry (?:forever|always|infinite|unlimited|indefinitely)\b",
@@ -975,6 +987,6 @@ MEANING: Final = (
         r"\b(?:Error|Exception|ValueError)\((\"_*\")\)", "a run can fail with a plain string", r"\1"
     ),
     Habit(r"\bcatch (?:Exception|Error)\b", "a bare `catch` catches every error", "catch"),
-    Habit(_S + r"(?=\w+ *=[^=])", "declare a new variable with `let`", "let "),
-    Habit(_S + r"(?=\w+ *=[^=])", "declare a variable that is reassigned with `var`", "var "),
+    Habit(_START + r"(?=\w+ *=[^=])", "declare a new variable with `let`", "let "),
+    Habit(_START + r"(?=\w+ *=[^=])", "declare a variable that is reassigned with `var`", "var "),
 )

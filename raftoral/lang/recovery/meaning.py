@@ -42,9 +42,8 @@ def improve_diagnostics(
     ``diagnostics_of`` checks a candidate text. It returns None if the text does not parse or the budget is used up.
     """
     pending = [diagnostic for diagnostic in diagnostics if diagnostic.severity == "error"]
-    pending.sort(
-        key=lambda diagnostic: (diagnostic.span.start, diagnostic.code == "RWF0121")
-    )  # RWF0121 is less specific.
+    # Of two errors at one place, the first is reported. "Already declared" (RWF0121) says less, so it comes last.
+    pending.sort(key=lambda diagnostic: (diagnostic.span.start, diagnostic.code == "RWF0121"))
     yield from (diagnostic for diagnostic in diagnostics if diagnostic.severity != "error")
     known = {_key(source, diagnostic) for diagnostic in diagnostics if _is_blocking(diagnostic)}
     tester, masked = _FixTester(source, known, symbols, diagnostics_of), mask_strings(source.text)
@@ -111,9 +110,8 @@ class _FixTester:
                     break
         for improved, fix in () if resolved else partial[:2]:
             if (whole := self._complete_fix(diagnostic, fix, STEPS_MAX - 1)) is not None:
-                return replace(improved, fixes=(whole,)), self.known - (
-                    self._errors_after(whole) or {}
-                ).keys()
+                remaining = self._errors_after(whole) or {}
+                return replace(improved, fixes=(whole,)), self.known - remaining.keys()
         for fix in () if resolved else _conversions(self.source, diagnostic):
             if (after := self._errors_after(fix)) is not None and after.keys() < self.known:
                 return replace(best, fixes=(fix,)), self.known - after.keys()
@@ -129,9 +127,8 @@ class _FixTester:
         errors: dict[object, Diagnostic] = {}
         for remaining in filter(_is_blocking, diagnostics):
             line = other.place(remaining.span.start)[0]
-            errors[line if line <= first else max(first, line - added), remaining.message] = (
-                remaining
-            )
+            original_line = line if line <= first else max(first, line - added)
+            errors[original_line, remaining.message] = remaining
         return errors
 
     def _complete_fix(self, diagnostic: Diagnostic, fix: Fix, steps: int) -> Fix | None:
@@ -149,17 +146,17 @@ class _FixTester:
         line = self.source.place(diagnostic.span.start)[0]
         if not steps or {other.place(item.span.start)[0] for item in new} != {line}:
             return None
+        masked = mask_strings(other.text)
         tries = (
             item
-            for improved, item in _candidate_fixes(other, mask_strings(other.text), new[0], ())
+            for improved, item in _candidate_fixes(other, masked, new[0], symbols=())
             if item in improved.fixes
         )
         for more in islice(tries, 3):
             text = Source("", apply_fixes(other.text, [more])[0]).line(line)
             edit = minimal_edit(self.source.starts[line - 1], self.source.line(line), text)
-            if whole := self._complete_fix(
-                diagnostic, Fix(f"write `{text.strip()}`", (edit,)), steps - 1
-            ):
+            combined = Fix(f"write `{text.strip()}`", (edit,))
+            if whole := self._complete_fix(diagnostic, combined, steps - 1):
                 return whole
         return None
 
@@ -169,7 +166,9 @@ def _conversions(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
     types = diagnostic.mismatch
     span = _with_parentheses(mask_strings(source.text), diagnostic.span)
     value = source.text[slice(*span)]
-    if diagnostic.code != "RWF0210" or types is None or value.count("(") != value.count(")"):
+    is_balanced = value.count("(") == value.count(")")  # Otherwise it cannot be wrapped in a call.
+    # RWF0210 is a type mismatch.
+    if diagnostic.code != "RWF0210" or types is None or not is_balanced:
         return
     wanted, actual = types
     is_parseable = wanted.startswith(("timestamp", "duration", "money", "decimal"))
@@ -195,16 +194,18 @@ def _step_before(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
     number = source.place(diagnostic.span.start)[0]
     line, start = source.line(number), diagnostic.span.start
     indent = line[: len(line) - len(line.lstrip())]
+    # A step before the statement runs once, but a `while` evaluates its condition again, and so does a query.
+    is_evaluated_again = line.lstrip().startswith(("while", "query"))
+    # `let t = datetime.now()` becomes `compute t = now()`.
     if whole := re.fullmatch(r"let( +\w+ *= *)[\w.]*[nN]ow\(\)", line.strip()):
         edit = minimal_edit(source.starts[number - 1], line, f"{indent}compute{whole[1]}now()")
         yield Fix("make it a step", (edit,))
-    elif source.text.startswith("now()", start) and not line.lstrip().startswith(
-        ("while", "query")
-    ):
+    elif source.text.startswith("now()", start) and not is_evaluated_again:
+        # Insert `compute now = now()` above, and use its result. Further calls get the names `now2`, `now3` and so on.
         earlier = source.text.count("now()", 0, start)
         name, at = f"now{earlier + 1 if earlier else ''}", source.starts[number - 1] + len(indent)
         step = Edit(Span(at, at), f"compute {name} = now()\n{indent}")
-        yield Fix("make it a step", (step, Edit(Span(start, start + 5), name)))
+        yield Fix("make it a step", (step, Edit(Span(start, start + len("now()")), name)))
 
 
 def _key(source: Source, diagnostic: Diagnostic) -> object:
@@ -218,21 +219,14 @@ def _literals(diagnostic: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Hab
         yield Habit(r"(?<![\w.])\d[\d.]*+(?!\w)", "an amount needs a currency", rf"\0{code}")
     if "decimal" in wording:
         yield Habit(r"(?<![\w.])\d+(?![\w.])", "a decimal needs a decimal point", r"\0.0")
-    for name in (
-        candidate.name
-        for candidate in symbols
-        if candidate.kind == "record" and candidate.name in wording
-    ):
+    mentioned = [each for each in symbols if each.name in wording]
+    for name in (each.name for each in mentioned if each.kind == "record"):
         yield Habit(
             r"\{ *(\w+:[^{}]*?) *\}",
             "braces create a map; construct a record with its name",
             rf"{name}(\1)",
         )
-    for name in (
-        candidate.name
-        for candidate in symbols
-        if candidate.kind == "enum" and candidate.name in wording
-    ):
+    for name in (each.name for each in mentioned if each.kind == "enum"):
         yield Habit(
             '"(_+)"',
             "an enum case is not a string",
@@ -278,21 +272,28 @@ def _candidate_fixes(
         yield replace(diagnostic, fixes=(fix,)), fix
 
     habits = [*_habit_fixes(source, masked, diagnostic, symbols)]
-    yield from (candidate for candidate in habits if candidate[1].safe)
+    yield from ((improved, fix) for improved, fix in habits if fix.safe)
     suggested = diagnostic.label.word if isinstance(diagnostic.label, Suggestion) else ""
-    declared = [each.span for each in symbols if each.name == suggested and len({*each.uses}) == 1]
+    declared = [each.span for each in symbols if each.name == suggested and _is_unused(each)]
     labels = diagnostic.labels or tuple(
         Label(span, f"`{suggested}` is declared here") for span in declared[:2]
     )
     yield from ((replace(diagnostic, labels=labels), fix) for fix in diagnostic.fixes)
-    yield from (candidate for candidate in habits if not candidate[1].safe)
+    yield from ((improved, fix) for improved, fix in habits if not fix.safe)
 
     for label in diagnostic.labels:
         at = label.span.start
         if source.text.endswith("let ", 0, at):
-            fix = Fix("declare it with `var`", (Edit(Span(at - 4, at - 1), "var"),))
+            fix = Fix(
+                "declare it with `var`", (Edit(Span(at - len("let "), at - len(" ")), "var"),)
+            )
             yield replace(diagnostic, fixes=(fix,)), fix
     yield from _declaration_fixes(source, diagnostic, symbols, suggested)
+
+
+def _is_unused(symbol: Symbol) -> bool:
+    """Return whether the only occurrence of a symbol is its declaration."""
+    return len({*symbol.uses}) == 1
 
 
 def _other_names(diagnostic: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Fix]:
@@ -334,7 +335,7 @@ def _declaration_fixes(
     unused = [
         each
         for each in symbols
-        if len({*each.uses}) == 1 and each.name[0].isupper() == name[:1].isupper()
+        if _is_unused(each) and each.name[0].isupper() == name[:1].isupper()
     ]
     unused.sort(
         key=lambda each: (

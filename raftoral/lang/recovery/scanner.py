@@ -26,17 +26,8 @@ CLOSE: Final = "\ue000"
 
 # The keywords that start a top-level definition.
 ITEMS: Final = (
-    "import",
-    "const",
-    "record",
-    "enum",
-    "error",
-    "policy",
-    "activity",
-    "fn",
-    "workflow",
-    "test",
-)
+    "import", "const", "record", "enum", "error", "policy", "activity", "fn", "workflow", "test",
+)  # fmt: skip
 STATEMENTS: Final = (
     *EFFECTS, "let", "var", "require", "return", "fail", "give", "break", "continue", "signal", "query", "update",
     "if", "match", "while", "for", "try",
@@ -69,20 +60,22 @@ class Scanner:
         table = frontend.parser.parser.parse_table
         self._states, self._lexers = table.states, frontend.lexer.lexers
         self._end = table.end_states["start"]
-        self.first = Token(0, 0, "", (table.start_states["start"], None))
+        self.first = Token(start=0, end=0, kind="", stack=(table.start_states["start"], None))
         self.fixed = fixed_texts(parser)
         self.work = 0
 
     def shift(self, stack: Stack, kind: str) -> Stack | None:
         """Return the stack after shifting a token, or None if the token is not valid here."""
         while entry := self._states[stack[0]].get(kind):
-            action, rule = entry
+            action, target = entry  # A state to shift to, or a rule to reduce by.
             if action is Shift:
-                return rule, stack
-            for _ in rule.expansion:
-                stack = stack[1]
-            stack = self._states[stack[0]][rule.origin.name][1], stack
-            if stack[0] == self._end:
+                return target, stack
+            # Reduce: pop a state for each symbol of the rule, and push the state that follows the rule's name.
+            for _ in target.expansion:
+                _, stack = stack
+            _, state = self._states[stack[0]][target.origin.name]
+            stack = state, stack
+            if state == self._end:
                 return stack
         return None
 
@@ -104,12 +97,17 @@ class Scanner:
                 if text[at] == CLOSE
                 else self._lexers[stack[0]].match(text_slice, at)
             )
-            if lexeme is None or (shifted := self.shift(stack, lexeme[1])) is None:
+            if lexeme is None:
                 return at
-            if lexeme[1] == "NAME" and "\n" in text[end:at] and STATEMENT_START.match(text, at):
+            word, kind = lexeme
+            if (shifted := self.shift(stack, kind)) is None:
                 return at
-            stack, end = shifted, at + len(lexeme[0])
-            tokens.append(Token(at, end, lexeme[1], stack))
+            # After an unfinished `let x =`, the grammar reads the `sleep` of the next line's `sleep 5m` as a name, and
+            # would fail only at `5m`. Stop here, right after the line that has the mistake.
+            if kind == "NAME" and "\n" in text[end:at] and STATEMENT_START.match(text, at):
+                return at
+            stack, end = shifted, at + len(word)
+            tokens.append(Token(at, end, kind, stack))
 
 
 def before(tokens: list[Token], offset: int) -> int:

@@ -72,9 +72,9 @@ class Explanation:
         self._errors: list[_LineErrors] = []
         for _ in range(ERRORS_MAX):
             at = self._scanner.read(self._text, self._tokens)
-            if at is None or not self._repair(
-                UnexpectedToken(self._scanner, self._text, self._tokens, at)
-            ):
+            if at is None:
+                break
+            if not self._repair(UnexpectedToken(self._scanner, self._text, self._tokens, at)):
                 break
         self.text = self._text.replace(CLOSE, "}")
         same: dict[object, list[_LineErrors]] = {}
@@ -94,9 +94,11 @@ class Explanation:
         guess = self._best(error)
         self._record(guess)
         edits = guess.edits or self._cut(error)
-        if not edits or (
-            not guess.edits and self._remaining(edits) >= len(self._text) - error.at > 0
-        ):
+        if not edits:
+            return False
+        # A cut must move the error forward. Otherwise the same error would come again.
+        is_cut, after_error = not guess.edits, len(self._text) - error.at
+        if is_cut and self._remaining(edits) >= after_error > 0:
             return False
         self._text = _apply_edits(self._text, edits)
         del self._tokens[before(self._tokens, edits[0].span.start) + 1 :]
@@ -106,11 +108,14 @@ class Explanation:
         """Return the smallest cut with balanced brackets after which the source is valid or a new statement starts."""
         size, cuts = len(self._text), [*error.cuts()]
         for cut in cuts:
-            gone, at = error.masked[slice(*cut[0].span)], size - self._remaining(cut)
+            gone = error.masked[slice(*cut[0].span)]
+            # The offset of the next error; beyond the end if there is none.
+            at = size - self._remaining(cut)
             is_balanced = all(gone.count(a) == gone.count(b) for a, b in ("()", "[]", "{}"))
-            if at > size or (
-                is_balanced and error.at < at < size and at > line_at(error.masked, at)[0]
-            ):
+            # An error at the first token of a line may be a remnant of what was cut. One later in a line shows that
+            # the parser has accepted the start of that line.
+            has_resumed = error.at < at < size and at > line_at(error.masked, at)[0]
+            if at > size or (is_balanced and has_resumed):
                 return cut
         return min(cuts, key=self._remaining, default=())
 
@@ -156,16 +161,21 @@ class Explanation:
             if not guess.edits:
                 continue
             left = self._remaining(guess.edits)
-            if left < size - error.at and left <= size - guess.edits[0].span.end:
+            is_past_error = left < size - error.at
+            is_past_rewrite = left <= size - guess.edits[0].span.end
+            if is_past_error and is_past_rewrite:
                 habit_repairs.append((left, guess))
-        rest = size - line_at(error.masked, error.at)[1]
+        _, line_end = line_at(error.masked, error.at)
         typos = [(self._remaining(guess.edits), guess) for guess in error.typos()]
         typos = [
             (left, guess)
             for left, guess in typos
             if guess.code != "RWF0001" or not self._is_refuted(guess)
         ]
-        return habit_repairs, [pair for pair in habit_repairs + typos if pair[0] < rest]
+        past_line = [
+            (left, guess) for left, guess in habit_repairs + typos if left < size - line_end
+        ]
+        return habit_repairs, past_line
 
     def _best_habit(self, repairs: list[tuple[int, Guess]], advice: Guess | None) -> Guess:
         """Return the repair that gets furthest. If it is in doubt, weaken it or prefer the ``advice``."""
@@ -181,9 +191,11 @@ class Explanation:
         self, error: UnexpectedToken, tried: list[tuple[int, Guess]], clean: Guess | None
     ) -> Guess:
         """Return a confident guess, or else report the token as unexpected. ``clean`` is an unlikely repair."""
-        confident = [pair for pair in tried if pair[1].is_confident and not pair[1].is_unlikely]
+        confident = [
+            (left, guess) for left, guess in tried if guess.is_confident and not guess.is_unlikely
+        ]
         if clean is None and confident:
-            return min(confident, key=lambda pair: pair[0])[1]
+            return _lowest(confident)
         fallback = error.unexpected()
         if clean is None:
             return fallback
@@ -214,7 +226,7 @@ class Explanation:
                 return guess
             if text.count("\n", 0, guess.span.start) + 1 not in error_lines:
                 clean_in_line.append((len(error_lines), guess))
-        return min(clean_in_line, key=lambda pair: pair[0])[1] if clean_in_line else None
+        return _lowest(clean_in_line) if clean_in_line else None
 
     # -------------------------------------------------------------- reporting
     def _record(self, guess: Guess) -> None:
@@ -297,10 +309,18 @@ class Explanation:
                 minimal_edit(self._source.starts[n - 1], self._source.line(n), new)
                 for n, new in lines.items()
             )
-            return help_, [Fix(f"write `{shown}`", edits, all(guess.safe for guess in guesses))]
+            return help_, [
+                Fix(f"write `{shown}`", edits, safe=all(guess.safe for guess in guesses))
+            ]
         if shown:
             help_.insert(0, f"write `{first.format_line(shown)}`")
         return help_, []
+
+
+def _lowest(scored: list[tuple[int, Guess]]) -> Guess:
+    """Return the first guess with the lowest number."""
+    _, guess = min(scored, key=lambda pair: pair[0])
+    return guess
 
 
 def _apply_edits(text: str, edits: tuple[Edit, ...]) -> str:

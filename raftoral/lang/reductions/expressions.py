@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from datetime import datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lark import Transformer
 
@@ -27,9 +27,6 @@ from raftoral.lang.reductions.tokens import (
 )
 from raftoral.values import Money, parse_span
 
-if TYPE_CHECKING:
-    from lark import Token
-
 
 class Expressions(Transformer[Any, Any]):
     """One method per grammar rule. ``children`` is the list of the rule's children."""
@@ -38,75 +35,85 @@ class Expressions(Transformer[Any, Any]):
         return children[0]
 
     def if_expr(self, children: list[Any]) -> ast.Choice:
-        return ast.Choice(span(children[0], children[5]), children[1], children[3], children[5])
+        keyword, condition, _then, then, _else, otherwise = children
+        return ast.Choice(span(keyword, otherwise), condition, then, otherwise)
 
     # operators
     def coalesce(self, children: list[Any]) -> ast.Binary:
-        return ast.Binary(span(children[0], children[1]), "??", children[0], children[1])
+        left, right = children
+        return ast.Binary(span(left, right), "??", left, right)
 
     def or_(self, children: list[Any]) -> ast.Binary:
-        return ast.Binary(span(children[0], children[1]), "or", children[0], children[1])
+        left, right = children
+        return ast.Binary(span(left, right), "or", left, right)
 
     def and_(self, children: list[Any]) -> ast.Binary:
-        return ast.Binary(span(children[0], children[1]), "and", children[0], children[1])
+        left, right = children
+        return ast.Binary(span(left, right), "and", left, right)
 
     def not_(self, children: list[Any]) -> ast.Unary:
-        return ast.Unary(span(children[0], children[1]), "not", children[1])
+        keyword, operand = children
+        return ast.Unary(span(keyword, operand), "not", operand)
 
     def binary(self, children: list[Any]) -> ast.Binary:
-        return ast.Binary(
-            span(children[0], children[2]), children[1].value, children[0], children[2]
-        )
+        left, operator, right = children
+        return ast.Binary(span(left, right), operator.value, left, right)
 
     def in_(self, children: list[Any]) -> ast.Binary:
-        return ast.Binary(span(children[0], children[1]), "in", children[0], children[1])
+        item, container = children
+        return ast.Binary(span(item, container), "in", item, container)
 
     def not_in(self, children: list[Any]) -> ast.Unary:
-        where = span(children[0], children[2])
-        return ast.Unary(where, "not", ast.Binary(where, "in", children[0], children[2]))
+        item, _not, container = children
+        where = span(item, container)
+        return ast.Unary(where, "not", ast.Binary(where, "in", item, container))
 
     def is_none(self, children: list[Any]) -> ast.IsNone:
-        return ast.IsNone(span(children[0], children[2]), children[0], children[1] is not None)
+        operand, not_, none = children
+        return ast.IsNone(span(operand, none), operand, negated=not_ is not None)
 
     def is_shape(self, children: list[Any]) -> ast.IsShape:
-        return ast.IsShape(
-            span(children[0], children[2]), children[0], children[2], children[1] is not None
-        )
+        operand, not_, pattern = children
+        return ast.IsShape(span(operand, pattern), operand, pattern, negated=not_ is not None)
 
     def neg(self, children: list[Any]) -> ast.Unary:
-        return ast.Unary(span(children[0], children[1]), "-", children[1])
+        minus, operand = children
+        return ast.Unary(span(minus, operand), "-", operand)
 
     # members, subscripts and calls
     def member(self, children: list[Any]) -> ast.Member:
-        return ast.Member(
-            span(children[0], children[1]), children[0], ident(children[1]), optional=False
-        )
+        base, name = children
+        return ast.Member(span(base, name), base, ident(name), optional=False)
 
     def opt_member(self, children: list[Any]) -> ast.Member:
-        return ast.Member(
-            span(children[0], children[2]), children[0], ident(children[2]), optional=True
-        )
+        base, _question_dot, name = children
+        return ast.Member(span(base, name), base, ident(name), optional=True)
 
     def index(self, children: list[Any]) -> ast.Subscript:
-        return ast.Subscript(span(children[0], children[2]), children[0], children[1])
+        base, index, close = children
+        return ast.Subscript(span(base, close), base, index)
 
     def slice(self, children: list[Any]) -> ast.Slice:
-        return ast.Slice(span(children[0], children[3]), children[0], children[1], children[2])
+        base, start, end, close = children
+        return ast.Slice(span(base, close), base, start, end)
 
     def apply(self, children: list[Any]) -> ast.Call:
-        return ast.Call(span(children[0], children[2]), children[0], children[1])
+        callee, args, close = children
+        return ast.Call(span(callee, close), callee, args)
 
     def args(self, children: list[Any]) -> tuple[ast.Arg, ...]:
         return tuple(children)
 
     def arg(self, children: list[Any]) -> ast.Arg:
-        name = optional_ident(children[0])
-        return ast.Arg(span(name or children[1], children[1]), name, children[1])
+        name_token, value = children
+        name = optional_ident(name_token)
+        return ast.Arg(span(name or value, value), name, value)
 
     def comp_arg(self, children: list[Any]) -> ast.Arg:
         """Build a comprehension without brackets that is a call's argument, as in ``sum(x for x in xs)``."""
-        comprehension = self._each(children[0], children[1], children[0], last(children[1]))
-        return ast.Arg(comprehension.span, None, comprehension)
+        item, clause = children
+        comprehension = self._each(item, clause, first=item, end=last(clause))
+        return ast.Arg(comprehension.span, name=None, value=comprehension)
 
     # atoms
     def name(self, children: list[Any]) -> ast.Name:
@@ -119,15 +126,16 @@ class Expressions(Transformer[Any, Any]):
         return children[0]
 
     def decode(self, children: list[Any]) -> ast.Decode:
-        return ast.Decode(span(children[0], children[-1]), children[1], children[2])
+        keyword, kind, value, close = children
+        return ast.Decode(span(keyword, close), kind, value)
 
     def list_of(self, children: list[Any]) -> ast.ListOf:
-        return ast.ListOf(
-            span(children[0], children[-1]), tuple(x for x in children[1:-1] if x is not None)
-        )
+        opening, *items, close = children  # For `[]`, the items are one None.
+        return ast.ListOf(span(opening, close), tuple(each for each in items if each is not None))
 
     def comprehension(self, children: list[Any]) -> ast.Comprehension:
-        return self._each(children[1], children[2], children[0], children[3])
+        opening, item, clause, close = children
+        return self._each(item, clause, first=opening, end=close)
 
     def each(self, children: list[Any]) -> list[Any]:
         return children
@@ -138,36 +146,33 @@ class Expressions(Transformer[Any, Any]):
         return ast.Comprehension(span(first, end), item, index, variable, source, condition)
 
     def variables(self, children: list[Any]) -> tuple[Ident | None, Ident]:
-        return (
-            (None, ident(children[0]))
-            if children[1] is None
-            else (ident(children[0]), ident(children[1]))
-        )
+        first, second = children
+        return (None, ident(first)) if second is None else (ident(first), ident(second))
 
     def map_of(self, children: list[Any]) -> ast.MapOf:
-        return ast.MapOf(
-            span(children[0], children[-1]), tuple(x for x in children[1:-1] if x is not None)
-        )
+        opening, *entries, close = children  # For `{}`, the entries are one None.
+        return ast.MapOf(span(opening, close), tuple(each for each in entries if each is not None))
 
     def update(self, children: list[Any]) -> ast.Update:
-        return ast.Update(span(children[0], children[-1]), children[1], tuple(children[2:-1]))
+        opening, base, *entries, close = children
+        return ast.Update(span(opening, close), base, tuple(entries))
 
     def entry(self, children: list[Any]) -> ast.Entry:
-        key: Token = children[0]
+        key, value = children
         name: Ident | ast.Text = ident(key)
         if key.type == "STRING":
+            # `"a b"` is a fixed key, like a name. `"{id}"` stays an expression, which computes the key.
             found = literals.text(name.span, name.span.start + 1, name.span.end - 1)
             name = found if isinstance(found, ast.Text) else Ident(found.span, str(found.value))
-        return ast.Entry(span(key, children[1]), name, children[1])
+        return ast.Entry(span(key, value), name, value)
 
     # literals
     def integer(self, children: list[Any]) -> ast.Literal:
         return ast.Literal(at(children[0]), literals.integer_value(children[0]))
 
     def decimal(self, children: list[Any]) -> ast.Literal:
-        return ast.Literal(
-            at(children[0]), literals.decimal_value(children[0].value, at(children[0]))
-        )
+        (token,) = children
+        return ast.Literal(at(token), literals.decimal_value(token.value, at(token)))
 
     def duration(self, children: list[Any]) -> ast.Literal:
         try:
@@ -177,10 +182,9 @@ class Expressions(Transformer[Any, Any]):
             return ast.Literal(at(children[0]), parse_span("0s"))
 
     def money(self, children: list[Any]) -> ast.Literal:
-        text = children[0].value
-        return ast.Literal(
-            at(children[0]), Money(literals.decimal_value(text[:-3], at(children[0])), text[-3:])
-        )
+        (token,) = children
+        amount, currency = token.value[:-3], token.value[-3:]  # `9.99EUR`
+        return ast.Literal(at(token), Money(literals.decimal_value(amount, at(token)), currency))
 
     def timestamp(self, children: list[Any]) -> ast.Literal:
         return ast.Literal(at(children[0]), literals.timestamp_value(children[0]))
@@ -213,7 +217,7 @@ class Expressions(Transformer[Any, Any]):
     def literal_pattern(self, children: list[Any]) -> ast.LiteralPattern:
         literal = children[-1]
         where = span(children[0], literal)
-        if not isinstance(literal, ast.Literal):
+        if not isinstance(literal, ast.Literal):  # It is an interpolated string.
             report(
                 "RWF0001",
                 "a string pattern must be constant",
@@ -221,7 +225,8 @@ class Expressions(Transformer[Any, Any]):
                 "interpolation is not allowed",
             )
             return ast.LiteralPattern(where, ast.Literal(where, ""))
-        if len(children) == 1:
+        has_minus = len(children) > 1
+        if not has_minus:
             return ast.LiteralPattern(where, literal)
         match literal.value:
             case bool() | None | str() | datetime():
@@ -235,17 +240,19 @@ class Expressions(Transformer[Any, Any]):
                 return ast.LiteralPattern(where, ast.Literal(where, value))
 
     def shape_pattern(self, children: list[Any]) -> ast.ShapePattern:
-        name: Ident = children[0]
-        if children[1] is None:
-            return ast.ShapePattern(name.span, name, None)
-        fields = tuple(x for x in children[2:-1] if type(x) is ast.FieldPattern)
-        return ast.ShapePattern(span(name, children[-1]), name, fields)
+        name, opening, *inside, close = children
+        if opening is None:
+            return ast.ShapePattern(name.span, name, fields=None)
+        # Skip the commas.
+        fields = tuple(each for each in inside if type(each) is ast.FieldPattern)
+        return ast.ShapePattern(span(name, close), name, fields)
 
     def shape_name(self, children: list[Any]) -> Ident:
         return dotted_ident([token for token in children if token is not None])
 
     def field_pattern(self, children: list[Any]) -> ast.FieldPattern:
-        name = ident(children[0])
-        if len(children) == 1 or children[2] is None:
+        token, _colon, pattern = children
+        name = ident(token)
+        if pattern is None:  # `Lost(why)` is short for `Lost(why: why)`.
             return ast.FieldPattern(name.span, name, ast.BindPattern(name.span, name))
-        return ast.FieldPattern(span(name, children[2]), name, children[2])
+        return ast.FieldPattern(span(name, pattern), name, pattern)

@@ -39,8 +39,8 @@ reading: Final[ContextVar[Reading]] = ContextVar("reading")
 
 def span(first: Any, last: Any) -> Span:
     """Return the span from ``first`` to ``last``, each of which is a token or a node."""
-    start: int = first.start_pos if type(first) is Token else first.span[0]  # type: ignore[assignment]
-    end: int = last.end_pos if type(last) is Token else last.span[1]  # type: ignore[assignment]
+    start: int = first.start_pos if type(first) is Token else first.span.start  # type: ignore[assignment]
+    end: int = last.end_pos if type(last) is Token else last.span.end  # type: ignore[assignment]
     return Span(start, end)
 
 
