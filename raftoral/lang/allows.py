@@ -31,7 +31,10 @@ class Allow(NamedTuple):
 
 
 class Allows:
-    """The allow comments of one clean source, whose syntax tree is ``file``."""
+    """The allow comments of one source, whose syntax tree is ``file``. Without arguments, it allows nothing.
+
+    The source must have been through `Source.clean`, which normalizes its line endings and trailing whitespace.
+    """
 
     def __init__(self, source: Source | None = None, file: ast.File | None = None) -> None:
         has_comments = source is not None and _COMMENT.search(source.text)
@@ -42,7 +45,7 @@ class Allows:
         return any(code in each.codes for each in self._at(span))
 
     def filter(self, diagnostics: Iterable[Diagnostic]) -> Iterator[Diagnostic]:
-        """Yield the diagnostics that are not allowed. A warning says if a comment for it is malformed."""
+        """Yield the diagnostics that are not allowed. A warning under a malformed comment gets advice about it."""
         for each in diagnostics:
             if each.severity == "error":
                 yield each
@@ -64,7 +67,11 @@ def comment_for(code: str) -> str:
 
 
 def slips_as_errors(diagnostics: Iterable[Diagnostic]) -> tuple[Diagnostic, ...]:
-    """Return the diagnostics that `Allows.filter` has kept, as they count for new code."""
+    """Return the diagnostics with each *slip* turned into an error, as it counts for new code.
+
+    A slip is a warning about code that is most likely wrong. Pass what `Allows.filter` has kept, so that an allowed
+    slip does not count.
+    """
     return tuple(_as_error(each) if each.is_slip else each for each in diagnostics)
 
 
@@ -79,25 +86,31 @@ def without_allows(source: Source) -> Source:
     for comment in reversed([*_comments(text)]):
         line_start = text.rfind("\n", 0, comment.start) + 1
         code = text[line_start : comment.start].rstrip()
+        # A comment that has a line to itself takes its newline with it.
         rest = text[comment.end :] if code else text[comment.end + 1 :]
         text = text[:line_start] + code + rest
     return Source(source.path, text)
 
 
 def _comments(text: str) -> Iterator[Span]:
+    """Yield the span of each allow comment. The same words inside a string do not count."""
     for found in STRING_OR_COMMENT.finditer(text) if _COMMENT.search(text) else ():
         if _COMMENT.match(found[0]):
             yield Span(*found.span())
 
 
 def _read(source: Source, file: ast.File) -> Iterator[Allow]:
+    """Yield each allow comment with the codes that it names and the range that it covers."""
     text, statements = source.text, sorted(_statements(file))
     for comment in _comments(text):
         line_start = text.rfind("\n", 0, comment.start) + 1
+        # Find an offset in the covered code: the last character before the comment in its line, or else the first token
+        # below the comment.
         if code := text[line_start : comment.start].rstrip():
             offset = line_start + len(code) - 1
         else:
             offset = re.compile(r"(?:\s|#[^\n]*)*+").match(text, comment.end).end()  # type: ignore[union-attr]
+        # Of the statements that start by that offset and end after it, the one that starts last is the innermost.
         earlier = statements[: bisect_left(statements, (offset + 1,))]
         innermost = next((each for each in reversed(earlier) if offset < each.end), comment)
         found = _ALLOW.match(_COMMENT.sub("", text[comment.start : comment.end], count=1))
@@ -108,6 +121,7 @@ def _read(source: Source, file: ast.File) -> Iterator[Allow]:
 def _statements(file: ast.File) -> Iterator[Span]:
     """Yield the range of each definition and statement, including its blocks."""
     for item in file.items:
+        # The span of a workflow covers only its header. Its body follows, or the `takes` block that lists its messages.
         block = getattr(item, "block", None) or getattr(item, "takes", None)
         yield item.span.to(block.span) if block else item.span
     todo: list[Any] = [*file.items]
@@ -117,4 +131,5 @@ def _statements(file: ast.File) -> Iterator[Span]:
         if type(node) is tuple:
             todo += node
         elif not isinstance(node, Span):
+            # Syntax nodes are dataclasses, so this visits all their fields.
             todo += (getattr(node, name) for name in getattr(node, "__match_args__", ()))

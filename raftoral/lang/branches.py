@@ -1,4 +1,8 @@
-"""Enumerates the statements and branches of a workflow, for coverage reports."""
+"""Enumerates the statements and branches of a `.rwf` workflow, for coverage reports.
+
+A branch here is any way that a run can take at a statement. A loop has two, for example: into its body, and past it
+without an iteration. Each has a label, such as "else" or "no turn", where a *turn* is an iteration.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ _DESCRIPTIONS: Final = {
     "in time": ("await without timing out", "the `await` in line {} without timing out"),
     "as required": ("require passing", "the `require` in line {} passing"),
 }
-"""Display text for the labels that are not keywords. The labels themselves are public, in `Covered.skipped`."""
+"""The short and the long description of each label that is no keyword. Users' tests see the labels themselves."""
 
 
 def statements(block: ast.Block) -> list[ast.Stmt]:
@@ -36,6 +40,7 @@ def statements(block: ast.Block) -> list[ast.Stmt]:
                 for statement in node.statements
                 if not isinstance(statement, _DECLARATIONS)
             ]
+        # Syntax nodes are dataclasses, so this visits all their fields.
         todo.extend(getattr(node, name) for name in getattr(type(node), "__match_args__", ()))
     return sorted(collected, key=lambda statement: statement.span.start)
 
@@ -69,7 +74,7 @@ def branches_at(node: ast.Stmt) -> Iterator[tuple[str, int]]:
         case ast.For() | ast.While():
             yield "a turn", node.block.span.start
             yield "no turn", start
-        case ast.Try(_, _, [_, *_] as catches):
+        case ast.Try(_, _, [_, *_] as catches):  # With only a `finally`, there is one way.
             yield "no failure", start
             for catch in catches:
                 yield "catch", catch.span.start

@@ -1,12 +1,15 @@
-"""Checks the value of a callback, or a result that an operator states, while its sender can still correct it.
+"""Checks the value of a callback while its sender can still correct it.
 
-A workflow waits at ``callback answer: Decision``, and a service completes that callback with a number. If the value
-were recorded, the run would get ``BadResult``, and the sender would already have its success. So the sender gets the
-error instead. A field that the type does not declare is only described, since the run ignores it.
+A `.rwf` workflow waits at ``callback answer: Decision``, and a service completes that callback with a number. If the
+value were recorded, the run would get the error ``BadResult``, although the sender had been told of a success. So the
+sender gets the error instead.
 
-A `Unit` is the compiled workflow, whose code is nested lists. A *slot* is the index of a variable.
+A field that the type does not declare is no error, since the run ignores it. It may be a typo, so it is described for a
+warning. The same is done for the result that an operator enters for an activity.
 
 The run decodes the value again when it awaits the callback, so no replay depends on this check.
+
+A `Unit` is the compiled workflow. Its code and its types (``kind``) are nested lists.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ def check_callback(
 
     Raises `InvalidInput` if the value has another type, unless the workflow handles the resulting ``BadResult``.
     Callbacks in different blocks may share a name; then the value needs one of their types.
+
+    With ``checks_offsets``, a timestamp with a UTC offset such as ``+02:75`` is invalid.
     """
     found = _awaits(unit.body, opened={}, is_handled=False)
     awaits = [(kind, is_handled) for awaited, kind, is_handled in found if awaited == name]
@@ -46,6 +51,7 @@ def check_callback(
             matches.append(decoder.unknown)
     if problem and not matches and not any(is_handled for _, is_handled in awaits):
         raise InvalidInput(problem)
+    # If several types match, report for the one that ignores the fewest fields.
     return min(matches, key=len, default=[])
 
 
@@ -63,7 +69,8 @@ def unknown_in_result(unit: Unit, activity: str, given: object) -> list[UnknownK
 class _UnknownFieldFinder(Decoder):
     """Decodes as the run does, and describes the undeclared fields.
 
-    The description has no path, since the keys of maps may be secret.
+    A description names the ``subject``, such as "callback answer". It omits the path within the value, since that may
+    contain the keys of maps, which may be secret.
     """
 
     def __init__(self, unit: Unit, subject: str, *, checks_offsets: bool) -> None:
@@ -76,6 +83,7 @@ class _UnknownFieldFinder(Decoder):
         decoded = super().fields(given, fields, where)
         for key in given:
             if key not in decoded:
+                # The unknown key may be a misspelling of a field that got no value.
                 omitted = tuple(name for name in decoded if name not in given)
                 problem = f"{self._subject}: {str(key)!r:.60} is not declared"
                 self.unknown.append(describe_key(problem, key, omitted))
@@ -87,11 +95,12 @@ def _awaits(
 ) -> Iterator[tuple[str, Node, bool]]:
     """Yield the name and type of each awaited callback, and whether the code around it handles ``BadResult``.
 
-    ``opened`` collects the name and type of each callback by its slot.
+    ``node`` is a part of the compiled code, which is searched recursively. ``opened`` collects the name and type of
+    each callback by its slot, the index of the variable that holds it.
     """
     parts = node
     match node:
-        case ["const", _]:
+        case ["const", _]:  # Its data may look like code.
             return
         # The statement that opens a callback. The shorter list below is a wait for it.
         case ["callback", int(slot), str(name), list(kind), _, _]:
@@ -99,10 +108,12 @@ def _awaits(
         case ["callback", int(slot), _] if slot in opened:
             yield *opened[slot], is_handled
         case ["try", list(block), list(catches), final]:
+            # A `catch` without names catches every error. It covers the `try` block, but not the other parts.
             is_caught = any(not names or "BadResult" in names for names, _, _ in catches)
             yield from _awaits(block, opened, is_handled=is_handled or is_caught)
             parts = [catches, final]
-        # A group, or a parallel `for`, that may go on after a branch has failed.
+        # A `parallel` block or a parallel `for` ("fan"). With `min`, `tolerate` or `outcomes`, it may go on after a
+        # branch has failed.
         case ["parallel" | "fan", *_, [_, least, tolerated, *outcomes], list()]:
             is_handled = is_handled or bool(least or tolerated or outcomes)
         case _:

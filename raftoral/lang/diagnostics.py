@@ -22,6 +22,7 @@ Severity: TypeAlias = Literal["error", "warning"]
 
 _UNUSED_NAME_CODES: Final = frozenset({"RWF0501", "RWF0502", "RWF0506"})
 
+# The parts of a name that reverse its meaning. `unlock` is close to `lock`, but would be a harmful suggestion for it.
 _OPPOSITES: Final = re.compile(
     r"(?<![a-z])(?:(?:un|de|dis|en|in|ex|im)(?=[a-z]{4})|min|max|not_?|up|down)"
 )
@@ -77,7 +78,10 @@ def insert_fix(offset: int, text: str, *, safe: bool = False) -> tuple[Fix, ...]
 
 
 def minimal_edit(start: int, old: str, new: str) -> Edit:
-    """Return the edit that turns ``old``, at offset ``start``, into ``new``, trimmed to the words that differ."""
+    """Return the edit that turns ``old``, at offset ``start``, into ``new``, trimmed to the words that differ.
+
+    For ``let x = nil`` and ``let x = none``, it replaces only ``nil``.
+    """
     before, after = (re.findall(r"\w+|\W", text) for text in (old, new))
     while before and after and before[0] == after[0]:
         start += len(before.pop(0))
@@ -108,11 +112,11 @@ class Diagnostic:
     ``message`` says what is wrong, and ``label`` is printed next to the caret. ``labels`` mark related locations,
     ``help`` says what to write, ``notes`` say why, and ``fixes`` are edits that a tool can apply.
 
-    A warning that ``is_slip`` reports code that is wrong unless a comment allows it. `check` and a deploy treat it as
-    an error. It still compiles, because stored versions may have it.
+    A *slip* (``is_slip``) is a warning about code that is most likely wrong. `raftoral check` and a deploy treat it as
+    an error, unless a comment silences it. Such code still compiles, because deployed versions may contain it.
 
-    `raftoral.lang.recovery` derives fixes from the last two fields: the ``mismatch`` of two types, as the names of the
-    expected and the actual one, and whether the symbol at ``span`` ``needs_new_name``.
+    The last two fields help error recovery to find a fix. ``mismatch`` names the expected and the actual type, such as
+    ``("int", "decimal")``. ``needs_new_name`` says that renaming the symbol at ``span`` would correct the error.
     """
 
     code: str
@@ -144,6 +148,7 @@ class Diagnostics:
         Raises `TooManyErrors` after adding the last of `DIAGNOSTICS_MAX` errors, to stop the checker.
         Warnings beyond that limit are dropped, except for slips.
         """
+        # A "did you mean" label implies its fix.
         if isinstance(diagnostic.label, Suggestion) and not diagnostic.fixes:
             diagnostic = replace(
                 diagnostic, fixes=replace_fix(diagnostic.span, diagnostic.label.word)
@@ -201,8 +206,12 @@ class Diagnostics:
         )
 
     def explain_optional(self, cause: Label, end: int) -> None:
-        """Add a label to the first error about an optional type between that label and the offset ``end``."""
+        """Add the label ``cause`` to the first error about an optional type between that label and the offset ``end``.
+
+        The checker calls this when it knows why a value has become optional, and the error alone would not show it.
+        """
         for key, each in self._by_location.items():
+            # RWF0211 is "this value may be none". Other type errors count if they name an optional type.
             is_optional = each.code == "RWF0211" or (
                 each.code.startswith("RWF021") and "?" in each.message
             )
@@ -246,8 +255,10 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
         if name.lower() == folded:
             return name
     size = len(word)
+    # Names of a very different length cannot be close, and comparing is slow.
     candidates = [name for name in pool if abs(len(name) - size) <= 1 + size // 3][:CANDIDATES_MAX]
 
+    # Take a short list by plain similarity, and rank it by the measure that knows typical typos.
     similar = similar_names(word[:80], candidates, 0.5, limit=5)
     best = max(similar, key=lambda name: similarity(word, name), default="")
     return best if similarity(word, best) >= 0.7 else None
@@ -263,6 +274,7 @@ def similarity(word: str, other: str) -> float:
     """Return the similarity of two words, from 0 to 1. Swapped letters and wrong vowels are penalized less."""
     from difflib import SequenceMatcher
 
+    # For a typical typo, the distance to 1 is halved: `recieve` for `receive`, or `seperate` for `separate`.
     ratio = SequenceMatcher(None, word[:80], other[:80]).ratio()
     is_swapped = len(word) > 1 and sorted(word) == sorted(other)
     sounds = {re.sub("[aeiouy]+", "a", text) for text in (word, other)}

@@ -1,16 +1,21 @@
 """Compares the interfaces of two workflow versions: inputs, result, messages, callbacks, queries and their types.
 
-A change is *breaking* if something that a caller could do with the old version no longer works: what it could
-*send* is refused, or what it could *read* is gone. A type that no caller reaches may change freely.
+Version 2 adds a required input, so a service that starts the workflow as before is now refused. A change is *breaking*
+like this if something that a caller could do with the old version no longer works: what it could *send* is refused, or
+what it could *read* is gone. A deploy of a breaking change needs ``--breaking``. A type that no caller reaches may
+change freely.
 
-A deploy of a breaking change needs ``--breaking``.
+A `Unit` is a compiled `.rwf` workflow. Its tables are lists of rows:
 
-A `Unit` is a compiled `.rwf` workflow. Its tables are lists of rows: ``[name, fields]`` for signals and records,
-``[name, fields, result type]`` for updates, ``[name, type, ...]`` for queries and ``[name, cases]`` for enums. A field
-is ``[name, type, default]``, where the default is ``[value]``, or ``[]`` if there is none. A type is a list that starts
-with its kind, such as ``["list", item type]`` or ``["record", name]``.
+    a signal, record or error   [name, fields, ...]
+    an update                   [name, fields, result type]
+    a query                     [name, type, ...]
+    an enum                     [name, cases]; a case is [name, fields]
+    a field                     [name, type, default]; the default is [value], or [] if there is none
+    a type                      ["int"], ["list", item type], ["record", name], ...
 
-A text starts with its subject, as in ``signal NAME:`` or ``record NAME:``. `changed_messages` depends on that.
+The text of a change starts with its subject, as in ``signal approve: by was removed``. `changed_messages` depends on
+that.
 """
 
 from __future__ import annotations
@@ -40,7 +45,10 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
 
 
 def moved_parameters(old: Unit, new: Unit) -> list[str]:
-    """Describe each parameter of the input or of a message that has another position. A list binds by that."""
+    """Describe each parameter of the input or of a message that has another position.
+
+    That breaks a caller that passes its arguments as a list.
+    """
     lists = [("input", old.inputs, new.inputs)]
     for noun, before, after in (
         ("signal", old.signals, new.signals),
@@ -94,9 +102,12 @@ def _compare(old: Unit, new: Unit) -> dict[str, bool]:
     for name in callbacks.keys() & new_callbacks.keys():
         kinds, now = callbacks[name], new_callbacks[name]
         for text, kind in kinds.items():
+            # If the name has the same types as before, compare each with itself. Otherwise it is not known which has
+            # become which, so compare all pairs.
             for other in [now[text]] if now.keys() == kinds.keys() else now.values():
                 sent.type(f"callback {name}", kind, other)
     changes = [*sent.finish().items(), *read.finish().items()]
+    # Both directions may report the same text. Breaking entries come last, so they win.
     return dict(sorted(changes, key=lambda change: change[1]))
 
 
@@ -114,7 +125,11 @@ class _Comparison:
         self._changes[text] = breaks or self._changes.get(text, False)
 
     def names(self, noun: str, old: Node, new: Node) -> list[tuple[Node, Node]]:
-        """Compare the names in two tables, and return the pairs of rows with the same name."""
+        """Compare the names in two tables, and return the pairs of rows with the same name.
+
+        A sender is broken by a name that is gone, and a reader by a new one, such as an enum case that it does not
+        know.
+        """
         before, after = _by_name(old), _by_name(new)
         for name in after.keys() - before.keys():
             self.add(f"{noun} {name} is new", breaks=not self._is_sent)
@@ -149,6 +164,7 @@ class _Comparison:
 
     def fits(self, old: Node, new: Node) -> bool:
         """Return whether a change of type is safe, apart from its records and enums, which `finish` compares."""
+        # Values flow from old callers to the new version, or from the new version to old readers.
         given, wanted = (old, new) if self._is_sent else (new, old)
         if old[0] == new[0] and old[0] in ("record", "enum"):
             if (pair := (old[0], old[1], new[1])) not in self._reached:
@@ -156,8 +172,9 @@ class _Comparison:
             return True
         if old[0] == new[0] and old[0] in ("list", "map", "optional"):
             return self.fits(old[1], new[1])
-        if wanted[0] == "optional":
+        if wanted[0] == "optional":  # `T?` accepts what `T` accepts.
             return self.fits(old, new[1]) if self._is_sent else self.fits(old[1], new)
+        # Money without a stated currency accepts any.
         if given[0] == "money" and wanted == ["money", None]:
             return True
         return bool(old == new) or (self._is_sent and new == ["json"])
@@ -186,7 +203,8 @@ def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
     The change may be in a record or an enum that the payload contains.
     """
     breaking = {each.text for each in differences(old, new) if each.breaks}
-    breaking.difference_update(moved_parameters(old, new))  # A stored payload is a map.
+    # The question is whether a stored message can still be read. Its payload is a map, so positions do not matter.
+    breaking.difference_update(moved_parameters(old, new))
     tables = _by_name([*old.records, *old.enums])
     names = []
     kept = {"signal": _by_name(new.signals), "update": _by_name(new.updates)}
@@ -218,7 +236,7 @@ def _callback_types(unit: Unit) -> dict[str, dict[str, Node]]:
         match todo.pop():
             case ["callback" | "approval", int(_slot), str(name), list(kind), _, _]:
                 kinds.setdefault(name, {})[show(kind)] = kind
-            case list(parts) if parts[:1] != ["const"]:
+            case list(parts) if parts[:1] != ["const"]:  # A constant's data may look like code.
                 todo += parts
             case _:
                 pass

@@ -1,7 +1,14 @@
-"""The fast path of `boundary.Decoder`: converters that are built once for each type, and keep no paths.
+"""A fast path for validating the inputs and activity results of `.rwf` workflows against their declared types.
 
-They give the decoder's result or raise `TypeMismatch`, and the decoder then words the error. A part that has no
-converter here goes through the decoder alone.
+`boundary.Decoder` interprets the type anew for each value, and builds a path such as ``input.items[2].price`` for each
+part, in case it has to report an error. Here a type becomes a *converter*, a closure that is built once and keeps no
+paths.
+
+A converter returns what the decoder would, or raises `TypeMismatch`. The caller then runs the decoder, which words the
+error. Converters handle only the common cases, and pass any other value to the decoder (``general``).
+
+A type (``kind``) is a list such as ``["list", ["int"]]``. A field is ``[name, type, default]``, where the default is
+``[value]``, or ``[]`` if there is none.
 """
 
 from __future__ import annotations
@@ -19,7 +26,7 @@ if TYPE_CHECKING:
     from raftoral.lang.ir import Node
 
 Convert: TypeAlias = Callable[[Any, int], Any]
-"""Takes a value and an upper bound of its depth, as the decoder counts it."""
+"""Takes a value and an upper bound of its depth. The decoder counts depth by the dots and brackets in a path."""
 
 _ABSENT: Final = object()
 _INLINE: Final = {"string": str, "int": int}
@@ -32,6 +39,7 @@ class Converters:
     def __init__(self, decoder: Decoder) -> None:
         self._decoder = decoder
         self._records: dict[str, Convert] = {}
+        # The converter for each Python type inside a `json` value.
         self._json_parts: dict[type, Convert] = {
             list: _list_converter(self._json, self._general(["json"])),
             dict: _map_converter(self._json, self._general(["json"])),
@@ -57,7 +65,7 @@ class Converters:
                 return self._records[name]
             case ["json"]:
                 return self._json
-            case ["string"]:
+            case ["string"]:  # ASCII cannot contain a lone surrogate, which the decoder rejects.
                 return lambda given, depth: (
                     given
                     if type(given) is str and given.isascii() and len(given) <= STRING_MAX
@@ -71,7 +79,7 @@ class Converters:
                 )
             case ["bool"]:
                 return lambda given, depth: given if type(given) is bool else general(given, depth)
-            case ["decimal"]:
+            case ["decimal"]:  # A zero goes to the decoder, which turns -0.0 into 0.
                 return lambda given, depth: (
                     Decimal(repr(given))
                     if type(given) is float and given and isfinite(given)
@@ -82,6 +90,8 @@ class Converters:
 
     def of_fields(self, fields: Node) -> Convert:
         """Return the converter for a map of named fields."""
+        # For each field: its name, its Python type if it is in `_INLINE`, its converter, its default, and whether it is
+        # optional.
         plan: list[tuple[str, Any, Convert, Node, bool]] = []
         is_strict = self._decoder.strict
 
@@ -118,6 +128,7 @@ class Converters:
         return convert_fields
 
     def _general(self, kind: Node) -> Convert:
+        """Return a converter that calls the decoder, with a dummy path that has the right depth."""
         decode = self._decoder.value
         return lambda given, depth: decode(given, kind, "." * depth)
 
@@ -139,6 +150,7 @@ def _list_converter(convert: Convert, general: Convert) -> Convert:
 
 def _map_converter(convert: Convert, general: Convert) -> Convert:
     def convert_map(given: Any, depth: int) -> Any:
+        # The last test leaves a map to the decoder if it is empty, or has a key that is no string.
         if type(given) is not dict or len(given) > ITEMS_MAX or {*map(type, given)} != {str}:
             return general(given, depth)
         inner = depth + 1

@@ -1,17 +1,20 @@
-"""The formatter: produces the canonical layout for `raftoral fmt` and for the registry's text hash.
+"""The formatter of `.rwf`: produces the canonical layout for `raftoral fmt`, and for the hash of a deployed text.
 
-The parse tree determines where lines may break, and `layout` chooses the breaks. The output depends only on the
-tokens, comments and blank lines of the source, because line breaks are plain whitespace in this language. Only
-commas are added or removed: a multi-line list ends in one, and a field has none unless the parser needs it. An
-assertion checks that every other token is printed exactly once.
+The style is 100 columns, 2-space indents, one statement per line and at most one blank line in a row. The clauses of a
+step go on separate lines if there are several or the line would be too long. A block stays on one line only if it is
+the sole block of its statement, ends that statement, and contains one simple statement.
 
-The style is 100 columns, 2-space indents, one statement per line and at most one blank line in a row. The clauses
-of a step go on separate lines if there are several or the line would be too long. A block stays on one line only
-if it is the sole block of its statement, ends that statement, and contains one simple statement.
+The output depends only on the tokens, comments and blank lines of the source, because line breaks are plain whitespace
+in this language. Only commas are added or removed: a multi-line list ends in one, and a field has none unless the
+parser needs it. There are three passes:
 
-A document (`Doc`) is the input of the pretty printer in `layout`. A `Group` is printed on one line if it fits;
-otherwise each `Line` in it becomes a line break. `Hard` always breaks. A `Tok` is a token with the comments before
-it (``lead``) and after it (``trail``).
+1. `_tokens` makes a `Tok` of each token, with the comments before it (``lead``) and after it (``trail``).
+2. `_Layout` turns the parse tree into a *document* (`Doc`), which says where lines may break. A *rule* below is the
+   name of a grammar rule, such as "args".
+3. `layout.Printer` chooses the breaks.
+
+In a document, `Cat` concatenates, and a `Group` is printed on one line if it fits. Otherwise it is *broken*: each
+`Line` in it becomes a line break, and its `Broken` texts appear. `Hard` always breaks the line.
 """
 
 from __future__ import annotations
@@ -66,6 +69,7 @@ _AFTER_TYPE: Final = frozenset({"for", "if"})
 _AFTER_DEFAULT: Final = _AFTER_TYPE | {"and", "else", "in", "is", "not", "or", "then"}
 """The names of fields that the parser reads as keywords after a type, and after a default value."""
 
+# Rules that are laid out as clauses, like those of `_clauses`.
 _OPTIONS: Final = frozenset(
     {
         "activity_option", "raises", "search", "retention", "compensate", "compensate_send", "compensate_cancel",
@@ -83,7 +87,9 @@ _BREAK_BEFORE: Final[dict[str, set[str]]] = {
     "retry_body": {"backoff", "jitter", "retry_on", "retry_never"},
     "alternatives": {"|"},
 }
+# The parts of a comprehension. They have no group of their own, so they break when the brackets around them do.
 _UNGROUPED_RULES: Final = frozenset({"comp_arg", "comprehension item", "each"})
+# The first words, or the rules, of the statements that may stand in a one-line block.
 _SIMPLE_STATEMENTS: Final = frozenset(
     {
         "return",
@@ -103,6 +109,7 @@ _SIMPLE_STATEMENTS: Final = frozenset(
 )
 _PRECEDENCE: Final = {"+": "sum", "-": "sum", "*": "product", "/": "product", "//": "product",
                     "%": "product", "or": "or", "and": "and", "??": "coalesce"}  # fmt: skip
+# The rules of binary operators.
 _CHAINS: Final = frozenset({"binary", "or_", "and_", "coalesce", "in_", "not_in"})
 # Rules whose tokens are printed without spaces between them, except after a comma.
 _TIGHT: Final = frozenset({"named_type", "neg", "index", "slice", "slice item", "pattern_literal"})
@@ -123,6 +130,7 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
     try:
         tree = parser.parse(source.text, start="start")
     except UnexpectedInput:
+        # This parser only builds a tree. The compiler's parser explains the error.
         parse(source, diagnostics)
         assert diagnostics.has_errors
         return None
@@ -173,6 +181,7 @@ def _tokens(tree: Tree[Token], text: str) -> dict[int, Tok]:
             else:
                 tok.lead.append(Comment(comment[0].rstrip(), space.count("\n") > 1))
             position = comment.end()
+        # Two newlines in a row make a blank line.
         tok.blank = text.count("\n", position, start) > 1
         by_offset[start] = last = tok
         position = start + len(token.value)
@@ -191,7 +200,7 @@ class _Block:
 
 @dataclass(slots=True, eq=False)
 class _Piece:
-    """A laid-out rule: its document, and the details that the enclosing rule needs.
+    """A laid-out node of the parse tree: its document, and the details that the enclosing rule needs.
 
     ``first`` and ``last`` are its outer tokens, ``items`` its arguments or parameters if it is such a list, and
     ``blocks`` the statement blocks in it.
@@ -205,6 +214,7 @@ class _Piece:
     blocks: list[_Block] = field(default_factory=list)
     # A chain of operators of equal precedence, such as `a + b - c`, breaks at every operator or at none.
     precedence: str = ""
+    # For such a chain, its first operand, and the operators and operands that follow it.
     chain: tuple[Doc, list[Doc]] | None = None
 
 
@@ -217,11 +227,13 @@ class _Layout:
     def __init__(self, tokens: dict[int, Tok]) -> None:
         self._tokens = tokens
         self._end = tokens[max(tokens)]
+        # The text of the following token, by the id of each token.
         self._word_after = {id(one): other.text for one, other in pairwise(tokens.values())}
 
     def document(self, tree: Tree[Token]) -> Doc:
         """Return the document of a whole file."""
         pieces: dict[int, _Piece | None] = {}
+        # Lark yields children before their parents. A node without tokens, such as empty arguments, gets None.
         for node in tree.iter_subtrees():
             children: list[_Child] = []
             for child in node.children:
@@ -238,6 +250,7 @@ class _Layout:
         if rule in _CHAINS:
             return self._lay_out_chain(rule, children)
         if rule in ("args", "params"):
+            # The parentheses belong to the enclosing rule, which lays these items out in `_bracket`.
             items = self._items(rule, children)
             return _Piece(rule, _first(children[0]), _last(children[-1]), doc="", items=items)
         if rule in MEMBERS and _text(children[-1]) == "," and not self._needs_comma(children):
@@ -269,7 +282,11 @@ class _Layout:
         )
 
     def _lay_out_sequence(self, rule: str, children: list[_Child]) -> _Piece:
-        """Lay out the children in sequence, with brackets as groups and clauses at the end."""
+        """Lay out the children in sequence, with brackets as groups and clauses at the end.
+
+        In ``compute x = f(a) retry 3 timeout 5s``, the line may first break before `retry`. What comes before that
+        point is collected in ``parts``, and the rest in ``tail``, which is indented if it breaks.
+        """
         parts: list[Doc] = []
         tail: list[Doc] = []
         blocks: list[_Block] = []
@@ -299,6 +316,8 @@ class _Layout:
         whole: Doc = Cat(parts)
         if tail:
             whole = _with_clauses(rule, parts, tail, clauses)
+        # This is the block at which the loop above has stopped, if it did. Its brace moves to a new line if the header
+        # breaks.
         for child in children[number:]:
             assert isinstance(child, _Piece)
             assert isinstance(whole, Group)
@@ -312,6 +331,7 @@ class _Layout:
         self, rule: str, opening: Tok, inner: list[_Child], close: Tok, blocks: list[_Block]
     ) -> Doc:
         """Lay out a pair of brackets and its contents. Statement blocks inside it are appended to ``blocks``."""
+        # Braces hold statements or fields, except those of a map, which are laid out like a list.
         if opening.text == "{" and rule not in LISTS:
             return self._braces(rule, opening, inner, close, blocks)
         if len(inner) == 1 and isinstance(inner[0], _Piece) and inner[0].items:
@@ -322,6 +342,7 @@ class _Layout:
             blocks += item.blocks
         if not items and not close.lead:
             return Cat([opening, close])
+        # The grammar allows no comma after a comprehension that is an argument, as in `sum(x for x in xs)`.
         comma = rule in LISTS and not any(item.rule == "comp_arg" for item in items)
         parts: list[Doc] = [Line("")]
         for number, item in enumerate(items):
@@ -332,6 +353,8 @@ class _Layout:
             else:
                 parts.append(",")
             parts.append("" if last else Line())
+        # Comments before the closing bracket are indented like the items. Take them off the token, or it would print
+        # them again.
         for comment in close.lead:
             parts += [Hard(), comment]
         close.lead = []
@@ -413,6 +436,7 @@ def _with_clauses(rule: str, parts: list[Doc], tail: list[Doc], clauses: int) ->
     if rule in _UNGROUPED_RULES:
         return Cat([*parts, *tail])
     if rule.endswith("_def"):
+        # Keep the first possible break apart, so that the clauses can move to the next line together.
         tail = [tail[0], Group(Cat(tail[1:]))]
         clauses = 0
     return Group(Cat([*parts, Indent(Cat(tail))]), broken=clauses > 1)

@@ -70,6 +70,7 @@ def bundle_imports(source: Source, load: Callable[[str], Source | None]) -> Sour
     Only the `import` lines are inspected. Missing or invalid files are reported later, by the compiler.
     """
     main = source.clean()
+    # Imports are relative to the main file's directory, so a file that imports the main file finds it under this name.
     name = source.path.replace("\\", "/").rsplit("/", 1)[-1]
     files: dict[str, Source] = {}
     todo = [(name, main)]

@@ -144,6 +144,7 @@ class Printer:
         return "\n".join(self._lines).strip("\n") + "\n"
 
     def _token(self, token: Tok, depth: int) -> None:
+        """Print a token. Its leading comments each get a line of their own above it."""
         for comment in token.lead:
             if self._line.strip():
                 self._end_line(depth + INDENT)
@@ -155,7 +156,9 @@ class Printer:
         self._deferred += token.trail
 
     def _write(self, text: str, depth: int) -> None:
-        # Only a comma may be printed between a token and its trailing comment.
+        """Append text to the current line. It contains newlines only if it is a multi-line string."""
+        # Only a comma may be printed between a token and its trailing comment. Anything else starts a new line, which
+        # is indented as a continuation, unless it follows a `}`, as an `else` does.
         if self._deferred and text.strip() and text != ",":
             self._end_line(depth if self._line.rstrip().endswith("}") else depth + INDENT)
             text = text.lstrip()
@@ -170,6 +173,7 @@ class Printer:
         margin = " " * (len(self._line) - len(self._line.lstrip()))
         for number, comment in enumerate(self._deferred):
             self.comments.append(comment)
+            # The first comment goes after the code, and any others on lines below it.
             if number == 0:
                 self._line = f"{self._line.rstrip()}  {comment}"
             else:
@@ -182,7 +186,11 @@ class Printer:
         self._line = " " * depth
 
     def _fits(self, part: Doc, rest: list[tuple[int, bool, Doc]]) -> bool:  # complexipy: ignore
-        """Return whether ``part`` fits on the line when flat, with what follows up to the next line break."""
+        """Return whether ``part`` fits on the line when flat, with what follows up to the next line break.
+
+        ``rest`` is the stack of `print`, whose top is what follows. It is read, and not changed.
+        """
+        # The columns that are still free, and the number of entries of ``rest`` that are not yet measured.
         left = self._width - len(self._line)
         following = len(rest)
         todo: list[tuple[bool, Doc]] = [(False, part)]
@@ -216,6 +224,7 @@ class Printer:
                 case str(text) | Tok(text):
                     if "\n" in text:
                         return text.index("\n") <= left
+                    # A comment before or after a token forces a line break too.
                     if isinstance(item, Tok) and item.lead:
                         return not in_part
                     left -= len(text)

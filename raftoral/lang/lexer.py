@@ -1,7 +1,10 @@
 """The Pygments lexer for `.rwf`, used by editors, the console, the debugger, and Sphinx or MkDocs pages.
 
 It is registered as ``rwf`` under the entry point ``pygments.lexers``, and accepts invalid source too. Keywords
-that write events are `Keyword.Reserved`, so that a style can emphasize them.
+that add to a run's history are `Keyword.Reserved`, so that a style can emphasize them.
+
+The rules of a state are tried in order. The ``CONTEXTUAL_`` patterns match words such as `send`, which are keywords
+only in certain surroundings, and names elsewhere.
 """
 
 from __future__ import annotations
@@ -59,6 +62,7 @@ class RwfLexer(RegexLexer):
         "expression": [
             (r"\s+", t.Whitespace),
             (_TIMESTAMP, t.Literal.Date),
+            # Money (9.99EUR), a duration (1h30m), a percentage, a decimal and an integer.
             (r"\d[\d_]*(?:\.\d+)?[A-Z]{3}\b", t.Number.Decimal),
             (r"(?:\d+(?:ms|w|d|h|m|s))+\b", t.Literal.Date),
             (r"\d+%", t.Number.Integer),
@@ -66,15 +70,18 @@ class RwfLexer(RegexLexer):
             (r"\d[\d_]*", t.Number.Integer),
             (r"\??\.(?=\s*[a-z_])", t.Operator, "member"),
             (r"[a-z_]\w*" + _NAMED, t.Name.Variable),
+            # These two are also keywords, as in `while c max 10`.
             (r"(?:min|max)(?=\()", t.Name.Function),
             (CONTEXTUAL_EFFECTS, t.Keyword.Reserved),
             (CONTEXTUAL_CLAUSES, t.Keyword),
+            # `mock NAME real`
             (
                 CONTEXTUAL_TESTING,
                 bygroups(  # type: ignore[no-untyped-call]
                     t.Keyword.Namespace, t.Whitespace, t.Name, t.Whitespace, t.Keyword.Namespace
                 ),
             ),
+            # `resolve "PATH" again`, in a test.
             (CONTEXTUAL_VERDICTS, t.Keyword.Namespace),
             (CAPITALIZED_FIELD, t.Name.Variable),
             (_words(EFFECTS), t.Keyword.Reserved),
@@ -84,6 +91,7 @@ class RwfLexer(RegexLexer):
             (_words(TESTING), t.Keyword.Namespace),
             (_words(OPERATORS), t.Operator.Word),
             (_words(CONSTANTS), t.Keyword.Constant),
+            # The name of a built-in type, if it is followed by something that can follow a type.
             (words(TYPES, r"\b", r"(?=\s*(?:[<>?,){=]|$|\n| ))"), t.Keyword.Type),
             (r"[a-z_]\w*(?=\()", t.Name.Function),
             (r"[A-Z]\w*", t.Name.Class),

@@ -1,10 +1,11 @@
-"""Format a run's stored values as `.rwf` literals.
+"""Formats a run's stored values as `.rwf` literals, for people who read its history.
 
-A history stores an enum case as a string or a list, and a record as a map. The declared types in the workflow's
-source restore their names.
+A history stores the value ``Decision.Paid(amount: 250.00EUR)`` as a list, ``["Paid", {"amount": ...}]``, and a record
+as a map. The declared types in the workflow's source restore their names.
 
-A value's ``role`` says what it is in the run, such as an input, a signal or a checkpoint. With its ``name``, the
-role determines the declared type. ``columns`` is the width available for the text; 0 means the default width.
+A value's ``role`` says what it is in the run, such as an input, a signal or a checkpoint. With its ``name``, the role
+determines the declared type. The name of a step is its path in the history, such as ``legs[2]/book#1``, of which
+`last_key` returns ``book``. ``columns`` is the width available for the text; 0 means the default width.
 """
 
 from __future__ import annotations
@@ -50,10 +51,12 @@ class RwfNotation(Notation):
         try:
             return self._inspect()
         except UsageError:
+            # An empty program declares no types, so every value is formatted as `json`.
             return Inspector(Source(path="", text=""), load=None)
 
     def value(self, value: Any, role: Role = "any", name: str = "", columns: int = 0) -> str:
-        """Format a value; see `Notation.value`."""
+        """Format a value by the first of its possible types that it has, or as `json`."""
+        # `flatten` removes the tags that record a value's Python type.
         value, fields = flatten(value), self._fields(role, name)
         if fields is not None and isinstance(value, dict):
             return join_fragments(self._format_named(value, fields), columns or self.width)
@@ -75,6 +78,7 @@ class RwfNotation(Notation):
 
     def is_timeout(self, path: str) -> bool:
         """Return whether a timer is an `after` arm, or implements the `timeout` of an `await` or a `call`."""
+        # The timer is then directly inside a branch with the name "after".
         return path.split("/")[-2:-1] == ["after"]
 
     def _literal(self, value: Any, kind: Type) -> Iterator[str]:
@@ -113,6 +117,8 @@ class RwfNotation(Notation):
 
     def _types(self, role: Role, name: str) -> list[Type]:
         """Return the types that a value may have. Steps in different blocks can share a name."""
+        # The callback of an approval is stored one level below the approval's own path, and `without_decision` removes
+        # that level.
         workflow, key = self._inspector.workflow, last_key(without_decision(name))
         variables = [item for item in workflow.scope.variables if item.name.text == key]
         match role:
@@ -127,6 +133,7 @@ class RwfNotation(Notation):
             case "callback":
                 return [v.type.item for v in variables if isinstance(v.type, types.CallbackType)]
             case "child":
+                # The step has the name of the child's workflow, or of the variable that gets its result.
                 called = (item for (child, _), item in workflow.children.items() if child == key)
                 return [*(item.result for item in called), *(item.type for item in variables)]
             case _:

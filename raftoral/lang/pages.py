@@ -58,6 +58,7 @@ def pages() -> Mapping[str, Page]:
 
 
 def _parse_page(text: str) -> Page:
+    """Parse a page: ``# RWF0001: title``, the explanation, and the sections ``## Wrong`` and ``## Right``."""
     head, wrong = text.split("\n## Wrong\n", 1)
     wrong, right = wrong.split("\n## Right\n", 1)
     title = _TITLE.match(head)
@@ -68,6 +69,7 @@ def _parse_page(text: str) -> Page:
 
 
 def _parse_example(text: str) -> Example:
+    """Collect a section's code blocks. One with ``title="shop.rwf"`` is a further file; the other is the program."""
     program, files = "", {}
     for _, name, body in _FENCE.findall(text):
         if name:

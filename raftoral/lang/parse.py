@@ -1,7 +1,8 @@
-"""Parses source into a syntax tree. The LALR parser builds the `ast` nodes in its `reductions`.
+"""Parses `.rwf` source into a syntax tree.
 
-Spans are computed from tokens, because lark's own position tracking costs a third of the speed. If the source
-does not parse, `recovery` scans it again to diagnose the error.
+Lark's LALR parser calls a method of `reductions` for each rule that it completes, and these build the `ast` nodes. They
+compute spans from tokens, because lark's own position tracking costs a third of the speed. If the source does not
+parse, `recovery` scans it again to diagnose the error.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ TEXT_BYTES_MAX: Final = 256 * 1024
 def parse(source: Source, diagnostics: Diagnostics, *, explain: bool = True) -> ast.File | None:
     """Return the syntax tree, or None on a syntax error. The error may go unreported if ``explain`` is false."""
     tree = cast("ast.File | None", _parse_rule(source, diagnostics, "start"))
+    # A source beyond the limits was not parsed at all, and its error is reported already.
     if tree is None and explain and check_limits(source, diagnostics):
         for diagnostic in diagnose_syntax(source).reports:
             diagnostics.add(diagnostic)
@@ -54,8 +56,9 @@ def diagnose_syntax(
 ) -> Explanation:
     """Diagnose the syntax errors of a source that passed `check_limits`. A valid source yields no diagnostics.
 
-    ``judge`` returns the lines with errors in a candidate repair, or None if it cannot check the candidate.
-    ``refuted`` are the lines whose repair failed to type-check in an earlier pass.
+    The diagnosis tries repairs, of which several may parse. ``judge`` helps to choose: it type-checks a repaired text,
+    and returns the lines with errors, or None if it cannot check that text. ``refuted`` are the lines whose repair
+    failed to type-check in an earlier call.
     """
     from raftoral.lang.recovery.syntax import Explanation  # lazy: valid source never needs it
 
@@ -87,6 +90,7 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
     parser = _parser()
 
     def parse_interpolation(start: int, end: int) -> ast.Expr:
+        """Parse the expression in the braces of a string. An invalid one is reported, and replaced with ""."""
         try:
             # A slice keeps the offsets of the whole text, so the nodes get the right spans.
             inside = TextSlice(source.text, start, end)
@@ -103,6 +107,7 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
             )
             return ast.Literal(Span(start, end), "")
 
+    # The parser is shared, so its callbacks find the current source in a context variable.
     token = reading.set(Reading(source.text, diagnostics, parse_interpolation))
     try:
         return parser.parse(source.text, start=rule)
@@ -124,6 +129,7 @@ def check_limits(source: Source, diagnostics: Diagnostics) -> bool:
         diagnostics.error("RWF0404", message, Span(0, 1), "split it into several files")
         return False
     masked = code_only(text)
+    # An estimate of the tokens. Strings are blanked out in ``masked``, so their quotes and braces are counted instead.
     if len(_WORD.findall(masked)) + text.count("{") + text.count('"') > TOKENS_MAX:
         message = f"the file has more than {TOKENS_MAX:,} tokens"
         diagnostics.error("RWF0404", message, Span(0, 1), "split it into several files")

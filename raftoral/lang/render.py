@@ -1,5 +1,11 @@
 """Formats diagnostics as plain text, with file:line:column, source lines, carets and help.
 
+    error[RWF0201]: cannot find `totl` in fn f
+     --> shop.rwf:3:10
+      |
+    3 |   return totl
+      |          ^^^^ did you mean `total`?
+
 The output has no terminal escapes. A front end may add color.
 """
 
@@ -15,6 +21,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.source import Source
 
+# The most characters that are shown of a source line, and the most lines that are shown of a fix.
 _LINE_MAX = 160
 _LINES_MAX = 6
 
@@ -28,6 +35,7 @@ def render(diagnostic: Diagnostic, source: Source) -> str:
         *((extra, "-") for extra in diagnostic.labels),
     ]:
         line, column = source.place(label.span.start)
+        # An underline ends with its line, even if the span goes on.
         width = max(1, len(source.line(line)) - column + 1)
         length = max(1, min(label.span.end - label.span.start, width))
         marks.setdefault(line, []).append((column, length, marker, label.text))
@@ -41,6 +49,7 @@ def render(diagnostic: Diagnostic, source: Source) -> str:
     ]
     before = None
     for number in sorted(marks):
+        # Dots stand for the lines that are skipped.
         if before is not None and number > before + 1:
             out.append("." * min(3, gutter + 1))
         text = source.line(number)

@@ -41,8 +41,8 @@ ROLES: Final = {
 class Variable:
     """A variable: its slot in the frame, its type, and its role, which determines whether it can be assigned.
 
-    Only the declaring ``branch`` may assign to it. ``first`` and ``last`` are the numbers of the statements
-    between which a debugger shows it; -1 means never.
+    ``branch`` numbers the concurrent branch that declares it, and only that branch may assign to it.
+    ``first`` and ``last`` are the numbers of the statements between which a debugger shows it; -1 means never.
     """
 
     name: Ident
@@ -97,6 +97,7 @@ class Scope:
                 "choose another name",
                 labels=(Label(before.name.span, "declared here"),),
             )
+        # Slots start at 1, since the evaluator keeps its own state in slot 0.
         variable = Variable(name, kind, len(self.variables) + 1, role, self.branch)
         self.variables.append(variable)
         if name.text != "_":
@@ -143,6 +144,7 @@ class Scope:
         suggestion = did_you_mean(name, [*self.names(), *more, "none", "true", "false"])
         labels: tuple[Label, ...] = ()
         if suggestion:
+            # The suggestion reads "did you mean `name`?".
             suggested = self.find(suggestion.split("`")[1])
             if suggested is not None:
                 labels = (Label(suggested.name.span, f"`{suggested.name.text}` is declared here"),)

@@ -1,8 +1,11 @@
-"""The symbol index of a file, for hover, go-to-definition, references and renaming.
+"""The symbol index of a `.rwf` file, for hover, go-to-definition, references and renaming.
 
-Except for the uses of fields, it is built from the syntax tree alone, so it also works for a file with type
-errors. Nodes that declare or use names are handled explicitly. All others are traversed generically, so a new
-kind of node usually needs no change here.
+It links each use of a name to its declaration. Most links follow from the syntax tree alone, so the index also works
+for a file with type errors. The exception is a member, such as `total` in ``order.total``, which depends on the type of
+`order`. The checker records each such lookup as a `Mention`.
+
+Nodes that declare or use names are handled explicitly. All others are traversed generically, so a new kind of node
+usually needs no change here. The patterns below match a node's fields by position; the first is its span.
 """
 
 from __future__ import annotations
@@ -97,10 +100,12 @@ class Index:
         """The imported definitions, by their kind and their name in this file."""
         self.symbols: list[Symbol] = []
         self._globals: dict[tuple[Kind, str], Symbol] = {}
+        # The local names of each block around the node that is being indexed, innermost last.
         self._blocks: list[dict[str, Symbol]] = []
         # Parameters by their workflow or function, and the named arguments that refer to them.
         self._inputs: dict[tuple[Kind, str], list[Symbol]] = {}
         self._named_arguments: list[tuple[Kind, str, ast.Ident]] = []
+        # Declare all definitions before indexing any body, since a name may be used above its definition.
         for item in file.items:
             kind = _DEFINED.get(type(item))
             if kind is not None:
@@ -111,7 +116,8 @@ class Index:
             for symbol in self._inputs.get((kind, owner), ()):
                 if symbol.name == name.text:
                     symbol.uses.append(name.span)
-        # Key by node identity, because another file may have the same name at the same offset.
+        # Add the uses that the checker has resolved. Find their declarations by the identity of the name's node,
+        # because another file may have the same name at the same offset.
         declared = {
             id(symbol.node.name): symbol
             for symbol in (*self.symbols, *self.imported)
@@ -140,8 +146,10 @@ class Index:
     def rename_edits(self, symbol: Symbol, name: str) -> dict[Span, str]:
         """Return the replacement text for each span that must change to rename a symbol.
 
-        In the pattern ``Lost(why)``, one word is both a field and a binding. One use can also refer to the fields
-        of several errors.
+        In the pattern ``Lost(why)``, one word is both a field and a variable. Renaming the variable gives
+        ``Lost(why: new)``, and renaming the field ``Lost(new: why)``.
+
+        After ``catch A, B as e``, the use ``e.code`` refers to a field of both errors, so both are renamed together.
         """
         edits = dict.fromkeys(symbol.uses, name)
         if isinstance(symbol.node, ast.FieldPattern):
@@ -205,6 +213,8 @@ class Index:
         alias, dot, _ = name.partition(".")
         imported = self._globals.get(("file", alias))
         if dot and imported is not None:
+            # In ``shop.Order``, the first word is a use of the import, and the last one a use of the imported
+            # definition.
             imported.uses.append(Span(span.start, span.start + len(alias)))
             for kind in kinds:
                 if symbol := self.qualified.get((kind, name)):
@@ -212,6 +222,7 @@ class Index:
                     return
 
     def _has(self, kind: Kind, name: str) -> bool:
+        """Return whether this file defines or imports a top-level definition with this kind and name."""
         return (kind, name) in self._globals or (kind, name) in self.qualified
 
     def _is_import_alias(self, name: str) -> bool:
@@ -320,8 +331,9 @@ class Index:
             case ast.TypeRef(span, name, arguments):
                 self._refer(name, Span(span.start, span.start + len(name)), *_TYPES)
                 self._walk(arguments)
+            # A test counts calls with ``calls(mail.send)``, or with ``calls(mail.send(to: "ann"))``.
             case ast.Call(_, ast.Name(_, "calls"), args):
-                for arg in args:  # in a test, the argument names an activity or a workflow
+                for arg in args:
                     called = arg.value
                     if isinstance(called, ast.Call):
                         self._walk(called.args)
@@ -370,7 +382,11 @@ class Index:
         return True
 
     def _step(self, node: Any, scope: Span | None) -> bool:
-        """Index a simple statement. Returns False for other nodes."""
+        """Index a simple statement. Returns False for other nodes.
+
+        Within each case, the order follows the scopes. The value of a `let` is indexed before its name is declared, so
+        it cannot see that name. A compensation comes after the step's result, which it may use.
+        """
         here = scope or Span(0, 0)
         match node:
             case ast.Let(_, name_, type_, value, variable):
@@ -415,7 +431,7 @@ class Index:
             case ast.AnswerStmt(_, name_, _, value):
                 self._use(name_.text, name_.span)
                 self._walk(value)
-            case ast.Restart(_, args, _):
+            case ast.Restart(_, args, _):  # Its named arguments are the workflow's own inputs.
                 for arg in args:
                     if arg.name is not None:
                         self._use(arg.name.text, arg.name.span)
@@ -493,6 +509,7 @@ class Index:
                     else:
                         self._walk(step)
                 self._blocks.pop()
+            # An event that a test sends to a child workflow: ``at 1h signal review(id: 1).approve()``.
             case (
                 ast.SendSignal(args=parts, child=ast.ChildSelector() as child)
                 | ast.CompleteCallback(answer=parts, child=ast.ChildSelector() as child)
@@ -517,7 +534,7 @@ class Index:
         return True
 
     def _use_message(self, name: ast.Ident) -> None:
-        """Record what a test's event names: a message of the tested workflow, or the child that gets one."""
+        """Record what a test's event names: `approve` of the tested workflow, or the child in `review.approve`."""
         if child := name.text.rpartition(".")[0]:
             self._refer(child, Span(name.span.start, name.span.start + len(child)), "workflow")
         else:
@@ -559,7 +576,7 @@ def _dotted(node: ast.Expr) -> str:
 
 
 def _type_part(name: ast.Ident) -> tuple[str, Span]:
-    """Return the name of a pattern without its case, and the span of that part."""
+    """Return the type in a pattern's name, and its span: `Status` of `Status.Open`, `t.Status` of `t.Status.Open`."""
     text = ".".join(name.text.split(".")[: 1 if name.text[0].isupper() else 2])
     return text, Span(name.span.start, name.span.start + len(text))
 

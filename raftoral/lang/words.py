@@ -1,6 +1,7 @@
 """The keywords of the language by category, for syntax highlighters.
 
-A test checks that each keyword of the grammar is in exactly one group.
+A test checks that each keyword of the grammar is in exactly one group. The ``CONTEXTUAL_`` patterns are for words that
+are keywords only in certain surroundings, and may be names elsewhere.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ EFFECTS: Final = (
     "await", "call", "callback", "cancel", "checkpoint", "compute", "log", "parallel", "race",
     "restart", "saga", "sleep", "start", "undo",
 )  # fmt: skip
-"""Keywords of the statements that write events to the history."""
+"""Keywords of the statements that write events to a run's history."""
 
 CONTEXTUAL_EFFECTS: Final = (
     r"\b(?:send(?=[ \t]+[a-z_][\w.]*[ \t]*(?:[(:]|=(?!=)|version\b))"
@@ -28,10 +29,10 @@ CONTEXTUAL_CLAUSES: Final = (
 """Matches `about`, `retention`, `id_retention`, `clock` and `publish` where a value follows them."""
 
 CONTEXTUAL_TESTING: Final = r"\b(mock)([ \t]+)([\w.]+)([ \t]+)(real)\b"
-"""Matches the line in which `real` is a keyword."""
+"""Matches ``mock NAME real``, the only place where `real` is a keyword."""
 
 CONTEXTUAL_VERDICTS: Final = r'\b(?:resolve(?=[ \t]+")|(?<=" )again\b)'
-"""Matches `resolve` and `again` in a test's verdict."""
+"""Matches the keywords of ``resolve "PATH" again``, by which a test plays an operator who decides about a step."""
 
 CAPITALIZED_FIELD: Final = r"(?<!const )(?<!\[)\b[A-Z]\w*(?=:)"
 """Matches a capitalized name that is a field or a key, and no type."""

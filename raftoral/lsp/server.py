@@ -1,8 +1,10 @@
 """A Language Server Protocol server for `.rwf` files, over stdio. `raftoral.lang.editor` does the analysis.
 
 This is the only module that imports pygls. A document is reparsed on every change, which takes a few
-milliseconds. While it has syntax errors, completions come from the last version that parsed, and navigation uses
-the parser's repair.
+milliseconds. While it has syntax errors, completions come from the last version that parsed, and navigation uses a
+copy of the text in which error recovery has repaired those errors.
+
+The analysis counts in offsets, and the protocol in lines and columns from 0. `_OpenDocument` converts between them.
 """
 
 from __future__ import annotations
@@ -71,6 +73,7 @@ class _OpenDocument:
 
     def __init__(self, document: Document, units: Callable[[str], int]) -> None:
         self.units = units
+        # The editor's text. The documents hold it with normalized line endings and without trailing whitespace.
         self.raw = ""
         self.current = self.last_parsed = document
 
@@ -104,7 +107,11 @@ class _OpenDocument:
         return lsp.Range(self.position(span.start), self.position(span.end))
 
     def tokens(self) -> list[int]:
-        """Return the semantic tokens: five integers each, with positions relative to the previous token."""
+        """Return the semantic tokens in the protocol's encoding, which has five integers for each.
+
+        They are the lines since the previous token, the column (relative to that token if it is in the same line), the
+        length, the index of the kind, and a bit for each modifier.
+        """
         text = self.current.source.text
         encoded: list[int] = []
         column = previous_column = previous_end = 0
@@ -138,7 +145,8 @@ class Server(LanguageServer):
     """The language server and its open documents."""
 
     def __init__(self, version: str) -> None:
-        # pygls applies incremental changes with `str.splitlines`, which also ends a line at U+2028.
+        # Ask for the full text on each change. pygls would apply an incremental change with `str.splitlines`, which
+        # ends a line at U+2028 too, and so counts lines differently from the editor.
         super().__init__("raftoral", version, lsp.TextDocumentSyncKind.Full)
         self.open: dict[str, _OpenDocument] = {}
         self.uris: dict[Path, str] = {}
@@ -172,7 +180,10 @@ class Server(LanguageServer):
         )
 
     def repaired_at(self, params: Any) -> tuple[Workspace, Path, int | None]:
-        """Return a snapshot without the syntax errors of a request's file, that file, and the offset if it is valid."""
+        """Return a snapshot in which the syntax errors of a request's file are repaired, that file, and the offset.
+
+        The offset is None in a line that the repair has changed, since the editor's columns do not apply there.
+        """
         file = _path(params.text_document.uri)
         workspace = self.snapshot().repaired(file)
         if params.position.line + 1 in workspace.broken_lines:
@@ -188,16 +199,19 @@ class Server(LanguageServer):
     def refresh(self, uri: str) -> None:
         """Check a document that was opened, changed or closed, and the open ones that import it."""
         workspace, changed = self.snapshot(), _path(uri)
+        # The changed file comes first.
         for file, other in sorted(self.uris.items(), key=lambda each: each[0] != changed):
             if file == changed or workspace.depends_on(file, changed):
                 self._publish(workspace, file, other)
 
     def _publish(self, workspace: Workspace, file: Path, uri: str) -> None:
+        """Check an open file, and send its diagnostics to the editor."""
         document = self.workspace.get_text_document(uri)
         text = self.open.setdefault(uri, self.view(workspace, file))
         text.change(workspace.document(file), document.source)
         read = text.current.read
-        # The application's Python is never imported here, so only its other files are known.
+        # Also warn if the file's declaration of another workflow differs from that workflow. The application's Python
+        # is never imported here, so only the workflows in its other `.rwf` files are known.
         units_named = cache(partial(project_units, folder=file.parent, load=workspace.text))
         of_calls = read.allows.filter(call_diagnostics(read, units_named))
         diagnostics = [
@@ -222,7 +236,7 @@ def _to_lsp_diagnostic(diagnostic: Diagnostic, text: _OpenDocument, uri: str) ->
     ]
     lines += [f"help: {fix.title}" for fix in diagnostic.fixes if fix.title != diagnostic.label]
     severity = lsp.DiagnosticSeverity
-    # Editors fade out the code that these diagnostics report as unnecessary.
+    # These codes report unused names and unreachable statements, which editors fade out.
     unused = diagnostic.code in ("RWF0501", "RWF0502", "RWF0506", "RWF0232")
     return lsp.Diagnostic(
         text.range(diagnostic.span),
@@ -339,6 +353,7 @@ def _register_navigation(server: Server) -> None:
             )
             for other, own in (workspace.occurrences(file, symbol, files) if symbol else ())
             for use in sorted(set(own.uses))
+            # An imported symbol has a ``path``. Its declaration is in another file, so none of its uses here is that.
             if params.context.include_declaration or own.path or use != own.span
         ]
 
@@ -428,6 +443,8 @@ def _register_edits(server: Server) -> None:
 def _format_edits(text: _OpenDocument) -> list[lsp.TextEdit]:
     """Return the line edits that format the document, or none if it does not parse."""
     new = format_source(text.current.source, Diagnostics())
+    # The formatter's parser accepts a few syntax errors (RWF0001) that the compiler's finds, such as an interpolated
+    # string in a pattern.
     if new is None or any(
         diagnostic.code == "RWF0001" for diagnostic in text.current.read.diagnostics.all()
     ):
@@ -435,6 +452,7 @@ def _format_edits(text: _OpenDocument) -> list[lsp.TextEdit]:
     before, after = _LINE.findall(text.raw), _LINE.findall(new)
 
     def start_of(line: int) -> lsp.Position:
+        # There is no line after a last line that lacks its terminator, so use the end of that line.
         if line == len(before) and before and not before[-1].endswith(("\r", "\n")):
             return lsp.Position(line - 1, text.units(before[-1]))
         return lsp.Position(line, 0)

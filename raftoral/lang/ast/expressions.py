@@ -1,4 +1,4 @@
-"""Syntax nodes for expressions and patterns."""
+"""Syntax nodes for the expressions and patterns of `.rwf`. In their docstrings, ``e`` stands for an expression."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Syntax nodes for the steps whose target is another run."""
+"""Syntax nodes for the steps whose target is another run, or a topic, which passes events to subscribed runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Syntax nodes for blocks, compound statements, and statements without effects."""
+"""Syntax nodes for the blocks, compound statements and plain statements of `.rwf`.
+
+Each docstring shows the syntax of its node, in which ``e`` and ``n`` stand for expressions, and ``c`` for a condition.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Semantic highlighting: classifies each token by what it refers to.
 
 Lexical tokens are available for any text, even an invalid one. Names are classified with the symbol index, which
-requires a text that parses. Keywords and activities that write events get a modifier, so that an editor can
-emphasize them.
+requires a text that parses. Keywords and names that add events to a run's history get a modifier, so that an
+editor can emphasize them.
 """
 
 from __future__ import annotations
@@ -67,11 +67,12 @@ def classify_tokens(text: str, index: Index | None) -> list[SemanticToken]:
     end = 0
     for start, value, kind, marks in pieces(text):
         if start < end:
-            continue  # inside a dotted name
+            continue  # The lexer splits `mail.send`, which the previous token has covered as one name.
         if (name := named.get(start)) is not None:
             tokens.append(name)
             end = name.end
             continue
+        # A multi-line string becomes one token for each line.
         at = start
         for line in value.splitlines(keepends=True):
             if line.strip():

@@ -17,14 +17,22 @@ if TYPE_CHECKING:
     from raftoral.lang.editor.completion import Document
 
 # These patterns match text whose strings and comments are blanked out. Above each is an example of what it matches.
+#
+# `mail.send` or `order version 2`, before a parenthesis
 _CALLEE: Final = re.compile(r"([A-Za-z_][\w.]*)(?:\s+version\s+(\d+))?\s*\Z")
+# `fn `, before the name in a definition
 _DEFINED: Final = re.compile(r"\b(?:fn|activity|workflow)\s+\Z")
+# `at 2h signal `, in a test
 _SENT: Final = re.compile(r"\bat\b[^\n{}]*\b(?:signal|update)\s+\Z")
+# `test "title" for order version 2`
 _TESTED: Final = re.compile(r"\btest\s+for\s+([\w.]+)(?:\s+version\s+(\d+))?")
+# `workflow order version 2`
 _WORKFLOW: Final = re.compile(r"\bworkflow\s+([\w.]+)(?:\s+version\s+(\d+))?")
+# `amount:`, at the start of an argument
 _NAMED: Final = re.compile(r"\s*(\w+)\s*:")
-# The workflow of a `send`, and the text before the workflow of a `send` or an `await`.
+# `send total = counter version 2`
 _TARGET: Final = re.compile(r"\bsend\s+(?:\w+\s*(?::[^=\n]*)?=\s*)?([\w.]+)(?:\s+version\s+(\d+))?")
+# `send total = ` or `await `, before the workflow of another run
 _BEFORE_OTHER_RUN: Final = re.compile(r"\b(?:send\s+(?:\w+\s*=\s*)?|await\s+)\Z")
 
 
@@ -59,7 +67,10 @@ def signatures(text: str, offset: int, known: Document) -> list[Signature]:
 
 
 def _find_open_call(masked: str) -> tuple[int, list[str]] | None:
-    """Return the offset of the innermost unclosed parenthesis, and the arguments after it."""
+    """Return the offset of the innermost unclosed parenthesis, and the arguments after it.
+
+    For ``f(a, g(b), c``, those are 1 and ``["a", " g(b)", " c"]``.
+    """
     # Read backwards. ``closed`` counts the closing brackets that still lack their opening ones.
     closed = 0
     ends = [len(masked)]  # Where each argument ends, the last one first.
@@ -100,6 +111,8 @@ def _callee_signatures(
         return
     name, version = callee.groups()
     start = before[: callee.start()]
+    # Three keywords take the input of a workflow: `given (` that of the tested one, `restart with (` that of the
+    # enclosing one, and `with start (` that of the target of the `send`.
     if name == "given" and (tests := _TESTED.findall(before)):
         name, version = tests[-1]
     elif name == "with" and (around := _WORKFLOW.findall(before)):
@@ -112,6 +125,7 @@ def _callee_signatures(
         yield from _message_signatures(name, known)
         return
     assert known.index is not None
+    # An imported callee, such as `shop.total`, or the case of an imported enum, such as `shop.Status.Lost`.
     for (_, written), symbol in known.index.qualified.items():
         if written in (name, name.rpartition(".")[0]):
             yield from _signatures_of(name.partition(".")[2], version, known.home(symbol))

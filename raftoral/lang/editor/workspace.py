@@ -1,7 +1,8 @@
-"""References and renaming across the `.rwf` files of a workspace.
+"""Finds references and renames symbols across the `.rwf` files of a workspace.
 
-A symbol is identified by the file and the span of its declaration. Only the files that import it are checked, each
-at most twice, so the cost is linear in the workspace.
+Each file has its own index, with its own `Symbol` objects. So across files, a symbol is identified by the file that
+declares it, its *home*, and by the span of its declaration. Only the files that import the home are checked, each at
+most twice, so the cost is linear in the workspace.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ class Workspace:
     def repaired(self, file: Path) -> Workspace:
         """Return the files as if ``file`` had no syntax errors, so that the names in its other lines can be found."""
         document = self.document(file)
+        # The file parses, or is too large for a repair.
         if document.index is not None or not check_limits(document.source, Diagnostics()):
             return self
         text = diagnose_syntax(document.source).text
@@ -115,6 +117,7 @@ class Workspace:
         """Return the edits that rename a symbol. Raises `UsageError` if they may be incomplete or add an error."""
         if (home := home_of(file, symbol)) not in files:
             raise UsageError(f"it is declared in {home}, outside the workspace; add that folder")
+        # An error in a line or a file may hide a use, which would then keep the old name.
         for number, line in self.broken_lines.items():
             if re.search(rf"\b{re.escape(symbol.name)}\b", line):
                 raise UsageError(f"line {number} may use it, so fix its syntax error first")
@@ -134,7 +137,8 @@ class Workspace:
             for other, fix in fixes.items()
         }
         renamed = Workspace(lambda path: texts.get(path) or self._read(path))
-        # Also a file without either name may import two types that now have the same one.
+        # Refuse a rename that adds an error. Check every importer, even one that contains neither name: it may import
+        # two types that now have the same name.
         for other in dict.fromkeys([home, *self._candidates(file, symbol, files, part="")]):
             errors = _errors(renamed.check(other))
             if errors and len(errors) > len(_errors(self.document(other))):

@@ -1,12 +1,16 @@
-"""Lay out a diagram: convert its nodes to sized figures, from the innermost outwards.
+"""Lays out the diagram of a workflow: converts its nodes to sized figures, from the innermost outwards.
+
+Each function computes a figure's size from those of its parts, and returns it with a ``paint`` function, which draws it
+later at a given top left corner. Lengths are in pixels, and the small numbers are margins and the offsets of baselines.
+The font is monospaced, so text does not need to be measured.
 
 Each figure has a vertical axis, along which control enters at the top and exits at the bottom. The main path runs
-straight down the axis; other branches go to the right and rejoin it. Lengths are in pixels. The font is
-monospaced, so text does not need to be measured.
+straight down the axis; other branches go to the right and rejoin it. A *flow* is a sequence of nodes, and a *lane* is
+one branch of a `parallel` or `race`.
 
-A flow is a sequence of nodes, and a lane is one branch of a `parallel` or `race`. A *place* is a condition such as
-``line:column`` ("the run reached this statement"), by which a web page highlights the path of a run. While
-painting, ``canvas.needs`` is the place of the lines being drawn, and ``canvas.then`` the place of the next figure.
+A web page highlights the path that a run has taken. For that, each shape and line gets a *place*, a condition on the
+run: "12:3 -14:5" holds if the run has reached the statement at line 12, column 3, but not that at 14:5. While painting,
+``canvas.needs`` is the place of the lines being drawn, and ``canvas.then`` the place of the next figure.
 """
 
 from __future__ import annotations
@@ -77,6 +81,7 @@ def wrap(text: str, limit: int = LINE_CHARS_MAX) -> list[str]:
     if len(lines) > LINES_MAX:
         lines = [
             *lines[: LINES_MAX - 1],
+            # The padding makes `truncate` add its ellipsis.
             truncate(lines[LINES_MAX - 1] + " " * limit, limit).rstrip(),
         ]
     return lines
@@ -101,6 +106,7 @@ def _stack(figures: list[Figure], *, ends: bool) -> Figure:
             canvas.needs, canvas.then = figure.place, then[number]
             if number and not figures[number - 1].ends:
                 _edge_to(canvas, figure)([(x + axis, y - GAP), (x + axis, y)])
+            # No path leads here, but a `finally` runs all the same. It gets a dotted line.
             elif figure.always:
                 canvas.line([(x + axis, y - GAP), (x + axis, y)], "back")
             figure.paint(canvas, x + axis - figure.axis, y)
@@ -149,7 +155,7 @@ def _lay_out(node: Node) -> Figure:
 # ------------------------------------------------------------------ boxes
 def _step(step: Step) -> Figure:
     """Return a box with a coloured edge that shows a step's kind and text, with its clauses below."""
-    plain = step.kind == "let"
+    plain = step.kind == "let"  # A mere variable is drawn faintly, and without a keyword.
     keyword = "" if plain else step.kind
     indent = len(keyword) * SMALL_CHAR_WIDTH + 10 if keyword else 0
     text = wrap(step.text)
@@ -211,6 +217,7 @@ def _diamond(choice: Choice) -> Figure:
     text = truncate(choice.text, 44)
     keyword = "await " if choice.waits else ""
     inner = len(text) * CHAR_WIDTH + len(keyword) * SMALL_CHAR_WIDTH
+    # A diamond is narrower above and below its middle, so it must be wider than its text.
     width, height = max(inner / 0.72 + 16, 110), 50.0
     if choice.waits:
         width, height = inner + 44, 32.0
@@ -243,9 +250,11 @@ def _choice(choice: Choice) -> Figure:
     aside = [branch for branch in branches if branch is not straight]
     main = sequence(straight.flow)
     sides = [sequence(branch.flow) for branch in aside]
+    # The distance from the head down to the branches.
     drop = GAP + 8 if main.height else 14
 
     axis = max(head.axis, main.axis)
+    # The width that the head, the main branch and its label take to the right of the axis.
     inside = max(
         head.width - head.axis, main.width - main.axis, len(straight.label) * SMALL_CHAR_WIDTH + 10
     )
@@ -331,6 +340,8 @@ def _frame(frame: Frame) -> Figure:
     loop = frame.kind == "loop"
     place = "" if frame.kind == "finally" else frame.place  # That is the place of its `try`.
     figure = _add_frame(inner, frame.text, frame.kind, place, back=loop and not inner.ends)
+    # The run may go on below these even if the body exits: a loop may have no iteration, and a `return` in a Python
+    # helper only ends that helper. A "fan" is a parallel `for`.
     if frame.kind in ("loop", "fan", "helper"):
         figure = replace(figure, ends=False)
     if frame.kind == "finally":
@@ -355,6 +366,7 @@ def _lanes(lanes: Lanes) -> Figure:
     text = truncate(f"{lanes.kind}: {lanes.text}", 64)
     # The title must fit left of the incoming line, which is in the middle.
     width = max(wide, 2 * (len(text) * SMALL_CHAR_WIDTH + 14))
+    # The room for the title, and the gap between a bar and the lanes. A bar is 6 high.
     head, pad = 26.0, 12.0
     height = head + 6 + pad + tall + pad + 6
 
@@ -370,7 +382,8 @@ def _lanes(lanes: Lanes) -> Figure:
             column.paint(canvas, left, top)
             if has_give or not column.ends:
                 canvas.leaves(column.place)
-                # A `give` exits the lane from any position.
+                # A `give` ends the lane with a value, from any position. If the lane has no other exit, the arrow
+                # starts at its frame.
                 start = top + (tall if column.ends else column.height - 10)
                 canvas.arrow([(middle, start), (middle, top + tall + pad)])
             left += column.width + 14

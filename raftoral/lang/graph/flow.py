@@ -4,7 +4,8 @@ The model is built from the syntax tree, so a program with type errors can still
 matched explicitly, so a new one cannot be overlooked. Labels are taken from the source, with line breaks replaced
 by spaces.
 
-A `Flow` is a sequence of nodes. A lane is one branch of a `parallel` or `race`; `give` ends a lane with a value.
+A `Flow` is a sequence of nodes. A *lane* is one branch of a `parallel` or `race`; `give` ends a lane with a value. A
+*fan* is a parallel `for`, whose iterations end with `give` too.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 DEPTH_MAX: Final = 32
 
+# What joining lines leaves inside brackets: the space after `(`, and the comma and the space before `)`.
 _BRACKET_PADDING = re.compile(r",? ?([)\]])|(?<=[(\[]) ")
 
 Kind: TypeAlias = Literal[
@@ -37,6 +39,7 @@ ExitKind: TypeAlias = Literal["return", "fail", "restart", "give", "break", "con
 class Placed:
     """A node with a ``place``: the condition under which a run has reached it.
 
+    A web page evaluates these to highlight the path of a run.
     The condition is a space-separated list of terms that must all hold. ``line:column`` means that the run
     reached that statement, and a trailing ``!`` that it raised an error there. A leading ``-`` negates a term.
     """
@@ -148,6 +151,7 @@ def _always_exits(node: Node) -> bool:
         case Choice(_, branches):
             return all(always_exits(branch.flow) for branch in branches)
         case Frame(kind, _, flow):
+            # A loop may have no iteration, and an exit in a fan or a helper ends only that.
             return kind in ("saga", "finally") and always_exits(flow)
         case Lanes():
             return False
@@ -179,6 +183,7 @@ def _simplify(node: Node) -> Node:
 
     match node:
         case Step():
+            # `receipt = card.charge(id)` becomes `card.charge`.
             return replace(node, text=node.text.partition("(")[0].rpartition(" = ")[2], clauses=())
         case End():
             return replace(node, text=node.text.partition("(")[0][:28])
@@ -214,6 +219,8 @@ class _Reader:
 
     def __init__(self, source: Source) -> None:
         self._source, self._text = source, source.text
+        # The names of the checkpoints so far. An assignment to one is recorded in the history, and so is drawn as a
+        # step.
         self._checkpoints: set[str] = set()
         self._depth = 0
 
@@ -237,6 +244,7 @@ class _Reader:
         for character in quiet:
             depth += (character == "(") - (character == ")")
             lowest = min(lowest, depth)
+        # Add a `(` on the left for each unmatched `)`, and a `)` on the right for each unmatched `(`.
         for _ in range(-lowest):
             start = self._text.rindex("(", 0, start)
         for _ in range(depth - lowest):
@@ -320,6 +328,8 @@ class _Reader:
         match stmt:
             case ast.If(_, arms, otherwise_):
                 rest: Flow = () if otherwise_ is None else self.block(otherwise_)
+                # A long `else if` chain is one choice with many branches. A short one is nested yes/no choices, which
+                # are built from the last arm to the first.
                 if len(arms) > 2:
                     alternatives = [
                         Branch(self.text(arm.condition), self.block(arm.block)) for arm in arms

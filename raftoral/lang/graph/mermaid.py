@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 WORDS_MAX: Final = 60
 
+# The CSS of each style class, and below the class of each kind of statement.
 _CLASSES: Final = {
     "compute": "stroke:#1f6feb",
     "checkpoint": "stroke:#8250df",
@@ -54,6 +55,7 @@ def mermaid(workflow: ast.WorkflowDef, source: Source) -> str:
     """Return the Mermaid source of a workflow's flowchart."""
     name, inputs = heading(workflow, source)
     writer = _Writer()
+    # In Mermaid, the brackets around a label choose its shape: ["box"], (["rounded"]), {"diamond"} and (("circle")).
     first = writer.node(f'(["<b>workflow {_quote(name)}</b><br>{_quote(inputs)}"])')
     exits = writer.flow(flow_of(workflow, source), [(first, "")])
     if exits:
@@ -65,6 +67,7 @@ def mermaid(workflow: ast.WorkflowDef, source: Source) -> str:
 def _quote(text: str) -> str:
     """Truncate and escape a string for use in a label."""
     short = visible(text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…")
+    # The escapes start with "#", so that character is replaced first.
     for plain, written in (
         ("#", "#35;"),
         ("|", "#124;"),
@@ -109,7 +112,7 @@ class _Writer:
         return exits
 
     def _branch(self, flow: Flow, head: str) -> list[_Exit]:
-        """Write a branch and return its exits, including each `give`."""
+        """Write a concurrent branch and return its exits. Those include each `give`, which ends it with a value."""
         before, self._give_exits = self._give_exits, []
         exits = self.flow(flow, [(head, "")]) + self._give_exits
         self._give_exits = before
@@ -161,7 +164,7 @@ class _Writer:
         self._line("end")
 
     def _frame(self, kind: str, text: str, flow: Flow, exits: list[_Exit]) -> list[_Exit]:
-        """Write a loop, fan-out, saga or `finally` as a subgraph, and return its exits."""
+        """Write a loop, a parallel `for` ("fan"), a saga or a `finally` as a subgraph, and return its exits."""
         self._open_subgraph(text)
         head = self.node('((" "))')
         if kind == "fan":
@@ -176,6 +179,7 @@ class _Writer:
             self.join(inner, head, "-.->")
         self._close_subgraph()
         self.join(exits, head)
+        # Every path through the `try` has exited, but its `finally` still runs. Link the two with a dashed edge.
         if kind == "finally" and not exits:
             self.join([(self._try, "")], head, "-.->")
         if kind == "loop":

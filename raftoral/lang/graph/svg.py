@@ -2,6 +2,9 @@
 
 Colours follow the viewer's light or dark setting. Every shape has its full text as a tooltip.
 
+`figures` computes the layout of the workflow's *flow*, its sequence of steps and choices, and draws it on the `Canvas`
+that is defined here. A ``style`` is a list of CSS classes, and lengths are in pixels.
+
 A *place* is a condition such as ``line:column`` ("the run reached this statement"). In a diagram for a web page,
 elements carry their place as ``data-at``, so that the page can highlight the path of a run.
 """
@@ -99,6 +102,7 @@ text{fill:#e6edf3}
 
 
 def _colours() -> str:
+    """Return the CSS rules that colour each kind of step, for both themes."""
     light: list[str] = []
     dark: list[str] = []
     for kind, (on_light, on_dark) in _COLOURS.items():
@@ -182,6 +186,7 @@ class Canvas:
             f'rx="6" class="box {kind}"',
             hint,
         )
+        # A mere variable gets no coloured edge.
         if kind != "let":
             self._shape(
                 f'rect x="{x:.1f}" y="{y:.1f}" width="6" height="{h:.1f}" '
@@ -274,6 +279,7 @@ def paint_diagram(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
         canvas.arrow([(middle, MARGIN + top.height), (middle, body_top)])
     body.paint(canvas, middle - body.axis, body_top)
     height = body_top + body.height
+    # Unless every path has its own `return` or `fail`, draw a final "end" box.
     if reaches_end:
         canvas.needs = "end"
         canvas.arrow([(middle, height), (middle, height + 26)])
@@ -286,6 +292,7 @@ def paint_diagram(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
 
 def _start(name: str, inputs: str) -> Figure:
     """Return the box at the top, with the workflow's name and inputs."""
+    # The title is "workflow " (9 characters) and the name, in a font of 14 px instead of 12.
     width = max((len(name) + 9) * CHAR_WIDTH * 1.17, len(inputs) * SMALL_CHAR_WIDTH) + 40
 
     def paint(canvas: Canvas, x: float, y: float) -> None:

@@ -1,4 +1,7 @@
-"""Size and range limits for the results of primitives, and the failures for exceeding them."""
+"""Size and range limits for the results of `.rwf` operators and built-in functions (*primitives*).
+
+Exceeding one raises a `WorkflowFailed` with a name, such as ``Overflow``, which the program can catch.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ if TYPE_CHECKING:
 STRING_MAX: Final = 256 * 1024
 ITEMS_MAX: Final = 100_000
 PARTS_MAX: Final = 256 * 1024
+"""The most elements, at all levels of a value together, that a comparison or a conversion to JSON visits."""
 DEPTH_MAX: Final = 64
 
 Table: TypeAlias = dict[str, tuple[int, Callable[..., Any]]]
@@ -55,6 +59,7 @@ def exact(operation: Callable[..., Decimal], *args: Any) -> Decimal:
     except decimal.DivisionByZero:
         raise WorkflowFailed("DivisionByZero", "a number is divided by zero") from None
     except decimal.InvalidOperation:
+        # `decimal` reports 0 / 0 as an invalid operation, and not as a division by zero.
         if operation == EXACT.divide:
             raise WorkflowFailed("DivisionByZero", "zero is divided by zero") from None
         raise overflow_error("a decimal operation") from None

@@ -145,6 +145,7 @@ def _normalize(value: Any, depth: int, *, signed_zero: bool) -> Any:
     }
 
 
+# By their names in a compiled program, each with its number of arguments.
 PRIMITIVES: Final[Table] = {
     "eq": (2, same),
     "ne": (2, _is_different),
@@ -162,4 +163,5 @@ PRIMITIVES: Final[Table] = {
     "distinct": (1, partial(_distinct, signed_zero=True)),
     "hash": (1, partial(_digest, signed_zero=True)),
 }
+# New runs use these instead, for which -0 equals 0. Runs of early releases keep the above, so that they replay alike.
 NORMALIZING: Final[Table] = {"distinct": (1, _distinct), "hash": (1, _digest)}

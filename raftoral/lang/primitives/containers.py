@@ -1,4 +1,4 @@
-"""Primitives for lists and maps. None of them modifies its arguments."""
+"""The `.rwf` operators and built-in functions (*primitives*) for lists and maps. None modifies its arguments."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ def _sum_by(add: Callable[[Any, Any], Any]) -> Callable[[list[Any], Any], Any]:
 def _range(start: int, end: int, step: int = 1) -> list[int]:
     if step == 0:
         raise WorkflowFailed("OutOfRange", "the step of a range must not be 0")
+    # Slice it, since `len` overflows for a range of 2**63 numbers or more.
     if range(start, end, step)[ITEMS_MAX:]:
         raise WorkflowFailed("TooLarge", f"a range may have {ITEMS_MAX:,} numbers")
     return list(range(start, end, step))
@@ -69,6 +70,7 @@ def _last(items: list[Any]) -> Any:
 
 
 def _keys(value: dict[str, Any]) -> list[str]:
+    """Return the keys in sorted order, so that a result does not depend on how the map was built."""
     return sorted(value)
 
 
@@ -101,6 +103,7 @@ def _concat_list(a: list[Any], b: list[Any]) -> list[Any]:
     return check_list(a + b)
 
 
+# By their names in a compiled program, each with its number of arguments.
 PRIMITIVES: Final[Table] = {
     "in.map": (2, lambda key, value: key in value),
     "at.list": (2, _at),

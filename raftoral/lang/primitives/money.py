@@ -1,4 +1,11 @@
-"""Primitives for money: exact amounts, each in one currency."""
+"""The `.rwf` operators and built-in functions (*primitives*) for money: exact amounts, each in one currency.
+
+Rounding and splitting exist twice. Early releases gave CLF and UYW two decimals, could round to -0, and split 1.000EUR
+more finely than 1.00EUR. The runs that they started must replay with the same results, so `PRIMITIVES` keeps those
+``_legacy`` functions. Newer runs use the corrected ones in `NORMALIZING`.
+
+`exact` runs an operation with 34 digits, and turns its exceptions into failures that a workflow can catch.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +96,10 @@ def _legacy_split_money(money: Money, parts: int) -> list[Money]:
 
 
 def _split(money: Money, parts: int, digits: int) -> list[Money]:
-    """Split an amount into parts that add up to it exactly. The first parts each get one unit of the remainder."""
+    """Split an amount into shares that add up to it exactly: 1.00EUR into 0.34, 0.33 and 0.33.
+
+    The unit has ``digits`` decimals, or more if the amount has. The first shares each get one unit of the remainder.
+    """
     if not 1 <= parts <= ITEMS_MAX:
         raise WorkflowFailed("OutOfRange", f"an amount is split into 1 to {ITEMS_MAX:,} parts")
     exponent = min(int(money.amount.as_tuple().exponent), -digits)
@@ -109,6 +119,7 @@ def _compare_money(test: Callable[[Any, Any], bool]) -> Callable[[Money, Money],
     return run
 
 
+# By their names in a compiled program, each with its number of arguments.
 PRIMITIVES: Final[Table] = {
     "add.money": (2, add_money),
     "sub.money": (2, _sub_money),

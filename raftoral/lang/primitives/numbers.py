@@ -1,4 +1,7 @@
-"""Primitives for 64-bit integers and 34-digit decimals."""
+"""The `.rwf` operators and built-in functions (*primitives*) for 64-bit integers and 34-digit decimals.
+
+`check_int` and `exact` turn a result that is out of range into a failure that a workflow can catch.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +51,7 @@ def round_to(number: Decimal, places: int, rounding: str = ROUND_HALF_EVEN) -> D
     """Round ``number`` to ``places`` decimals."""
     if not 0 <= places <= EXACT.prec:
         raise WorkflowFailed("OutOfRange", f"rounding to {places} places")
+    # The tuple is (sign, digits, exponent): 0.01 for two places.
     return exact(Decimal(number).quantize, Decimal((0, (1,), -places)), rounding, EXACT)
 
 
@@ -72,6 +76,7 @@ def _round_to_int(number: Decimal | int) -> int:
     return check_int(int(number.to_integral_value(ROUND_HALF_EVEN, EXACT)))
 
 
+# By their names in a compiled program, each with its number of arguments.
 PRIMITIVES: Final[Table] = {
     "add.int": (2, _add_int),
     "sub.int": (2, _sub_int),
@@ -90,4 +95,5 @@ PRIMITIVES: Final[Table] = {
     "number": (1, _number),
     "whole": (1, _round_to_int),
 }
+# New runs use this instead. Runs of early releases could round to -0, and keep that, so that they replay alike.
 NORMALIZING: Final[Table] = {"round.decimal": (2, round_normalized)}

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 NAMES: Final = {"round_up": ROUND_UP, "round_down": ROUND_DOWN, "round_half_up": ROUND_HALF_UP}
 
+# An entry is "round_up.money", for example, with its number of arguments. A decimal's second argument is its places.
 PRIMITIVES: Final[Table] = {
     f"{name}.{kind}": (arity, partial(function, rounding=rounding))
     for name, rounding in NAMES.items()

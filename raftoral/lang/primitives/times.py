@@ -1,4 +1,4 @@
-"""Primitives for durations (in whole milliseconds) and timestamps (in UTC)."""
+"""The `.rwf` operators (*primitives*) for durations, in whole milliseconds, and for timestamps, in UTC."""
 
 from __future__ import annotations
 
@@ -65,6 +65,7 @@ def _date_part(timestamp: datetime, part: str) -> int:
             raise WorkflowFailed("OutOfRange", f"a date has no {part!r:.40}")
 
 
+# By their names in a compiled program, each with its number of arguments.
 PRIMITIVES: Final[Table] = {
     "add.duration": (2, add_duration),
     "sub.duration": (2, _sub_duration),

@@ -1,13 +1,14 @@
-"""Uses the checker's diagnostics for a source whose syntax errors were repaired.
+"""Finds the errors that are hidden behind syntax errors, by checking the repaired source.
 
 Suppose that line 3 lacks a parenthesis, and line 9 misspells a name. The parser's recovery guesses a repair for line 3,
-and the checker then runs on the repaired text.
+and the checker then runs on the repaired text. Its errors serve two purposes:
 
-Its diagnostics serve two purposes. A repair that does not type-check is withdrawn. And name and type errors, such as
-that of line 9, are mapped back to the original source, so that they appear together with the syntax errors. Repairs
+- `refuted_lines`: a repair that does not type-check is withdrawn.
+- `independent_errors`: an error such as that of line 9 is mapped back to the original source, and reported together
+  with the syntax error. But not if a doubtful repair may have caused it.
+
+``written`` is the original source, and ``guesses`` holds the repairs that were chosen for it, by line number. Repairs
 preserve line numbers.
-
-``written`` is the original source, and ``guesses`` holds the repairs that were chosen for it, by line number.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 _LINE_LOCAL_CODES: Final = frozenset(
     {"RWF0201", "RWF0203", "RWF0204", "RWF0210", "RWF0213", "RWF0214"}
 )
-"""Errors that depend only on the names in their own line, not on the surrounding statements."""
+"""Unknown names, wrong arguments and mismatched types. They depend on their own line, and not on the control flow."""
 _DEFINITION: Final = re.compile(rf"(?:{'|'.join(ITEMS)})\b")
 _WORD: Final = re.compile(r"[A-Za-z_]\w*")
 
@@ -58,8 +59,10 @@ def refuted_lines(
         line_guesses = guesses.get(line := repaired.place(error.span.start)[0], ())
         # RWF0001 is the plain syntax error, whose repair inserts, deletes or replaces a token by trial.
         is_blind = any(guess.code == "RWF0001" for guess in line_guesses)
+        # Only a repair that would be suggested can be withdrawn.
         if not (line_guesses and all(map(_is_complete, line_guesses))):
             continue
+        # RWF0232 is an unreachable statement, which depends on the lines before it.
         if all(guess.safe for guess in line_guesses) or error.code == "RWF0232":
             continue
         if is_blind or not error.fixes:
@@ -88,10 +91,12 @@ def independent_errors(
     for number, text in enumerate(before):
         start = number if _DEFINITION.match(text) else start
         definition_starts.append(start)
+    # The zero-based lines with a doubtful repair, and the other changed lines of the same definitions.
     uncertain_lines: set[int] = set()
     for line, line_guesses in unsure.items():
         start = definition_starts[line - 1]
         in_block = start != line - 1 and before[start].startswith(("workflow", "fn", "test"))
+        # RWF0002 is an invalid token, such as an unterminated string, and RWF0004 is an unmatched bracket.
         if not in_block or any(guess.code in ("RWF0002", "RWF0004") for guess in line_guesses):
             return  # A declaration or the nesting is uncertain, which could cause any error.
         uncertain_lines |= {
@@ -149,6 +154,7 @@ def _original_offset(offset: int, written: Source, repaired: Source) -> int | No
     old, new, start = written.line(number), repaired.line(number), written.starts[number - 1]
     if old == new:
         return start + column - 1
+    # A diff of very long lines would be slow.
     if max(len(old), len(new)) <= 2 * LINE_MAX:
         matcher = SequenceMatcher(a=old, b=new, autojunk=False)
         for in_old, in_new, size in matcher.get_matching_blocks():

@@ -13,6 +13,7 @@ def describe_bad_character(character: str) -> tuple[str, str]:
         return message, "no token starts with it"
     name = unicodedata.name(character, "unnamed character")
     intended = next((plain for plain, others in _LOOK_ALIKES.items() if character in others), "")
+    # NFKC maps variants, such as full-width letters and special spaces, to their plain forms.
     intended = intended or unicodedata.normalize("NFKC", character)
     message = f"{message}: U+{ord(character):04X} {name}"
     if not intended.strip():

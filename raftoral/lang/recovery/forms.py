@@ -61,8 +61,11 @@ at 2h signal approve(by: "ann")
 approval fire: Verdict about request timeout 60d
 expect result == 7
 """
+# Each example, by its first word.
 _FORMS: Final = {line.split()[0]: line for line in _EXAMPLES.strip().splitlines()}
+# The keyword of a clause that is still open at the end of a text.
 _CLAUSE: Final = re.compile(r"(?<![\w.])(retry|backoff|jitter|timeout|compensate)\b[^(){}]*$")
+# The first word of a statement, unless it is a name before `:`, `=` or `.`.
 _FIRST: Final = re.compile(r"(?:^|[{}] *)(?:else +)?(\w+)\b(?! *[:=.])")
 
 
@@ -72,9 +75,11 @@ def example_at(masked: str, offset: int) -> str:
     ``masked`` is the source with its comments and string contents blanked out.
     """
     start, _ = line_at(masked, offset)
+    # A test has no `approval` or `decide` event, and the example for `at` would not show what to write instead.
     if re.match(r" *at .*\b(approval|decide)\b", masked[start : offset + 10]):
         return "a test decides an approval like `at 2h callback NAME returns VALUE`"
     head = masked[max(start, offset - 300) : offset]
+    # The candidates, innermost first: the open clause, and then the statements that start in this line.
     words = [*_CLAUSE.findall(head), *reversed(_FIRST.findall(head))]
     # Failing those, take the enclosing definition, unless it has a body: an example of its header would not help there.
     around = re.findall(r"(?m)^\w+", masked[max(0, start - 3_000) : start + 1])[-1:]

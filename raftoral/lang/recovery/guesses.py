@@ -1,8 +1,20 @@
-"""Generates candidate repairs for a syntax error, most likely first. `syntax` tests them and picks one.
+"""Generates candidate repairs for a syntax error in a `.rwf` file. `syntax` tests them and picks one.
 
-A habit is syntax carried over from another language. ``masked`` is the source with comments and string contents
-blanked out, at unchanged offsets. ``accepted`` is the set of tokens that the parser allows at a position. `CLOSE`
-stands for an inserted ``}`` that belongs on a line of its own, so that line numbers do not change.
+At ``if n > 0: return 1``, the parser only knows that it did not expect the colon. This module guesses what the author
+meant, here ``if n > 0 { return 1 }``. Wrong guesses are cheap, because each repair is parsed before it is suggested. So
+the conditions below are heuristics, and their numbers limit how far they look. `UnexpectedToken` offers, in order:
+
+    habits       syntax carried over from another language (RWF0005), and keywords in the wrong place
+    typos        a misspelled keyword (RWF0003), a missing bracket (RWF0004) or quote (RWF0002), or any other token
+                 to insert, delete or replace (RWF0001)
+    unexpected   a plain diagnosis without a repair
+    cuts         edits that blank out the statement, so that parsing can go on
+
+``masked`` is the source with comments and string contents blanked out, at unchanged offsets. ``accepted`` is the set of
+tokens that the parser allows at a position: keywords and symbols by their text, others by names such as "INT". It also
+tells where the position is. If it has "let", a statement may start there; if it has "workflow", a definition.
+
+No repair adds a line. `CLOSE` is a character that stands for an inserted ``}`` that belongs on a line of its own.
 """
 
 from __future__ import annotations
@@ -32,6 +44,7 @@ _PLACEHOLDERS: Final = {
     "STRING": f'"{PLACEHOLDER}"',
 }
 
+# A rough lexer for the bad token, which the real lexer may have rejected. At the end of the file, it matches "".
 _TOKEN: Final = re.compile(r'"[^"\n]*"|\d[\w.]*|\w+|->|=>|[=!<>]=|\.\.\.?|\?[?.]|//|.?', re.DOTALL)
 _PAIRS: Final = {"(": ")", "[": "]", "{": "}"}
 # The symbols that are tried as insertions and replacements, in this order.
@@ -40,6 +53,7 @@ _SYMBOLS: Final = (
 )  # fmt: skip
 # Symbols that are easily written for one another.
 _SEPARATORS: Final = frozenset({",", ":", "=", ".", "->", "=>", "..", "...", "-", "|"})
+# Keywords whose insertion is plausible even where many tokens are allowed.
 _OFTEN_MISSING: Final = (
     "let", "return", "as", "else", "then", "timeout", "max", "raises", "on", "case", "expect",
 )  # fmt: skip
@@ -111,6 +125,7 @@ class Guess(NamedTuple):
     @staticmethod
     def format_line(line: str) -> str:
         """Format a repaired line for display, with ``...`` for its placeholders."""
+        # It matches each form in `_PLACEHOLDERS`.
         return re.sub(rf'["A1]?{PLACEHOLDER}["0]?', "...", line)
 
 
@@ -235,6 +250,8 @@ class UnexpectedToken:
         code = self.masked[line : line_at(self.masked, line)[1]]
         if len(code) > LINE_MAX:
             return
+        # What stands in place of the `{`: a final colon, a word, a colon before a one-line body, or the bare end of the
+        # line.
         opener = re.search(r":$| +(?i:then|do|begin)\b|:(?= [^:]*$)|(?<![{,(])$", code)
         if not _BLOCK_HEADER.match(code) or opener is None:
             return
@@ -250,6 +267,7 @@ class UnexpectedToken:
                 is_confident=True,
                 is_complete=True,
             )
+        # A `}` follows the indented lines, level with the header, so only the `{` is missing.
         if re.compile(rf"\s*\n[ \t]{{{self._indent(line)}}}\}}").match(self.masked, last):
             yield Guess(
                 "RWF0004",
@@ -370,6 +388,7 @@ class UnexpectedToken:
             may_follow_gap = self._starts_line(span.start) or word in (*CLAUSES, "{")
             if may_follow_gap or span == self._span:
                 yield from self._guess_unfinished(span, previous, accepted)
+        # Last, try everything that the parser allows at each of the recent tokens.
         for span, word, previous, accepted in self._recent:
             yield from self._guess_insertions(span, previous, accepted)
             yield from self._guess_replacements(span, word, accepted)
@@ -452,6 +471,7 @@ class UnexpectedToken:
             return
         opening, word = self._open[-1], self._recent[0].word
         close = _PAIRS[self.masked[opening]]
+        # If the file's brackets of this sort are balanced, the mistake is another one.
         lacks_close = self.masked.count(self.masked[opening]) > self.masked.count(close)
         if lacks_close and word in _PAIRS.values() and word != close:
             message = f"`{self.masked[opening]}` must be closed by `{close}`"
@@ -466,6 +486,7 @@ class UnexpectedToken:
                 is_complete=True,
             )
         if lacks_close:
+            # Try the closing bracket after each of the last tokens, from the right.
             for token in self._tokens[:-30:-1]:
                 if token.start >= opening:
                     yield self._closed(opening, token.end)
@@ -473,6 +494,7 @@ class UnexpectedToken:
     def _guess_unfinished(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
         """Yield guesses for a missing name, type or value that the author must supply."""
         last, at = self._text[previous.start : previous.end], Span(previous.start, previous.end)
+        # Only a new line, punctuation or a clause suggests that something was left out before it.
         if not (
             self._starts_line(span.start)
             or self.masked[span.start] in ")]},{=("
@@ -501,6 +523,7 @@ class UnexpectedToken:
                     _edit(at.end, at.end, f"{symbol} {PLACEHOLDER}"),
                     is_confident=True,
                 )
+        # Insert a placeholder of the first kind that the parser allows.
         for kind in [terminal for terminal in _PLACEHOLDERS if terminal in accepted][:1]:
             after = {".": "the name of a field", ":": "a type", "->": "a type", "<": "a type"}
             # Where a duration is allowed, any expression is.
@@ -543,6 +566,7 @@ class UnexpectedToken:
 
     def _guess_replacements(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
         """Yield repairs that delete the token ``word``, or replace it with an accepted symbol or keyword."""
+        # The end of the file cannot be replaced, and a foreign character gets a better diagnosis from `unexpected`.
         if not word or "\n" in word or not word.isascii():
             return
         message = f"unmatched `{word}`" if word in ")]}" else f"`{word:.30}` is not allowed here"
@@ -617,10 +641,12 @@ class UnexpectedToken:
         )
 
     def _blank_out(self, start: int, end: int) -> tuple[Edit, ...]:
+        """Return the edit that replaces a range with spaces, and keeps its newlines."""
         return _edit(start, end, re.sub(".", " ", self._text[start:end]))
 
     def cuts(self) -> Iterator[tuple[Edit, ...]]:
         """Yield edits that blank out the statement, then each enclosing statement, up to the definition."""
+        # The mistake may be in the line of the bad token, or in that of the token before it.
         for anchor in dict.fromkeys([self.at, self._last.start]):
             start, deepest = anchor, self._indent(anchor) + 1
             while deepest and start >= 0:
@@ -629,6 +655,8 @@ class UnexpectedToken:
                 is_outer = start < end and self._indent(start) < deepest
                 if is_outer and self.masked[start] not in ")]}{":
                     deepest, end = self._indent(start), self._end_of_indented_block(start)
+                    # The statement goes on in a line of the same depth that starts with a bracket, `else`, `catch` or
+                    # `finally`.
                     more = re.compile(
                         rf"\s*\n[ \t]{{{deepest}}}(?=[)\]{{}}]|else\b|catch\b|finally\b)"
                     )
@@ -648,6 +676,7 @@ def _choices(accepted: set[str]) -> list[str]:
 
 def _expected(accepted: set[str]) -> str:
     """Summarize the accepted tokens as a label, such as "expected a value"."""
+    # The first entry whose tokens are all accepted describes the position.
     for needed, what in (
         ({"NAME", "STRING", "INT"}, "a value"),
         ({"let", "if"}, "a statement"),

@@ -1,11 +1,13 @@
 """Patterns for syntax from other languages and for commonly confused constructs, with their `.rwf` rewrites.
 
-A pattern is searched for in one line, without its indentation and comment, and with the contents of strings
-replaced by ``_``. Patterns may be broad, because a rewrite is suggested only if it improves the source. ``…`` in
-a rewrite is a placeholder for a value that the author must supply.
+Someone who knows JavaScript writes ``a && b``. A parser would only say that it did not expect `&`. A *habit* is a
+pattern that recognizes such a mistake, with a message ("`&&` is written `and`") and usually a rewrite. The table
+`SYNTAX` holds those that are tried at a syntax error, and `MEANING` those that are tried at a name or type error.
+Earlier entries are preferred.
 
-Such a pattern is called a habit. `SYNTAX` holds those that are tried at a syntax error, and `MEANING` those that are
-tried at a name or type error.
+A pattern is searched for in one line, without its indentation and comment, and with the contents of strings replaced by
+``_``. So ``"_*"`` matches any string. Patterns may be broad, because a rewrite is suggested only if it improves the
+source. ``…`` in a rewrite is a placeholder for a value that the author must supply.
 """
 
 from __future__ import annotations
@@ -21,7 +23,12 @@ if TYPE_CHECKING:
 
 
 class Habit(NamedTuple):
-    """A pattern with its message and rewrite, which may refer to its groups. A ``safe`` rewrite is unambiguous."""
+    """A pattern with its message, rewrite and help, each of which may refer to the pattern's groups by number.
+
+    A rewrite may also be a function, which gets the groups as arguments. A ``safe`` rewrite is the only plausible one,
+    and may be applied automatically. A ``safe`` habit without a rewrite is reported even if some other repair would
+    parse.
+    """
 
     pattern: str
     message: str
@@ -99,6 +106,7 @@ def _word(foreign: str, native: str, *, safe: bool = False) -> Habit:
 
 
 def _operator(foreign: str, native: str) -> Habit:
+    """Return the habit that replaces an operator matching the pattern ``foreign`` with ``native``."""
     return Habit(rf" *({foreign}) *", rf"`\1` is written `{native}`", f" {native} ", safe=True)
 
 
@@ -130,6 +138,7 @@ def _with_entry(name: str, fixed: str, computed: str, value: str) -> str:
 
 
 def _compound_assignment(name: str, sign: str, value: str) -> str:
+    """Rewrite ``x *= a + b`` as ``x = x * (a + b)``."""
     return f"{name} = {name} {sign} {f'({value})' if ' ' in mask_strings(value) else value}"
 
 
@@ -139,12 +148,18 @@ LINE_MAX: Final = 200
 # Fragments of patterns. The first two match the start and the end of a statement, also in a one-line block.
 _START: Final = r"(?:^|(?<=\{ ))"
 _END: Final = r"(?= *;?(?: *\}(?: +\})*)?$)"
+# A dotted name, such as `order.items`.
 _PATH: Final = r"(?<![\w.])([A-Za-z_][\w.]*)"
+# The text between two parentheses, with up to two levels of further ones.
 _ARGS: Final = r"((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+)"
+# The start of an assignment, such as `let x = ` or `x := `. The group is the name.
 _BIND: Final = _START + r"(?:(?:let|var|const) +)?(\w+) *:?= *"
+# The position at which a value starts, and below that at which it ends.
 _VALUE: Final = r"(?:(?<== )|(?<=return )|(?<=log )|(?<=give )|(?<=: )|(?<=\())(?<![=!<>]= )"
 _VALUE_END: Final = r"(?= *(?:[,)}]|$))"
+# A type, such as `list<int>`.
 _TYPE: Final = r"([\w.]+(?:<[\w<>, ?]*>)?)"
+# Other languages' words for `fail`; keywords that a value follows; and keywords that start a simple statement.
 _FAILS: Final = "raise|throw|panic|abort"
 _CLAUSES: Final = (
     "retry|timeout|backoff|jitter|deadline|heartbeat|key|limit|version|sleep|log|max|await|compute"
@@ -229,6 +244,7 @@ SYNTAX: Final = (
     Habit(r"(?:^|(?<= ))(?://+|--) ?(.*)", _COMMENT, r"# \1"),
     Habit(r"/\*+ *(.*?) *\*/$", _COMMENT, r"# \1", safe=True),
     Habit(r'\bf(?=")', "every string supports interpolation, without an `f` prefix", "", safe=True),
+    # 'text' or `text`. A quote after a letter other than `f` is taken for an apostrophe.
     Habit(r"(?:\bf)?(?<![a-eg-z])(['`])(.*?)\1", _QUOTES, lambda _, inside: _string(inside)),
     Habit(r"[“„‘«](.*?)[”“’»]", _QUOTES, _string, safe=True),
     Habit(
@@ -236,6 +252,7 @@ SYNTAX: Final = (
         "a timestamp has a `T` between its date and time: `2026-05-01T12:00:00Z`",
         r"\1T",
     ),
+    # 5 minutes, 30sec, 2 H
     Habit(
         r"\b(\d+) *(?i:(ms|milli\w*|sec\w*|min(?:utes?|s)?|hours?|hrs?|days?|weeks?)\b|(?-i:([smhdwSHD]))\b)",
         _DURATION,
@@ -276,6 +293,7 @@ SYNTAX: Final = (
         "there are no docstrings; use a comment, which starts with `#`",
         lambda text: "# " + text.strip('"'),
     ),
+    # backoff 1s to 1m
     Habit(
         r"(?<=\w)(?:\.\.\.|, *| to )(?=\d+(?:ms|[smhd])\b)",
         "separate the shortest and the longest delay with `..`",
@@ -315,6 +333,7 @@ SYNTAX: Final = (
         "separate errors with commas",
         r"\1, ",
     ),
+    # for (let i = 0; i < n; i++), and below the same with a start and a step
     Habit(
         r"for *\(?(?:\w+ +)?(\w+) *:?= *0; *\1 *< *([^;]+); *(?:\1\+\+|\+\+\1|\1 *\+= *1) *\)? *(?=\{|$)",
         "use `range` for a counting loop",
@@ -340,6 +359,7 @@ SYNTAX: Final = (
     ),
     Habit(_START + r"unless +([^{]*?) *\{", "there is no `unless`", r"if not (\1) {"),
     Habit(r"^(while .*)\blimit\b", "the bound of a loop is written `max`", r"\1max"),
+    # c ? a : b, and below Python's `a if c else b`
     Habit(_VALUE + r"([^?]+?) +\? +([^:]+?) *: *", _CHOICE, r"if \1 then \2 else "),
     Habit(_VALUE + r"(\S.*?) +if +(.+?) +else +", _CHOICE, r"if \2 then \1 else "),
     Habit(
@@ -372,6 +392,7 @@ SYNTAX: Final = (
         lambda no: f"is {no.lower()}none",
         safe=True,
     ),
+    # {{ x }}, ${x} or $.x
     Habit(
         r"\$?\{\{ *(.*?) *\}\}|\$\{(.*?)\}|\$\.?([a-z]\w*)",
         r"outside a string, write `\1\2\3` without template syntax",
@@ -446,6 +467,7 @@ SYNTAX: Final = (
     Habit(
         _PATH + r"\.filter\(\(?(\w+)\)? *=> *" + _ARGS + r"\)", _MAPPED, r"[\2 for \2 in \1 if \3]"
     ),
+    # `f(): int {`, `f() => int` or `f() int {`, unless the word is a clause of the header
     Habit(
         r"\) *(?::|=>|-->|-|>|returns\b)? *(?=\w[\w<>, ?.]*(?:\{|$))(?<![-=]>)"
         r"(?!(?:raises|search|timeout|limit|deadline|retry|idempotent)\b)",
@@ -473,6 +495,7 @@ SYNTAX: Final = (
     Habit(
         _PATH + r" +(?i:between) +(\S+) +(?i:and)\b", "there is no `between`", r"\1 >= \2 and \1 <="
     ),
+    # A tuple, `(1, 2)` or `in (1)`, but not the arguments of a call
     Habit(
         r"(?<![\w)] )(?<![\w)])\(([^()]+,[^()]+)\)|(?<=in )\(([^()]+)\)",
         "a list is written in square brackets",
@@ -483,6 +506,7 @@ SYNTAX: Final = (
     Habit(r"(?:Optional|Option|Maybe)[\[<]" + _TYPE + r"[\]>]", _OPTIONAL, r"\1?", safe=True),
     Habit(r" *\| *(?:None|none|null|undefined)\b", _OPTIONAL, "?", safe=True),
     Habit(r"\?: *" + _TYPE, _OPTIONAL, r": \1?", safe=True),
+    # []int, int[], List[int] or [int]
     Habit(
         rf"\[\]{_TYPE}|{_TYPE}\[\]|\b(?:[Ll]ist|Array|Vec)[\[<]{_TYPE}[\]>]|(?<=[:>] )\[{_TYPE}\]",
         _LIST,
@@ -789,6 +813,7 @@ SYNTAX: Final = (
     Habit(
         r"\b(async|export|public|private|pub|static|new|set|declare|mut) +", r"there is no `\1`", ""
     ),
+    # Keywords of other languages. Where a word has several entries, testing the rewrites shows which one fits.
     _word("def|function|func|fun", "fn", safe=True),
     _word("elif|elsif|elseif", "else if", safe=True),
     _word("except|rescue", "catch", safe=True),
@@ -916,11 +941,13 @@ MEANING: Final = (
     ),
     Habit(_PATH + r"\.get\(([^,()]*), *([^()]*)\)", _INDEXED, r"(\1[\2] ?? \3)"),
     Habit(r"\bappend\((\w+), *" + _ARGS + r"\)", "concatenate lists with `+`", r"\1 + [\2]"),
+    # "%s" % x, "{}".format(x), or Go's fmt.Sprintf("%s", x)
     Habit(
         r'("_*")(?: % |\.format(?=\())(\(.*\)|[\w.]+)|fmt\.Sprintf\(("_*"),(.*)\)',
         "interpolate values into a string with braces",
         lambda text, values, go_text, go_values: _interpolate(text + go_text, values + go_values),
     ),
+    # Go's 5 * time.Minute, or timedelta(minutes: 5)
     Habit(
         r"(\d+) *\* *time\.(\w+)|timedelta\((\w+): *(\d+)\)",
         _DURATION,
@@ -963,6 +990,7 @@ MEANING: Final = (
         "a duration is written without quotes",
         r"\1 \2",
     ),
+    # An ISO 8601 duration, such as PT5M
     Habit(r"\bP(\d+[DW])?(?:T(\w+))?\b", _DURATION, lambda days, time: (days + time).lower()),
     Habit(r"\b(sleep|after) (?!until)", "use `until` to wait for a timestamp", r"\1 until "),
     Habit(

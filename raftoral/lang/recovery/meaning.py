@@ -1,8 +1,12 @@
 """Improves the checker's diagnostics by testing fixes: drops those that fail, and merges errors with one fix.
 
-A fix is tested by applying it and checking the source again. An error's key is its line number and message. A
-`Habit` is a pattern for syntax from another language, with its rewrite. ``masked`` is the source with comments and
-string contents blanked out.
+A file declares ``let totl = 1``, and uses `total` three times. The checker reports three unknown names. Here a fix is
+tested by applying it and checking the source again. Renaming the declaration resolves all three errors, so one
+diagnostic is reported, which points at that declaration.
+
+An error is recognized in the fixed text by its *key*: its line number and its message. A `Habit` is a pattern for
+syntax from another language, with its rewrite. ``masked`` is the source with comments and string contents blanked out,
+the latter with ``_``.
 """
 
 from __future__ import annotations
@@ -50,10 +54,12 @@ def improve_diagnostics(
     while pending:
         diagnostic = pending.pop(0)
         best, resolved = tester.best(diagnostic, masked)
+        # In "${HOME}", the braces interpolate, although the author probably meant a shell's variable.
         if diagnostic.code in _UNKNOWN and source.text.endswith("${", 0, diagnostic.span.start):
             best = replace(best, help=(*best.help, "for a literal `${...}`, write `$\\{...\\}`"))
         # One declaration fixes all uses of an undefined name, but each `self` needs its own fix.
         is_undeclared = source.text[diagnostic.span.start : diagnostic.span.end] != "self"
+        # The other errors with the same cause. They are dropped, and up to three are shown as labels.
         same = []
         for other in pending:
             is_at_same_place = other.span == diagnostic.span and other.code != diagnostic.code
@@ -72,7 +78,7 @@ def improve_diagnostics(
 
 
 def _is_blocking(diagnostic: Diagnostic) -> bool:
-    """Return whether a diagnostic disqualifies a fix that causes it: an error, or an always-fails warning."""
+    """Return whether a diagnostic disqualifies a fix that causes it: an error, or the warning "this always fails"."""
     return diagnostic.severity == "error" or diagnostic.code == "RWF0508"
 
 
@@ -90,6 +96,8 @@ class _FixTester:
 
     def best(self, diagnostic: Diagnostic, masked: str) -> tuple[Diagnostic, set[object]]:
         """Return the diagnostic with the fix that resolves the most errors and adds none, and the errors resolved."""
+        # Unless a fix passes the test, report none. The label becomes a plain string, since a `Suggestion` ("did you
+        # mean") would imply its fix again.
         best = (
             replace(diagnostic, label=str(diagnostic.label), fixes=())
             if diagnostic.fixes
@@ -102,12 +110,15 @@ class _FixTester:
             if (after := self._errors_after(fix)) is None or _key(self.source, diagnostic) in after:
                 continue
             if not after.keys() <= self.known:
+                # Otherwise the fix only serves to find the cause, and would not be suggested.
                 if fix in improved.fixes:
                     partial.append((improved, fix))
             elif len(self.known - after.keys()) > len(resolved):
                 best, resolved = improved, self.known - after.keys()
+                # For an unknown name, keep looking: a fix of its declaration may resolve more uses.
                 if not after or diagnostic.code not in _UNKNOWN:
                     break
+        # If no single fix has worked, try to chain several, and then to convert the value's type.
         for improved, fix in () if resolved else partial[:2]:
             if (whole := self._complete_fix(diagnostic, fix, STEPS_MAX - 1)) is not None:
                 remaining = self._errors_after(whole) or {}
@@ -122,6 +133,7 @@ class _FixTester:
         other = Source("", apply_fixes(self.source.text, [fix])[0])
         if (diagnostics := self.reports_of(other.text)) is None:
             return None
+        # The fix may add lines, which moves the errors below it.
         first = self.source.place(fix.edits[0].span.start)[0]
         added = len(other.starts) - len(self.source.starts)
         errors: dict[object, Diagnostic] = {}
@@ -213,7 +225,7 @@ def _key(source: Source, diagnostic: Diagnostic) -> object:
 
 
 def _literals(diagnostic: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Habit]:
-    """Yield rewrites that give a literal the type that the diagnostic mentions."""
+    """Yield rewrites that give a literal the type that the diagnostic mentions, such as ``5`` to ``5EUR``."""
     wording = f"{diagnostic.message} {diagnostic.label}"
     for code in re.findall(r"money<(\w+)>", wording)[:1]:
         yield Habit(r"(?<![\w.])\d[\d.]*+(?!\w)", "an amount needs a currency", rf"\0{code}")
@@ -246,7 +258,7 @@ def _is_outermost(masked: str, span: Span, at: int) -> bool:
 
 
 def _with_parentheses(masked: str, span: Span) -> Span:
-    """Extend the span of an expression by the parentheses of its first and its last operand."""
+    """Extend the span of an expression to balance its parentheses: the span of ``(a + b) * c`` starts at `a`."""
     (start, end), unpaired = span, _top_level(masked[slice(*span)])
     for _ in range(unpaired.count(")")):
         start = max(0, masked.rfind("(", 0, start))
@@ -265,7 +277,7 @@ def _top_level(code: str) -> str:
 def _candidate_fixes(
     source: Source, masked: str, diagnostic: Diagnostic, symbols: Sequence[Symbol]
 ) -> Iterator[tuple[Diagnostic, Fix]]:
-    """Yield candidate fixes, each with the diagnostic to report if it works."""
+    """Yield candidate fixes, the most specific first, each with the diagnostic to report if it works."""
     for fix in _step_before(source, diagnostic):
         yield replace(diagnostic, fixes=(fix,)), fix
     for fix in _other_names(diagnostic, symbols):
@@ -273,6 +285,8 @@ def _candidate_fixes(
 
     habits = [*_habit_fixes(source, masked, diagnostic, symbols)]
     yield from ((improved, fix) for improved, fix in habits if fix.safe)
+    # Next come the checker's own fixes. If it suggests a name that is otherwise unused, point at its declaration, which
+    # may be the one with the typo.
     suggested = diagnostic.label.word if isinstance(diagnostic.label, Suggestion) else ""
     declared = [each.span for each in symbols if each.name == suggested and _is_unused(each)]
     labels = diagnostic.labels or tuple(
@@ -281,6 +295,7 @@ def _candidate_fixes(
     yield from ((replace(diagnostic, labels=labels), fix) for fix in diagnostic.fixes)
     yield from ((improved, fix) for improved, fix in habits if not fix.safe)
 
+    # An error about an assignment points at the declaration. If that is a `let`, try `var`.
     for label in diagnostic.labels:
         at = label.span.start
         if source.text.endswith("let ", 0, at):
@@ -319,7 +334,7 @@ def _habit_fixes(
     patterns = [*MEANING, *_literals(diagnostic, symbols)]
     for start, end, message, new, _, safe in find_habits(patterns, source.text, masked, at):
         if new == "//" and not _is_outermost(masked, diagnostic.span, start):
-            continue  # It would round an intermediate result.
+            continue  # Turning the `/` of `a / b * c` into `//` would round an intermediate result.
         if new is not None and new != source.text[start:end]:
             fix = Fix(message, (minimal_edit(start, source.text[start:end], new),), safe)
             yield replace(diagnostic, label=message, labels=(), help=(), fixes=(fix,)), fix
@@ -337,6 +352,8 @@ def _declaration_fixes(
         for each in symbols
         if _is_unused(each) and each.name[0].isupper() == name[:1].isupper()
     ]
+    # Similar names (above 0.7) come first. Workflows and queries come later, since it is normal that nothing uses
+    # them. Then nearer declarations come first.
     unused.sort(
         key=lambda each: (
             -round(similarity(name, each.name) - 0.2),
@@ -345,11 +362,14 @@ def _declaration_fixes(
         )
     )
     for symbol in unused[:RENAMED_MAX]:
+        # For a workflow, first try to change the use, and only then the declaration.
         if symbol.kind == "workflow":
             fix = Fix(f"write `{symbol.name}`", (Edit(diagnostic.span, symbol.name),))
             label = Label(symbol.span, "this one is declared")
             yield replace(diagnostic, labels=(label,), fixes=(fix,)), fix
         fix = Fix(f"rename it to `{name}`", (Edit(symbol.span, name),))
         label = Label(symbol.span, f"this is never used; should it be `{name}`?")
+        # Renaming any unused declaration may happen to compile. Offer it as a fix only if the checker found the two
+        # names similar.
         fixes = (fix,) if symbol.name == suggested else ()
         yield replace(diagnostic, label="not declared", labels=(label,), fixes=fixes), fix

@@ -1,5 +1,8 @@
 """A recognizer that runs the parser's tables without building a tree, and can resume from any earlier token.
 
+Error recovery tries many small edits of a source, and asks for each how far the parser then gets. Parsing from the
+start each time would be slow. So each token keeps the LALR parser's stack, and a trial resumes just before its edit.
+
 It is stricter than the grammar in one respect: a keyword that starts a statement never continues the line above.
 """
 
@@ -34,6 +37,7 @@ STATEMENTS: Final = (
 )  # fmt: skip
 # The keywords that start a part of a `match`, a `parallel`, a `race` or a test.
 MEMBERS: Final = ("case", "branch", "on", "after", "given", "mock", "at", "expect")
+# Such a keyword before a word or a string, as in `sleep 5m`. Before an operator, as in `start and end`, it is a name.
 STATEMENT_START: Final = re.compile(
     rf'({"|".join(ITEMS + STATEMENTS + MEMBERS)}) +(?!(and|or|in|is|if|for|then|else) )[\w"]'
 )
@@ -58,8 +62,10 @@ class Scanner:
     def __init__(self, parser: Lark) -> None:
         frontend: Any = parser.parser
         table = frontend.parser.parser.parse_table
+        # For each parser state: its actions by terminal or rule, and the lexer for the terminals that it allows.
         self._states, self._lexers = table.states, frontend.lexer.lexers
         self._end = table.end_states["start"]
+        # The dummy token with which a list of tokens starts.
         self.first = Token(start=0, end=0, kind="", stack=(table.start_states["start"], None))
         self.fixed = fixed_texts(parser)
         self.work = 0
@@ -81,6 +87,7 @@ class Scanner:
 
     def accepted(self, previous: Token) -> set[str]:
         """Return the terminals that may follow a token: keywords and symbols by their text, others by name."""
+        # Terminals have uppercase names. A state may list one that fails after its reductions, so try each.
         kinds = (kind for kind in self._states[previous.stack[0]] if kind.isupper())
         return {self.fixed.get(kind, kind) for kind in kinds if self.shift(previous.stack, kind)}
 

@@ -1,12 +1,22 @@
 """Diagnoses syntax errors: one diagnostic per cause, with the corrected line.
 
-At each error it tries the repairs from `guesses` and continues with the repaired text, so that the rest is parsed
-as the author intended. No repair adds or removes a line. If none works, the statement is skipped.
+At each error it tries the repairs from `guesses` and continues with the repaired text, so that the rest is parsed as
+the author intended. No repair adds or removes a line. If none works, the statement is blanked out, which is called a
+*cut*.
+
+A *guess* is a diagnosis with an optional repair (``edits``). A *habit* is a guess that recognizes syntax from another
+language, and *advice* is a habit without a repair. `Explanation._best` prefers, in this order:
+
+1. advice that is marked as safe;
+2. a likely repair after which the text parses, and its line type-checks;
+3. the habit whose repair gets furthest;
+4. other advice;
+5. a confident repair that gets past the line, or else a plain "unexpected token".
+
+A repair is scored by ``left``, the number of characters after the next error. It is counted from the end, since edits
+shift the offsets.
 
 Source: Burke and Fisher, "A practical method for LR and LL syntactic error diagnosis and recovery", 1987.
-
-A guess is a diagnosis with an optional repair. A habit is a guess that recognizes syntax from another language. A
-cut is an edit that blanks out a statement.
 """
 
 from __future__ import annotations
@@ -55,7 +65,8 @@ class Explanation:
 
     ``judge`` is used to choose between repairs. It returns the lines with other errors in a text, or None if it
     cannot check the text. That works only for the last syntax error, because the text must parse. The caller
-    therefore checks `text`, and tries again with the lines whose repairs were ``refuted``.
+    therefore type-checks `text` in the end. If a repair turns out to be wrong, it tries again, and passes that line in
+    ``refuted``.
     """
 
     def __init__(
@@ -67,6 +78,8 @@ class Explanation:
     ) -> None:
         self._refuted = refuted
         self._source, self._judge, self._scanner = source, judge, Scanner(parser)
+        # `CLOSE` is the private character by which repairs insert a `}`. If the source has it, use another invalid one
+        # there.
         self._text = source.text.replace(CLOSE, "\ue001")
         self._tokens = [self._scanner.first]
         self._errors: list[_LineErrors] = []
@@ -77,6 +90,7 @@ class Explanation:
             if not self._repair(UnexpectedToken(self._scanner, self._text, self._tokens, at)):
                 break
         self.text = self._text.replace(CLOSE, "}")
+        # A habit that occurs in several lines is reported once.
         same: dict[object, list[_LineErrors]] = {}
         for group in self._errors:
             first = group.guesses[0]
@@ -90,6 +104,7 @@ class Explanation:
     # -------------------------------------------------------------- choosing a repair
     def _repair(self, error: UnexpectedToken) -> bool:
         """Record the best guess and apply it. Returns whether parsing can continue."""
+        # Making the guesses takes passes over the whole text, so it counts as work too.
         self._scanner.work += len(self._text) // 20
         guess = self._best(error)
         self._record(guess)
@@ -101,6 +116,7 @@ class Explanation:
         if is_cut and self._remaining(edits) >= after_error > 0:
             return False
         self._text = _apply_edits(self._text, edits)
+        # Scan again from the last token that the edits cannot have changed.
         del self._tokens[before(self._tokens, edits[0].span.start) + 1 :]
         return self._scanner.work < WORK_MAX
 
@@ -131,7 +147,8 @@ class Explanation:
         """Choose the best guess. A habit must let parsing get past the error, any other guess past its line."""
         habits = [*error.habits()]
         if certain := next((guess for guess in habits if guess.safe and not guess.edits), None):
-            return certain  # A repair that parses would mean something else.
+            # This advice is certain. A repair that happens to parse would change what the author meant.
+            return certain
         habit_repairs, tried = self._try_repairs(error, habits)
         advice = next((guess for guess in habits if not guess.edits), None)
         # Deleting a word often yields a valid program, but not the intended one.
@@ -167,6 +184,7 @@ class Explanation:
                 habit_repairs.append((left, guess))
         _, line_end = line_at(error.masked, error.at)
         typos = [(self._remaining(guess.edits), guess) for guess in error.typos()]
+        # Where a repair has failed to type-check, do not try single tokens (RWF0001) again.
         typos = [
             (left, guess)
             for left, guess in typos
@@ -199,6 +217,7 @@ class Explanation:
         fallback = error.unexpected()
         if clean is None:
             return fallback
+        # The unlikely repair lets parsing go on. If it is in an earlier line, point there too.
         is_apart = "\n" in self._text[clean.span.start : fallback.span.start]
         other = Label(clean.span, "or the error is here") if is_apart else None
         return fallback._replace(edits=clean.edits, other=other, is_unlikely=True)
@@ -216,6 +235,7 @@ class Explanation:
             text = _apply_edits(self._text, guess.edits).replace(CLOSE, "}")
             if (error_lines := self._judge(text) if self._judge else set()) is None:
                 continue
+            # A placeholder stands for a value that the author must supply. It is undefined, so its errors do not count.
             error_lines -= {
                 number for number, line in enumerate(text.split("\n"), 1) if PLACEHOLDER in line
             }
@@ -234,6 +254,7 @@ class Explanation:
         current = Source("", self._text)
 
         def in_original(span: Span) -> Span:
+            """Map a span of the repaired text to the same line and column of the source, as far as those exist."""
             line, column = current.place(span.start)
             start = self._source.starts[line - 1] + min(column - 1, len(self._source.line(line)))
             return Span(start, min(start + max(1, span.end - span.start), len(self._source.text)))
@@ -254,6 +275,7 @@ class Explanation:
             self._errors.append(_LineErrors(line, in_original(guess.span), other, [guess]))
         repaired = Source("", _apply_edits(self._text, guess.edits))
         self._errors[-1].written = repaired.line(line).replace(f" {CLOSE}", "")
+        # A repair may change several lines, as when it moves a `return` into each case of a `match`.
         for number in {current.place(edit.span.start)[0] for edit in guess.edits} - {line}:
             if guess.is_complete and guess.is_habit and len(guess.edits) > 1:
                 self._errors[-1].others[number] = repaired.line(number)
@@ -272,6 +294,8 @@ class Explanation:
         labels += [Label(other.span, "and here") for other in groups[1:4]]
         help_, fixes = self._remedies(groups)
         is_likely_habit = first.is_habit and not first.is_unlikely
+        # RWF0002 is an invalid token, and RWF0004 an unmatched bracket; their messages say enough. Any other error
+        # without advice gets an example of its construct.
         is_explained = (
             fixes or first.help or first.code in ("RWF0002", "RWF0004") or is_likely_habit
         )
@@ -324,6 +348,7 @@ def _lowest(scored: list[tuple[int, Guess]]) -> Guess:
 
 
 def _apply_edits(text: str, edits: tuple[Edit, ...]) -> str:
+    # The edits are in source order. Going backwards keeps the offsets of the others valid.
     for edit in reversed(edits):
         text = text[: edit.span.start] + edit.text + text[edit.span.end :]
     return text

@@ -1,8 +1,13 @@
 """Parser callbacks that build the syntax nodes of expressions and patterns.
 
 Lark calls the method named after a rule of ``grammar/rwf.lark`` when it reduces that rule. ``children`` holds the
-rule's tokens and nodes in grammar order, with None for an absent optional part. `at` returns the span of one token,
-and `span` the range from one child to another.
+rule's tokens and nodes in grammar order, with None for an absent optional part. Most rules here drop their
+punctuation, apart from the brackets that the span needs. For ``xs[1:]``, it is
+
+    [Name("xs"), Literal(1), None, Token("]")]
+
+`at` returns the span of one token, `span` the range from one child to another, and `last` the last child that is
+present. `report` adds an error to the source. The method then returns a stand-in, so that parsing goes on.
 """
 
 from __future__ import annotations
@@ -120,9 +125,11 @@ class Expressions(Transformer[Any, Any]):
         return ast.Name(at(children[0]), children[0].value)
 
     def uname(self, children: list[Any]) -> ast.TypeName:
+        """Build a capitalized name: a constant, a record, an enum or an error."""
         return ast.TypeName(at(children[0]), children[0].value)
 
     def group(self, children: list[Any]) -> Any:
+        """Return the expression inside parentheses. Its span does not include them."""
         return children[0]
 
     def decode(self, children: list[Any]) -> ast.Decode:
@@ -138,6 +145,7 @@ class Expressions(Transformer[Any, Any]):
         return self._each(item, clause, first=opening, end=close)
 
     def each(self, children: list[Any]) -> list[Any]:
+        """Return the `for` clause of a comprehension as ``[variables, source, condition]``, for `_each`."""
         return children
 
     def _each(self, item: Any, clause: list[Any], first: Any, end: Any) -> ast.Comprehension:
@@ -146,6 +154,7 @@ class Expressions(Transformer[Any, Any]):
         return ast.Comprehension(span(first, end), item, index, variable, source, condition)
 
     def variables(self, children: list[Any]) -> tuple[Ident | None, Ident]:
+        """Return the index and the item of ``for i, x``. In ``for x``, the index is None."""
         first, second = children
         return (None, ident(first)) if second is None else (ident(first), ident(second))
 
@@ -154,6 +163,7 @@ class Expressions(Transformer[Any, Any]):
         return ast.MapOf(span(opening, close), tuple(each for each in entries if each is not None))
 
     def update(self, children: list[Any]) -> ast.Update:
+        """Build ``{...base, field: value}``."""
         opening, base, *entries, close = children
         return ast.Update(span(opening, close), base, tuple(entries))
 
@@ -195,6 +205,7 @@ class Expressions(Transformer[Any, Any]):
 
     def long_string(self, children: list[Any]) -> ast.Literal | ast.Text:
         where = at(children[0])
+        # Skip the three quotes, and a newline that directly follows them.
         skip = 4 if children[0].value[3:4] == "\n" else 3
         return literals.text(where, where.start + skip, max(where.start + skip, where.end - 3))
 

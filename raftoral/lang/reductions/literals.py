@@ -24,16 +24,20 @@ if TYPE_CHECKING:
     from lark import Token
 
 _ESCAPES: Final = {"n": "\n", "t": "\t", '"': '"', "\\": "\\", "{": "{", "}": "}"}
+# What is not plain text in a string. The groups are an escape, the code of an interpolation, and a lone brace.
 _SPECIAL = re.compile(r"\\(u\{[0-9A-Fa-f]{1,6}\}|.)|\{([^{}]*)\}|([{}])", re.DOTALL)
+# A name with any fields, such as `order.id`. Most interpolations are of this form, and need no parser.
 _SIMPLE_INTERPOLATION = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(?:\.[a-z_][A-Za-z0-9_]*)*\Z")
 _ZONE: Final = re.compile(r"[Zz+-]")
 _BELOW_MILLISECONDS: Final = re.compile(r"\.[0-9]{3}0*[1-9]")
+# Keywords that look like such a name, but which only the parser handles correctly.
 _NOT_VALUES: Final = frozenset({"true", "false", "none", "not", "if", "decode"})
 
 
 def integer_value(token: Token) -> int:
     """Return the value of an integer literal. Reports one that is too large and returns 0."""
     text = token.value.replace("_", "")
+    # A 64-bit int has at most 19 digits. Test that first, since `int` refuses thousands of digits.
     if len(text) > 19 or int(text) > INT_MAX:
         report("RWF0008", "this integer does not fit in 64 bits", at(token), "too large")
         return 0
@@ -52,6 +56,7 @@ def decimal_value(text: str, span: Span) -> Decimal:
 def timestamp_value(token: Token) -> datetime:
     """Return the value of a timestamp literal. Reports an invalid one and returns the start of 1970."""
     text, where = str(token.value), at(token)
+    # Search after the date, whose dashes are no offset.
     if not _ZONE.search(text, len("2026-05-01T")):
         report(
             "RWF0008",
@@ -92,6 +97,7 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
 
     ``span`` covers the whole literal; ``start`` and ``end`` exclude its quotes.
     """
+    # `reading` holds the source that is being parsed.
     raw = reading.get().text[start:end]
     if not raw.isascii() and not unicodedata.is_normalized("NFC", raw):
         message = "this string is not in Unicode normal form NFC"
@@ -144,6 +150,7 @@ def _escape(escape: str, here: Span) -> str:
         return _ESCAPES[escape]
     if escape.startswith("u{"):
         number = int(escape[2:-1], 16)
+        # Surrogates are no characters, and cannot be stored as UTF-8.
         if number <= 0x10FFFF and not 0xD800 <= number <= 0xDFFF:
             return chr(number)
     known = 'valid escapes are \\n \\t \\" \\\\ \\{ \\} \\u{..}'
