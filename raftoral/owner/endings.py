@@ -43,6 +43,7 @@ def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> A
         failure = keep_outcome_unknown(failure, always=True)  # Workflow code can read that mark.
     elif wait.parts or wait.reached or wait.outcome is AttemptOutcome.PARTIAL:
         outcome = AttemptOutcome.PARTIAL  # Some attempt has done part of the work.
+    # The events of early releases have no such field, and their runs keep that form.
     recorded = outcome.value if wait.rules.records_outcomes else ""
     return ActivityEnded(
         wait.path, wait.call, False, failure, wait.attempt, wait.cleanup, outcome=recorded
@@ -98,6 +99,7 @@ def without_marks(failure: Failure) -> tuple[Failure, int, bool, int]:
     delay = own.pop(RETRY_AFTER, 0)
     return (
         [name, message, own, *rest],
+        # An activity can put anything into the details of its error, so a mark of another type is ignored.
         used if isinstance(used, int) else 0,
         is_refused is True,
         delay if isinstance(delay, int) else 0,

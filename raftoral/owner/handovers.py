@@ -13,6 +13,17 @@ is *parked*: stopped until code is deployed. If this node has left a step waitin
 run may have to come back for that step.
 
 `raftoral.owner.obstacles` has the other reasons for a handover, for which `_hand_over` and `_hand_over_settled` act.
+
+The methods return a `Ready`, the actions that the node then performs. They use these fields of `raftoral.owner.state`,
+most of which are keyed by a step's *path*, its unique name in the run:
+
+    replay.waits     the pending steps
+    _attempts        the steps whose activity is running
+    _permits         the steps that wait in a queue (False), or that it has admitted (True)
+    _claimed         the steps whose start is being recorded, so that they are about to run
+    _answers         the events of finished steps that are not committed yet; `_unsent` are not even proposed
+    _in_flight       the proposed events. `yielded` counts those that the workflow's code has produced
+    leaving          whether the handover is proposed, after which this node does nothing more for the run
 """
 
 from __future__ import annotations
@@ -45,12 +56,12 @@ class Handovers(Attempts):
 
     def _hand_over(self, why: Obstacle) -> Ready:
         """Stop acting for the run, and return the action that passes it to another node."""
+        # Remember the reason, so that the handover is proposed again if this proposal is lost or has to wait.
         if not self.obstacles.refuses_run:
             self.obstacles[Handling.HAND_OVER] = why
         if self._in_flight.is_paced:
-            return (
-                NOTHING  # A large event waits to be proposed, and the handover would overtake it.
-            )
+            # A large event is proposed with a delay. The handover would overtake it, and the event would be lost.
+            return NOTHING
         self.leaving = True
         return Ready(hand_over=why.text, kind=why.kind)
 
@@ -83,9 +94,10 @@ class Handovers(Attempts):
             self._left_waiting.clear()
 
     def _hand_over_unrunnable(self, ready: Ready) -> Ready:
-        """Hand the run over, once it is idle, because it has a step that this process cannot run."""
+        """Add a handover to the actions ``ready`` once the run is idle, since one of its steps cannot run here."""
         if self.held or not self.idle():  # With `held`, this node is giving up all its runs anyway.
             return ready
+        # Steps that wait in a queue do not count for `idle`, so look at each.
         for path, is_held in self._permits.items():
             wait = self.replay.waits.get(path) if self.replay else None
             # A step that has or awaits a queue's permit goes first. But one that only awaits a slot may find no worker
@@ -93,7 +105,9 @@ class Handovers(Attempts):
             if is_held or not (isinstance(wait, ComputeWait) and self._needs_slot_permit(wait)):
                 return ready
         self.leaving = True
+        # The first such step gives the reason. `unplaced` is its wait, unless this node has already tried the step.
         path, (why, unplaced) = next(iter(self._unrunnable.items()))
+        # The path of a saga's compensation starts with `UNDO`.
         kind = Kind.MISSING_COMPENSATION if path.startswith(UNDO) else Kind.MISSING_ACTIVITY
         return ready._replace(hand_over=why, kind=kind, unplaced=unplaced)
 
@@ -104,12 +118,15 @@ class Handovers(Attempts):
         at once, and never if it has a deadline, which might pass meanwhile.
         """
         assert isinstance(wait, ComputeWait)
+        # `_refusal` says why this process cannot run a step, for example that it lacks the activity.
         if wait.path not in self._unrunnable and (why := self._refusal(wait)):
             self._unrunnable[wait.path] = why, wait
         if not self._unrunnable:
             return False
         if wait.path in self._unrunnable:
             return True
+        # This step can run here. Start it if this node has not made an attempt yet, so that each owner makes progress.
+        # Also start it if other work delays the handover anyway, if it has a deadline, or if no other member is up.
         if (
             not self._has_attempted
             or self._attempts

@@ -27,8 +27,10 @@ _IMMUTABLE_TYPE: Final = 1 << 8
 def native_base(kind: type) -> type:
     """Return the nearest of a class and its bases that stores more than attributes, or `object` if none does."""
     base = kind.__base__
+    # Only `object` has no base. `__itemsize__` is the size of an inline item, as a tuple has them.
     if base is None or kind.__itemsize__ != base.__itemsize__:
         return kind
+    # Each slot that this class adds takes one pointer.
     pointers = len(_own_slots(kind)) + _special_slots(kind) - _special_slots(base)
     if kind.__basicsize__ > base.__basicsize__ + pointers * _POINTER_BYTES:
         return kind
@@ -53,5 +55,6 @@ def _own_slots(kind: type) -> list[str]:
 
 def _special_slots(kind: type) -> int:
     """Return how many of ``__dict__`` and ``__weakref__`` count towards the size of an instance."""
+    # A *managed* dict lies before the object in memory, as does a list of weak references with a negative offset.
     has_dict = kind.__dictoffset__ != 0 and not kind.__flags__ & _MANAGED_DICT
     return has_dict + (kind.__weakrefoffset__ > 0)

@@ -76,6 +76,7 @@ def by_arrival(reader: Reader, run_id: RunId, waits: list[MessageWait]) -> list[
     if len(waits) < 2:
         return waits
     mailboxes = {mailbox_of(wait): wait for wait in waits}
+    # Many waits may share a mailbox, so each is read once. An empty one sorts first, as `()`.
     arrivals = {name: arrival(reader, run_id, wait) or () for name, wait in mailboxes.items()}
     return sorted(waits, key=lambda wait: arrivals[mailbox_of(wait)])
 
@@ -131,6 +132,7 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
         ignored: Container[str],
     ) -> list[str]:
         """Return the ``fired`` timers that an older message precedes. The ``ignored`` waits take no message now."""
+        # Forget the timers that have ended.
         for path in [path for path in self if path not in replay.waits]:
             del self[path]
         timers: dict[str, None] = {}
@@ -138,6 +140,8 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
             name = mailbox_of(wait)
             if wait.path in ignored or not (unread := mail.unread_numbers(reader, run_id, name)):
                 continue
+            # A mailbox numbers its messages, and `unread` is the range of those that wait. The first look notes that
+            # range. It then grows with new messages, until `OPEN_TAKES` have been taken.
             backlogs = self.setdefault(path, {})
             backlog = backlogs.get(name) or _Backlog(unread.start, unread.stop, True)
             if backlog.is_open:
@@ -160,6 +164,7 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
         beside = {*map(mailbox_of, neighbours(replay, fired))}
         for path in fired:
             backlogs = self.get(path, {})
+            # Once a backlog is closed, newer messages in that mailbox must not keep the timer from firing.
             beside.difference_update(name for name, each in backlogs.items() if not each.is_open)
         names.update([name for name in beside - names if mail.is_empty(reader, run_id, name)])
         return sorted(names)

@@ -63,6 +63,8 @@ class Rule(NamedTuple):
     ends_with_epoch: bool = False
 
 
+# `raftoral.machines.records.park_kinds` says what each kind means. A *replay* runs the workflow's code against its
+# history, and the *driver* is the part of the node that loads runs and performs the owner's actions.
 TABLE: Final = {
     Kind.CORRUPTED_REPLAY: Rule((Handling.RELOAD,), is_secret=True),
     Kind.FAILED_REPLAY: Rule((Handling.HAND_OVER,), is_secret=True),
@@ -115,6 +117,7 @@ def first_of(*candidates: Obstacle | None) -> Obstacle | None:
 
 def bug_of(replay: Replay) -> Obstacle | None:
     """Return the first bug that has stopped a branch."""
+    # Only the first counts. Its kind says whether the branch's `finally` blocks have already run.
     for branch, (text, _) in replay.bugs.items():
         return Obstacle(Kind.BUG_AFTER_CLEANUP if replay.has_cleaned_up(branch) else Kind.BUG, text)
     return None

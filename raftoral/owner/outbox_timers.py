@@ -49,7 +49,10 @@ NOT_REDELIVERED: Final = Obstacle(
 
 
 def due_timers(core: OwnerState, replay: Replay, paths: Iterable[str]) -> dict[str, int]:
-    """Return the due times of the overdue timers among ``paths``: sleeps, and timeouts of signals and callbacks."""
+    """Return the due times of the overdue timers among some steps: sleeps, and timeouts of signals and callbacks.
+
+    ``core`` is the state of the run on its node, and ``replay.waits`` has its pending steps by their ``paths``.
+    """
     waits = filter(None, map(replay.waits.get, paths))
     return {wait.path: due_time(wait, core) for wait in waits if is_overdue(wait, core)}
 
@@ -63,6 +66,7 @@ def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | 
         for path, due in timers.items()
         if any(inlet.outbox for inlet in mailboxes.inlets_against(replay, [path]))
     ]
+    # The earliest of those waits for the outbox, and the run has nothing else to do before it.
     is_blocked = racing and not _is_clear(core, min(racing))
     if is_blocked and restored_timers.is_next_input(core, reader, replay, min(racing)):
         return UNREAD
@@ -77,6 +81,7 @@ def _is_clear(core: OwnerState, at: int) -> bool:
 def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
     """Return whether a run has no work, and its oldest message waits for an outbox."""
     run, waits = core.run, [*replay.waits.values()]
+    # The steps that would read a message now. A callback that is open may not be awaited yet.
     takers = [
         wait
         for wait in waits
@@ -90,6 +95,7 @@ def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
     if not arrivals or not restored_timers.is_at_rest(core, reader, replay, others):
         return False
     arrival, oldest = min(arrivals, key=lambda each: each[0])
+    # Its *rivals* are the other branches of its race. It waits only if one of them can get a signal from an outbox.
     rivals = rivals_of(replay, oldest)
     has_outbox = rivals is not None and any(inlet.outbox for inlet in rivals.open)
     # A message that an earlier release has stored has no time.

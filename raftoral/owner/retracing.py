@@ -123,11 +123,13 @@ class Retracing:
         self._asks.pop(path, None)
         wait = replay.waits.get(path)
         outcome = None if wait is None else _outcome_of(core, reader, wait)
+        # A callback has two ranks: that of its opening (`TokenWait`), and that of its end.
         order = outcome and (outcome.opened if isinstance(wait, TokenWait) else outcome.rank)
         if outcome is None or not order:
             self._ranks.pop(path, None)
             return False
         is_attempted = isinstance(wait, WorkWait) and core.reused_answer(path, wait.call) is None
+        # The third refinement: such an ask is ranked apart, so that it defers only its rivals.
         if is_attempted and isinstance(wait, AskWait) and wait.effect.verb in ("update", "result"):
             self._ranks.pop(path, None)
             self._asks[path] = _Rank(tuple(order), True, replay.contests(path), outcome.carries)
@@ -150,6 +152,7 @@ class Retracing:
             # rank and the run is not cancelled.
             if core.has_started(wait) or (is_ending and (rank is None or core.run.cancel_asked)):
                 return False
+        # No branch waits for this callback, so its end cannot change the code's path.
         if rank is None and isinstance(wait, CallbackWait) and wait.abandoned:
             return False
         if self._asking and core.replay and self._follows_ask(core.replay, wait, rank):
@@ -158,6 +161,8 @@ class Retracing:
             return False
         if rank is None:
             return True
+        # An end that is only repeated waits for every lower rank. A step that is executed again waits only for a lower
+        # rank in another branch of one of its contests.
         return not rank.is_attempted or any(
             rival != index and order < rank.order
             for group, index in rank.contests
@@ -192,6 +197,7 @@ class Retracing:
             case TimerWait() | SignalWait() if outcome.kind == outcomes.TIMER:
                 assert core.replay is not None
                 if wait.due is not None:
+                    # The timer has started again. If it had fired before the retry, it fires without another wait.
                     return decisions.Settle(TimerFired(path)) if outcome.rank else None
                 # A time limit that had not fired starts again, and a `SleepUntil` has its date from the code. Any other
                 # timer keeps its due time.
@@ -206,9 +212,11 @@ class Retracing:
                 assert isinstance(fresh.event, CallbackOpened)
                 token = core.decrypted.token(outcome.token) if core.decrypted else outcome.token
                 return decisions.Settle(decisions.with_token(wait, fresh.event, token, core))
+            # The request that starts the child is not committed yet.
             case ChildWait() if children.find(reader, core.run.id, path) is None:
                 self.unstarted[path] = None
                 return decisions.Later()
+            # Append the end that the group has withheld.
             case CallbackWait() | ChildWait() if outcome.event:
                 data = core.decrypted.event(outcome.event) if core.decrypted else outcome.event
                 return decisions.Settle(decode(data))

@@ -129,9 +129,12 @@ class Snapshot:
         """
         self.is_complete = True
         """Whether all of the state can be read. Otherwise `revert` covers only a part of it."""
+        # How many more items it may take.
         self._room = inf if items_max is None else items_max
         self._watches: list[_Watch] = []
         self._counters: list[tuple[str, Any, str]] = []
+        """Each `itertools.count`, between the variable that leads to it and its `repr`, which shows its state."""
+        # Objects that count as seen are never visited. The values keep them alive, so that no id is used twice.
         self._seen = {id(each): each for each in _preexisting_objects(workflow)}
         self._seen.pop(id(handler), None)
         self._queue: deque[tuple[str, Any]] = deque([("self", handler)])
@@ -264,6 +267,7 @@ class Snapshot:
         base = native_base(kind)
         # `ZoneInfo` is constant too, and importing it would slow down every start.
         if base not in _CONSTANT_BASES and base.__module__ != "zoneinfo":
+            # A built-in iterator, whose position shows in its length hint. `_random` has the base of `random.Random`.
             has_position = base.__module__ == "builtins" and hasattr(base, "__length_hint__")
             self.is_complete &= (
                 has_position or base in _READABLE_BASES or base.__module__ == "_random"
@@ -326,6 +330,7 @@ class Snapshot:
     ) -> None:
         def write(state: list[Any]) -> None:
             item.clear()
+            # The state is a flat list: a key, its value, the next key, and so on.
             for key, value in zip(state[::2], state[1::2], strict=True):
                 item[key] = value
 
@@ -378,6 +383,7 @@ class Snapshot:
 
 def _preexisting_objects(workflow: object) -> Iterator[object]:
     """Yield the globals, closure cells and cell contents of the workflow's function and of those that it wraps."""
+    # A generator has no attribute for its function, but the garbage collector knows it.
     functions = [each for each in gc.get_referents(workflow) if isinstance(each, FunctionType)]
     code = getattr(workflow, "gi_code", None)
     functions = [each for each in functions if each.__code__ is code]

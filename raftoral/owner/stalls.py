@@ -90,8 +90,10 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
     """Return whether the owner must act on a wait that has no work in flight. This runs no workflow code."""
     match wait:
         case ComputeWait():
+            # An activity's step, unless its next attempt is for later, or it waits to hear from a former owner.
             return max(wait.not_before or 0, wait.unsafe_from or 0) <= now
         case TimerWait():
+            # Without `due`, the owner has yet to record the timer's start.
             return wait.due is None or wait.due <= now
         case SignalWait():
             has_mail = runs.oldest_mail(reader, run_id, wait.effect.name) is not None
@@ -102,11 +104,14 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
             record = callbacks.find(reader, run_id, wait.path)
             has_result = callback_results.find(reader, run_id, wait.path) is not None
             return record is None or has_result or bool(record.overdue(now))
+        # The owner itself makes these: a value such as `Now`, and the token of a callback.
         case ValueWait() | TokenWait():
             return True
+        # A step on another run, whose record in the group has a `value` once that run has replied.
         case AskWait():
             ask = asks.find(reader, run_id, wait.path)
             return wait.is_sent if ask is None else bool(ask.value)
+        # The group appends the end of a child, and an operator's decision on a step.
         case ChildWait() | VerdictWait():
             return False
         case _:

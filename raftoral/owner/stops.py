@@ -68,6 +68,7 @@ def failure(wait: ComputeWait, cause: str, heartbeat: Value = None) -> WorkflowF
     last = wait.last_heartbeat if heartbeat is None else heartbeat
     details = {} if last is None else {LAST_HEARTBEAT: last}
     message = f"{cause} while it ran"
+    # The same hold follows a crash if the workflow was edited meanwhile, since a repetition might then differ.
     if wait.has_lost_code:
         message = "its node was lost, and may have attempted it with other code, under another key or other arguments"
     return WorkflowFailed("Interrupted", message, details)
@@ -75,4 +76,5 @@ def failure(wait: ComputeWait, cause: str, heartbeat: Value = None) -> WorkflowF
 
 def as_attempted(wait: ComputeWait) -> ComputeWait:
     """Return a step as its former owner had it, before the attempt that was cut off counted as lost."""
+    # A new owner counts each change of the owner as a lost attempt, and moves on to the next attempt's number.
     return replace(wait, attempt=wait.attempt - 1, lost=wait.lost - 1) if wait.owners_lost else wait

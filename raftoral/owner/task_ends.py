@@ -40,14 +40,17 @@ def with_end(core: RunOwner, settle: Settle, code: object) -> Settle:
     Any other settlement is returned as it is, and so is one whose result a replay would have to convert.
     """
     run, replay = core.run, core.replay
+    # A run replays by the rules of the release that has started it, and those before 2.0 do not get the shortcut.
     if type(code) is not Task or replay is None or replay.rules.number < RELEASE_2_0.number:
         return settle
     # These runs may do something else with the result, or wait before they end.
     if run.status != runs.RUNNING or run.cancel_asked or run.restored or run.retried:
         return settle
     wait = replay.waits.get(STEP)
+    # `STEP` is the path of the task's only step. `obstacles` are reasons why the run must stop or move to another node.
     if core.obstacles or type(wait) is not ComputeWait or core.is_transactional(wait):
         return settle
+    # A large result is not decoded here, nor stored twice in one entry.
     if not settle.events or len(settle.events[-1]) > 2 * SMALL_BYTES_MAX:
         return settle
     event = history.decode(settle.events[-1])

@@ -34,7 +34,11 @@ def report(
     is_queued: Callable[[ComputeWait], bool],
     is_transactional: Callable[[ComputeWait], bool],
 ) -> NoteDoubts | None:
-    """Return the command that lists the ``waits`` of a terminated run that are in doubt; None if none is."""
+    """Return the command that lists the ``waits`` of a terminated run that are in doubt; None if none is.
+
+    A `ComputeWait` is the pending step of an activity. ``is_queued`` says whether it needs a queue's permit to start.
+    """
+    # When the run has ended, and the length of its history then.
     end = doubt.Termination(run.ended_at, run.length, [])
 
     def is_in_doubt(wait: ComputeWait) -> bool:
@@ -42,7 +46,7 @@ def report(
         # The outcome of a transactional step is in its database.
         if wait.is_held or wait.path.endswith(OUTCOME) or is_transactional(wait):
             return False
-        # The work of the first may be lost. The second is clean-up after a bug, which is never started.
+        # The work of a `best_effort` step may be lost. A *withheld* step is clean-up after a bug, and never starts.
         if wait.effect.options.best_effort or replay.is_withheld(wait):
             return False
         # An earlier attempt is in doubt, or one may have been running at the end.
@@ -54,5 +58,6 @@ def report(
     steps = [each for each in waits if isinstance(each, ComputeWait) and is_in_doubt(each)]
     if not steps:
         return None
+    # `str.__str__` makes a plain text of a subclass, such as a member of a `StrEnum`.
     activities = [str.__str__(each.effect.call.activity) for each in steps]
     return NoteDoubts(run.id, run.generation, run.length, [each.path for each in steps], activities)

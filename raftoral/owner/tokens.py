@@ -53,7 +53,7 @@ def derive(key: bytes, run: Run, path: str, request: bytes) -> str:
 
 
 def input_of(reader: Reader, run: Run) -> bytes:
-    """Return the digest of the input of a run's generation."""
+    """Return the digest of the input with which the run has started, or has last continued as new."""
     started: Any = history.decode(runs.event(reader, run, Position(0)))
     return digest_of("", started.input)
 
@@ -82,9 +82,11 @@ class Inputs:
 
     def digest(self, reader: Reader, run: Run) -> bytes:
         """Return the digest, after reading only the events that are new since the last call."""
+        # The first call starts from the run's own input.
         if not self._position:
             self._sum = int.from_bytes(input_of(reader, run))
         for _, event in _inputs(reader, run, self._position, run.length):
+            # A signal without a payload, or a step without a result, has given the code nothing to put into a request.
             if event.value is not None:
                 # XOR makes the result independent of the order.
                 self._sum ^= int.from_bytes(digest_of(event.path, event.value))
@@ -105,7 +107,8 @@ def is_tied(reader: Reader, run: Run, replay: Replay, path: str, secret: TokenSe
     has_same_start = lineage.is_inherited(run) and "/" not in run.id and not run.generation
     if _is_repeated(reader, run, 0) and not has_same_start:
         return False
-    # A repeated step may have returned something else, and other branches may be ahead of where they were.
+    # A repeated step may have returned something else, and other branches may be ahead of where they were. So all
+    # inputs since the restore must be messages, and then the callback must be in no parallel branch.
     is_alone = replay.fan_out_of(path) == 1
     return all(is_alone and isinstance(each, _MESSAGES) for each in _repeated(reader, run, 0))
 
@@ -133,5 +136,6 @@ def _repeated(reader: Reader, run: Run, start: int) -> list[Any]:
 
 def _is_repeated(reader: Reader, run: Run, position: int) -> bool:
     """Return whether the event at a position was appended after the restore."""
+    # Adding the offset converts from the run's own clock to that of its group's log.
     at = runs.settled_at(reader, run, Position(position)) + run.clock_offset
     return at >= restored_runs.lost_until(reader)
