@@ -61,3 +61,12 @@ def test_comments_above_a_definition_are_its_documentation() -> None:
     assert found is not None
     assert "fn price(x: int) -> int" in found[0]
     assert found[0].endswith("What it costs.\nIn euros.")
+
+
+def test_a_workflow_that_is_only_a_head_has_a_hover():
+    """It has no parameter, result or body."""
+    text = "workflow child version 1 ()\n"
+    assert (
+        "workflow child version 1 ()"
+        in Document("", text, lambda _: None).hover(text.index("child"))[0]
+    )
