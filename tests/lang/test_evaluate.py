@@ -244,6 +244,20 @@ def test_require_and_fail_raise_the_error_with_its_fields() -> None:
         Drive(text, ["5EUR"]).result()
 
 
+def test_a_negative_duration_matches_only_itself():
+    """Its pattern keeps the sign."""
+    text = """
+    workflow w version 1 (offset: duration) -> string {
+      match offset {
+        case -5m { return "early" }
+        case _ { return "other" }
+      }
+    }
+    """
+    results = [Drive(text, [timedelta(minutes=each)]).result() for each in (-5, 5)]
+    assert results == ["early", "other"]
+
+
 def test_match_and_loops_leave_as_written() -> None:
     """Cases are tried in order with their guards; break and continue reach their loop."""
     text = """

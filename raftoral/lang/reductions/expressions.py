@@ -12,7 +12,7 @@ present. `report` adds an error to the source. The method then returns a stand-i
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import Any
 
@@ -245,7 +245,7 @@ class Expressions(Transformer[Any, Any]):
                 return ast.LiteralPattern(where, ast.Literal(where, 0))
             case Money(amount, currency):
                 return ast.LiteralPattern(where, ast.Literal(where, Money(-amount, currency)))
-            case int() | Decimal() as number:
+            case int() | Decimal() | timedelta() as number:
                 return ast.LiteralPattern(where, ast.Literal(where, -number))
             case value:
                 return ast.LiteralPattern(where, ast.Literal(where, value))
