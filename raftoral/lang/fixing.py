@@ -17,17 +17,29 @@ ROUNDS_MAX: Final = 20
 
 def apply_fixes(text: str, fixes: Iterable[Fix]) -> tuple[str, int]:
     """Apply fixes, skipping any that overlaps an earlier one. Returns the new text and the number applied."""
-    accepted: list[tuple[int, int, str]] = []
-    count = 0
-    for fix in fixes:
-        edits = [(edit.span.start, edit.span.end, edit.text) for edit in fix.edits]
-        if any(_overlap(edit, other) for edit in edits for other in accepted):
-            continue
-        accepted += edits
-        count += 1
-    for start, end, new in sorted(accepted, reverse=True):
+    fixes = [*fixes]
+    applied = _without_overlaps(fixes)
+    for start, end, new in sorted(
+        (it for n in applied for it in _edits_of(fixes[n])), reverse=True
+    ):
         text = text[:start] + new + text[end:]
-    return text, count
+    return text, len(applied)
+
+
+def _without_overlaps(fixes: list[Fix]) -> list[int]:
+    """Return the indexes of the fixes that overlap no earlier one that is kept."""
+    accepted: list[tuple[int, int, str]] = []
+    kept = []
+    for index, fix in enumerate(fixes):
+        edits = _edits_of(fix)
+        if not any(_overlap(edit, other) for edit in edits for other in accepted):
+            accepted += edits
+            kept.append(index)
+    return kept
+
+
+def _edits_of(fix: Fix) -> list[tuple[int, int, str]]:
+    return [(edit.span.start, edit.span.end, edit.text) for edit in fix.edits]
 
 
 def _overlap(edit: tuple[int, int, str], other: tuple[int, int, str]) -> bool:
@@ -52,6 +64,6 @@ def apply_safe_fixes(
         text, count = apply_fixes(source.text, safe)
         if not count:
             break
-        fixed += fixable[:count]
+        fixed += (fixable[index] for index in _without_overlaps(safe))
         source = Source(source.path, text)
     return source, fixed

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from raftoral.lang.diagnostics import Edit, Fix
 from raftoral.lang.fixing import apply_fixes, apply_safe_fixes
 from raftoral.lang.read import read
+from raftoral.lang.reductions.literals import percent
 from raftoral.lang.source import Source, Span
 from tests.lang.corpus import for_each
 
@@ -77,3 +79,21 @@ def test_changes_that_meet_are_not_made_together() -> None:
     two = Fix("b", (Edit(Span(2, 5), "y"),))
     three = Fix("c", (Edit(Span(5, 5), "z"),))
     assert apply_fixes("abcdef", [one, two, three]) == ("xdezf", 2)
+
+
+def test_a_change_that_was_skipped_is_not_reported_as_made():
+    """Even if a later one was made."""
+    spans = {"one": Span(0, 3), "two": Span(2, 5), "three": Span(5, 5)}
+    found = [
+        SimpleNamespace(code=code, fixes=[Fix(code, (Edit(span, "x"),), safe=True)])
+        for code, span in spans.items()
+    ]
+    _, done = apply_safe_fixes(
+        Source("", "abcdef"), lambda it: found if it.text == "abcdef" else []
+    )
+    assert [each.code for each in done] == ["one", "three"]
+
+
+def test_zeros_before_a_percentage_do_not_change_it():
+    """Only significant digits are cut."""
+    assert [percent(SimpleNamespace(value=text)) for text in ("00050%", "0%")] == [50, 0]

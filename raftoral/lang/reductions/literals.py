@@ -79,8 +79,8 @@ def has_whole_millis(timestamp: str) -> bool:
 
 
 def percent(token: Token) -> int:
-    """Return the number before the `%`, cut to four digits, which is already out of range."""
-    return int(token.value[:-1][:4])
+    """Return the number before the `%`, cut to four significant digits, which is already out of range."""
+    return int(token.value[:-1].lstrip("0")[:4] or "0")
 
 
 def plain(span: Span, start: int, end: int) -> str:
