@@ -122,7 +122,7 @@ def _post(context: CommandContext, run: Run, event: history.RunAsked) -> None:
 
 def _send(context: CommandContext, run: Run, event: history.RunAsked) -> int:
     """Store the record of an ask and post its message. Return the number of that."""
-    ask = OpenAsk(event.verb, event.target, event.id, 0)
+    ask = OpenAsk(event.verb, event.target, event.id, number=0)
     command = _command(run, event.path, ask).encode()
     message = send_queue.Ask(event.target, command, event=history.encode(event, floats=True))
     number = send_queue.post(context, message)
@@ -132,7 +132,7 @@ def _send(context: CommandContext, run: Run, event: history.RunAsked) -> int:
 
 def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) -> None:
     txn, step = context.txn, subscriptions.step_name(event)
-    unsent = OpenAsk(event.verb, event.target, event.id, 0)
+    unsent = OpenAsk(event.verb, event.target, event.id, number=0)
     # The step of a hub's own code. Its name has the topic's settings, since the group can read a name even if the run
     # is encrypted.
     if event.target == topic_ids.PREFIX and (keep := topic_ids.keep_in(event.name)):
@@ -143,7 +143,7 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
     elif step == topic_ids.SUBSCRIBE:
         earlier = subscriptions.find(txn, run.id, event.target)
         if earlier is not None and earlier.is_confirmed:
-            _reply_here(context, run, event.path, unsent, None)
+            _reply_here(context, run, event.path, unsent, value=None)
         else:
             token, request = _send(context, run, event), history.encode(event, floats=True)
             subscriptions.add(txn, run.id, event.target, subscriptions.Subscription(token, request))
@@ -213,8 +213,11 @@ def _post_again(context: CommandContext, run: Run, lost: dict[str, OpenAsk]) -> 
 def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
     """Store the first reply to an open ask, for the run's owner."""
     value = unpack_value(command.value)
+    end = history.AskEnded(
+        path="", call=b"", ok=command.ok, value=value, attempts=0, outcome=command.outcome
+    )
     try:
-        history.check(history.AskEnded("", b"", command.ok, value, 0, outcome=command.outcome))
+        history.check(end)
     except CorruptionError as error:
         raise UsageError(str(error)) from None
     run = runs.find(context.txn, command.run_id)

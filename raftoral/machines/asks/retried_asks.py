@@ -81,7 +81,7 @@ def record(
     for path, event in open_messages(events).items():
         keys = reuse.key_generation(context.txn, run, path, event.call)
         step = ReusableStep(
-            event.call, keys, run.generation + 1, outcome=AttemptOutcome.UNKNOWN.value
+            event.call, keys, other=run.generation + 1, outcome=AttemptOutcome.UNKNOWN.value
         )
         # The message has no response. It keeps its key, unless it belongs to clean-up that this retry drops.
         reuse.put(context, run, path, new_key if path in cut.cleanup else step)
@@ -94,4 +94,5 @@ def on_child_replaced(context: CommandContext, run: Run, child: str) -> None:
     prefix = keyspace.asked_child_key(run.id, child, "")
     for key, _ in [*context.txn.scan(prefix)]:
         context.txn.delete(key)
-        reuse.put(context, run, key[len(prefix) :].decode(), ReusableStep(b"", 0, run.generation))
+        new_key = ReusableStep(call=b"", keys=0, other=run.generation)
+        reuse.put(context, run, key[len(prefix) :].decode(), new_key)

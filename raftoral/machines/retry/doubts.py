@@ -69,7 +69,15 @@ def withheld_event(wait: ComputeWait) -> ActivityEnded:
     )
     name = "Cancelled" if wait.cancelling else UNKNOWN
     failure: Failure = [name, message, {"outcome": "unknown"}]
-    return ActivityEnded(wait.path, wait.call, False, failure, 0, wait.cleanup, outcome=_WITHHELD)
+    return ActivityEnded(
+        wait.path,
+        wait.call,
+        ok=False,
+        value=failure,
+        attempts=0,
+        cleanup=wait.cleanup,
+        outcome=_WITHHELD,
+    )
 
 
 def is_withheld(end: ActivityEnded) -> bool:

@@ -55,9 +55,7 @@ def _renewal(reader: Reader, run: Run, path: str, stored: bytes) -> int:
     """Return the renewal with which the step at ``path`` sends a key, or 0."""
     own = reuse.find(reader, run.id, path)
     if own and (own.answer or own.outcome):
-        return (
-            own.renewal
-        )  # The step may have worked under that key, so another step's renewal must not change it.
+        return own.renewal
     shared = reuse.find(reader, run.id, identity(stored))
     return max((each.renewal for each in (own, shared) if each), default=0)
 
@@ -89,11 +87,11 @@ def record(
     if not sent:
         return
     outcomes, undone, ends = step_outcomes(events), compensated_steps(events), _keyed_ends(events)
-    undone_work = {_work(end) for end in ends if end.path in undone}
+    undone_requests = {_request_of(end) for end in ends if end.path in undone}
     renewed, in_use = set[str](), set[str]()
     for end in ends:
         key, step = identity(end.attempted_key), reuse.find(context.txn, run.id, end.path)
-        is_undone = _work(end) in undone_work
+        is_undone = _request_of(end) in undone_requests
         if step and step.outcome and is_undone:
             step = new_key  # Another step has made the same request, and has compensated it.
         if step and step.renewal == new_key.renewal:
@@ -113,14 +111,16 @@ def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
     """Return the `digest` of each key under which all work was compensated, and of those compensations' own keys."""
     outcomes, ends = step_outcomes(events), _keyed_ends(events)
     undone = {*compensated_steps(events), *undone_by_hand}
-    undone_work = {_work(end) for end in ends if end.path.removeprefix(UNDO) in undone}
+    undone_requests = {_request_of(end) for end in ends if end.path.removeprefix(UNDO) in undone}
     lasting = (
-        end for end in ends if _work(end) not in undone_work and outcomes[end.path].may_have_effect
+        end
+        for end in ends
+        if _request_of(end) not in undone_requests and outcomes[end.path].may_have_effect
     )
-    keys = {digest(end.attempted_key) for end in ends if _work(end) in undone_work}
+    keys = {digest(end.attempted_key) for end in ends if _request_of(end) in undone_requests}
     return keys - {digest(end.attempted_key) for end in lasting}
 
 
-def _work(end: ActivityEnded) -> tuple[str, bytes]:
+def _request_of(end: ActivityEnded) -> tuple[str, bytes]:
     """Return what a service sees of a step: its key and its call. Steps with equal results have done the same work."""
     return identity(end.attempted_key), normalize_packed(end.call)

@@ -16,15 +16,15 @@ counts if it is in the failure's own branch, or after the *group* of concurrent 
 Whatever follows the failure that ended the run is clean-up, not progress.
 
 ``at`` is always a position in the history. ``compensated`` holds the paths of undone steps. An event's *lane* is
-``(group, branch, group, branch, ...)`` for the branches that enclose it, so ``lane[::2]`` are its groups and
-``lane[1::2]`` its branches. The *rules* of a run are the flags of the release that started it.
+``(group, branch, group, branch, ...)`` for the branches that enclose it. The *rules* of a run are flags for the
+behaviour of the release that started it.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import normalize_packed, pack
 from raftoral.machines.retry import truncation
@@ -69,6 +69,10 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
     from raftoral.values import Value
 
+# For the lane ("race#0", "card"), `lane[_GROUPS]` is ("race#0",), and `lane[_BRANCHES]` is ("card",).
+_GROUPS: Final = slice(0, None, 2)
+_BRANCHES: Final = slice(1, None, 2)
+
 
 def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cut:
     """Return the cut for a command without one. Raises `UsageError` as `truncation.cut_before_causes` does.
@@ -104,9 +108,10 @@ def evidence_of(events: Sequence[Event]) -> Evidence:
     """
     is_end = _equals_end(truncation.end_of(events))
     if matching := [each.path for each in events if is_failure(each) and is_end(each.value)]:
-        return Evidence(matching if len(matching) == 1 else ())
-    history = _History(events, ())
-    return Evidence((), [path_of(each) for at, each in enumerate(events) if history.is_timeout(at)])
+        return Evidence(causes=matching if len(matching) == 1 else ())
+    history = _History(events, compensated=())
+    timeouts = [path_of(each) for at, each in enumerate(events) if history.is_timeout(at)]
+    return Evidence(timeouts=timeouts)
 
 
 def failed_steps(events: Sequence[Event]) -> list[str]:
@@ -133,7 +138,9 @@ def blame_failure(
     # If no step has the run's error, the code has raised its own. Blame the last thing that went wrong.
     last = history.deciding_failure(matching) if matching else history.last_failure_or_timeout()
     if last is None:
-        return history.blame(len(events), None, (), lambda _at: False)
+        return history.blame(
+            until=len(events), last=None, matching=(), is_related=lambda _at: False
+        )
 
     def is_related(at: int) -> bool:
         """Return whether an event may be a further cause, concurrent with ``last`` or before it."""
@@ -147,7 +154,8 @@ def blame_failure(
 
 def blame_stop(events: Sequence[Event], compensated: Collection[str], stopped_at: int) -> Blame:
     """Return the blame for a run that was cancelled or terminated at ``stopped_at``. No step is a cause."""
-    return _History(events, compensated).blame(stopped_at, None, (), lambda _at: False)
+    history = _History(events, compensated)
+    return history.blame(until=stopped_at, last=None, matching=(), is_related=lambda _at: False)
 
 
 def ordinary_events(
@@ -182,8 +190,10 @@ class _History:
     def __init__(self, events: Sequence[Event], compensated: Collection[str]) -> None:
         self._events = events
         self._compensated = compensated
-        self._sizes = {each.path: each.n for each in events if isinstance(each, BranchesOpened)}
-        self._claimed = {
+        self._branch_counts = {
+            each.path: each.n for each in events if isinstance(each, BranchesOpened)
+        }
+        self._started_attempts = {
             each.path: each.attempt for each in events if isinstance(each, AttemptClaimed)
         }
         self._cleanup = cleanup_steps(events)
@@ -196,11 +206,13 @@ class _History:
         races: set[str] = set()
         for event, lane in zip(self._events, self.lanes, strict=True):
             if is_cancellation(event):
-                races.update(lane[::2])
+                races.update(lane[_GROUPS])
             elif isinstance(event, BranchProgress):
-                for group, branch in zip(lane[::2], lane[1::2], strict=True):
+                for group, branch in zip(lane[_GROUPS], lane[_BRANCHES], strict=True):
                     active[group].add(branch)
-        return races | {group for group, size in self._sizes.items() if len(active[group]) < size}
+        return races | {
+            group for group, size in self._branch_counts.items() if len(active[group]) < size
+        }
 
     @cached_property
     def _lone_steps(self) -> set[int]:
@@ -228,8 +240,9 @@ class _History:
         if not isinstance(event, TimerFired):
             return False
         # The last part of a sleep's path is like `sleep#0`. Any other timer is the timeout of a step.
-        is_sleep = event.path.rpartition("/")[2].startswith("sleep#")
-        is_in_race = not self._races.isdisjoint(self.lanes[at][::2])
+        _, _, step_name = event.path.rpartition("/")
+        is_sleep = step_name.startswith("sleep#")
+        is_in_race = not self._races.isdisjoint(self.lanes[at][_GROUPS])
         return not is_sleep or is_in_race or at in self._lone_steps
 
     def has_effect(self, event: Event) -> bool:
@@ -253,7 +266,7 @@ class _History:
     def _must_not_repeat(self, event: Event) -> bool:
         """Return whether an event is the failure of an ``at_most_once`` step that may have taken effect."""
         # An `at_most_once` step records a *claim*, `AttemptClaimed`, before an attempt starts.
-        if not (isinstance(event, ActivityEnded) and event.path in self._claimed):
+        if not (isinstance(event, ActivityEnded) and event.path in self._started_attempts):
             return False
         was_at_most_once = (
             event.attempts <= 1
@@ -266,7 +279,7 @@ class _History:
         """Return whether the last attempt of a step has a claim; False under earlier rules."""
         started = self._events[0]
         applies = isinstance(started, RunStarted) and rules_of(started.rules).counts_later_claims
-        return applies and self._claimed[event.path] == event.attempts
+        return applies and self._started_attempts[event.path] == event.attempts
 
     def deciding_failure(self, matching: Sequence[int]) -> int:
         """Return which of several equal failures ended the run: the last one whose branch was not cancelled."""

@@ -67,7 +67,7 @@ def _lane(path: str, groups: Collection[str]) -> Lane:
 def are_concurrent(one: Lane, other: Lane) -> bool:
     """Return whether two lanes are in different branches of one group."""
     # Lanes alternate between group and branch, so a first difference at an odd index is a different branch.
-    differing = (at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1])
+    differing = (at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
     return next(differing, 0) % 2 == 1
 
 

@@ -77,11 +77,11 @@ def find(reader: Reader, run: Run, events: Sequence[Event]) -> Verdicts:
     if not (lengths or listed):
         return NO_VERDICTS
     # A *part* is a result that was saved with `remember`.
-    with_parts = {each.path for each in events if isinstance(each, Remembered)}
+    with_saved_results = {each.path for each in events if isinstance(each, Remembered)}
     last_at = {path_of(each): at for at, each in enumerate(events)}
     # A verdict does not count if its step has an event from after it.
     given = {path for path, length in lengths.items() if last_at.get(path, 0) < length}
-    return Verdicts(given - with_parts, listed - with_parts)
+    return Verdicts(given - with_saved_results, listed - with_saved_results)
 
 
 def unconfirmed(events: Sequence[Event]) -> set[str]:
@@ -141,12 +141,12 @@ def for_sagas(kept: Sequence[Event], steps: Collection[str], now: Millis) -> lis
     return [
         StepResolved(
             path,
-            "fail" if path.endswith(OUTCOME) else "again",
-            None,
-            now,
-            False,
-            "raftoral",
-            reason,
+            verdict="fail" if path.endswith(OUTCOME) else "again",
+            value=None,
+            at=now,
+            in_doubt=False,
+            by="raftoral",
+            reason=reason,
         )
         for path in sorted(steps)
         if path.startswith(UNDO) and isinstance(hold := last.get(path), AttemptFailed) and hold.held

@@ -200,9 +200,9 @@ class _Recorder:
         }
         self._carriers = find_carriers(events)
 
-        self._ends = {each.path for each in events if isinstance(each, CallbackEnded)}
+        self._ended_callbacks = {each.path for each in events if isinstance(each, CallbackEnded)}
         # The dropped ends of groups of branches, such as races, which must be decided in the same way again.
-        self._closes = [
+        self._group_ends = [
             at
             for at in cut.dropped
             if isinstance(events[at], BranchesClosed) and at in self._ordinary
@@ -223,18 +223,18 @@ class _Recorder:
     def record(self) -> None:
         """Store a record for each dropped wait, and delete the records of the waits that must end afresh."""
         # A callback that stays open may have lost one of the dropped races, and must not win it now.
-        for at in self._cut.kept if self._closes else ():
+        for at in self._cut.kept if self._group_ends else ():
             if (
                 isinstance(event := self._events[at], CallbackOpened)
-                and event.path not in self._ends
+                and event.path not in self._ended_callbacks
             ):
-                self._record_callback(event.path, None)
+                self._record_callback(event.path, ended_at=None)
         for at in self._cut.dropped:
             match event := self._events[at]:
                 case CallbackOpened():
-                    self._record_callback(event.path, None)
+                    self._record_callback(event.path, ended_at=None)
                 case TimerStarted() if at in self._ordinary:
-                    self._record_timer(event.path, None)
+                    self._record_timer(event.path, fired_at=None)
                 case TimerFired() if at in self._ordinary or at in self._cut.causes:
                     self._record_timer(event.path, at)
                 case CallbackEnded():
@@ -260,10 +260,10 @@ class _Recorder:
 
     def _record_detached_compensations(self) -> None:
         """Give a failing compensation the rank of the moment at which its group closed without waiting for it."""
-        closes, failing, detached = {*self._closes}, set[str](), set[str]()
+        group_ends, failing, detached = {*self._group_ends}, set[str](), set[str]()
         for at, event in enumerate(self._events):
             path = getattr(event, "path", "")
-            if at in closes:
+            if at in group_ends:
                 inside = f"{UNDO}{path}/", f"{UNDO}{path}["
                 for each in sorted(each for each in failing - detached if each.startswith(inside)):
                     detached.add(each)
@@ -366,7 +366,7 @@ class _Recorder:
                 callback = earlier._replace(opened=callback.opened)
             elif not (lasting or opened_at in self._ordinary):
                 return
-            may_have_lost = bool(self._closes) and opened_at < self._closes[-1]
+            may_have_lost = bool(self._group_ends) and opened_at < self._group_ends[-1]
             if may_have_lost or (callback.event and callback.carriers):
                 callback = callback._replace(is_withheld=True)
         else:

@@ -143,7 +143,8 @@ def _renewal(reader: Reader, run: Run, path: str) -> int:
 def new_key_record(run: Run, rules: Rules) -> ReusableStep:
     """Return the record that gives a step a new idempotency key in the generation after that of ``run``."""
     generation = run.generation + 1
-    return ReusableStep(b"", 0, generation, renewal=generation if rules.renews_explicit_keys else 0)
+    renewal = generation if rules.renews_explicit_keys else 0
+    return ReusableStep(call=b"", keys=0, other=generation, renewal=renewal)
 
 
 def is_completed(reader: Reader, run: Run, path: str) -> bool:
@@ -162,7 +163,8 @@ def renew_compensation(context: CommandContext, run: Run, path: str) -> bool:
     has_succeeded = is_completed(txn, run, undo)
     if has_succeeded or _has_pin(txn, run, undo):
         txn.delete(keyspace.pinned_step_key(run.id, undo))
-        put(context, run, undo, ReusableStep(b"", 0, run.generation, renewal=run.generation))
+        new_key = ReusableStep(call=b"", keys=0, other=run.generation, renewal=run.generation)
+        put(context, run, undo, new_key)
     return has_succeeded
 
 
@@ -306,7 +308,7 @@ def store_parts(
             case Remembered(path, part) if path not in completed and path not in undone:
                 key = _parts_prefix(run, path) + part.encode()
                 context.txn.put(key, encode(event, floats=True))
-            case AttemptFailed(path, _, failure) | ActivityEnded(path, _, False, failure):
+            case AttemptFailed(path, error=failure) | ActivityEnded(path, ok=False, value=failure):
                 if redo := parts_to_redo(failure):
                     prefix = _parts_prefix(run, path)
                     for key in [key for key, _ in context.txn.scan(prefix)]:
@@ -357,7 +359,8 @@ def record_dropped(
                     record = _with_same_key(context, run, event, effects, is_reusable=is_reusable)
             # A recorded value, such as a random number, is reused. Its kind stands in for the call.
             case ValueRecorded(path, kind):
-                record = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
+                answer = encode(event, floats=True)
+                record = ReusableStep(call=kind.encode(), keys=0, other=0, answer=answer)
             case _:
                 continue
         put(context, run, path, record)
@@ -409,7 +412,7 @@ def record_cleanup(
             case ActivityEnded(path) if path in cleanup:
                 put(context, run, path, new_key)
             case ChildRequested(path) if path in cleanup:
-                put(context, run, path, ReusableStep(_RESTART, 0, run.generation + 1))
+                put(context, run, path, ReusableStep(_RESTART, keys=0, other=run.generation + 1))
             case _:
                 pass
 
@@ -457,7 +460,7 @@ def renew_keys(
     for path in _steps_between_attempts(interrupted, runs.end_time(context.txn, run)):
         put(context, run, path, new_key)
     if not has_new_keys(context.txn, run):
-        put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.key_generation))
+        put(context, run, DEFAULT_PATH, ReusableStep(call=b"", keys=0, other=run.key_generation))
 
 
 def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
@@ -476,7 +479,5 @@ def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
 
 def put(context: CommandContext, run: Run, path: str, record: ReusableStep) -> None:
     """Store the record of a step."""
-    fields = record[
-        : max(4, len(trim_defaults(record)))
-    ]  # Earlier releases always store ``answer``.
+    fields = record[: max(4, len(trim_defaults(record)))]
     context.txn.put(keyspace.dropped_step_key(run.id, path), pack_record(fields))

@@ -192,7 +192,7 @@ def cut_for_compensations(events: Sequence[Event]) -> Cut | None:
     last = end_of(events)
     if error_name(last) == "CompensationFailed":
         if not all(compensation_results(events).values()):
-            return Cut([*range(len(events) - 1)], [], retries_compensations=True)
+            return Cut(kept=[*range(len(events) - 1)], dropped=[], retries_compensations=True)
         if has_unknown_outcome(last.value):
             raise UsageError(
                 "this run has a step of which nobody knows whether it was done; its failure says which. "
@@ -309,10 +309,9 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
     cleanup &= steps.cleanup_steps(events[cut_at:])
     cleanup |= steps.cleanup_after_repeated(events, cut_at, repeated)
     failed = {getattr(events[position], "path", "") for position in blame.causes}
-    if failed <= steps.cleanup_steps(events) and not any(
-        compensation_results(events[cut_at:]).values()
-    ):
-        cleanup -= failed  # Only the clean-up itself is attempted again, so it keeps its keys.
+    has_only_cleanup_failed = failed <= steps.cleanup_steps(events)
+    if has_only_cleanup_failed and not any(compensation_results(events[cut_at:]).values()):
+        cleanup -= failed
     cut = cut_at_position(events, cut_at, repeated | cleanup)
     return cut._replace(
         causes=blame.causes, handled=handled - cleanup, cleanup=cleanup, origin=origin
@@ -369,7 +368,7 @@ def _is_end_of(event: Event, paths: Collection[str]) -> bool:
 
 def move_before_compensated(events: Sequence[Event], cut_at: int) -> int:
     """Move a cut back from ``cut_at`` until it drops no compensation of a step that it keeps."""
-    done = {
+    first_ends = {
         event.path: position
         for position, event in reversed([*enumerate(events)])
         if isinstance(event, ActivityEnded)
@@ -378,7 +377,7 @@ def move_before_compensated(events: Sequence[Event], cut_at: int) -> int:
         if position < cut_at:
             break
         for path, ok in compensation_results(events[position : position + 1]).items():
-            cut_at = min(cut_at, done.get(path, cut_at)) if ok else cut_at
+            cut_at = min(cut_at, first_ends.get(path, cut_at)) if ok else cut_at
     return cut_at
 
 

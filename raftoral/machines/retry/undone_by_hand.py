@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 
+_UNDONE: Final = b""
 _UNCHECKED: Final = b"?"
 
 
@@ -51,7 +52,7 @@ def record(context: CommandContext, run: Run, hold: Hold, command: ResolveStep) 
         or hold.path.startswith(UNDO)
         or _was_being_checked(context.txn, run, hold.path)
     ):
-        context.txn.put(key, b"")
+        context.txn.put(key, _UNDONE)
     elif command.is_unchecked:
         context.txn.put(key, _UNCHECKED)
 
@@ -64,7 +65,7 @@ def _was_being_checked(reader: Reader, run: Run, path: str) -> bool:
 
 def steps(reader: Reader, run_id: RunId) -> list[str]:
     """Return the paths of the steps that were undone by hand."""
-    return _paths(reader, run_id, b"")
+    return _paths(reader, run_id, _UNDONE)
 
 
 def unchecked(reader: Reader, run_id: RunId) -> list[str]:

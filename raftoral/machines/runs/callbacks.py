@@ -206,10 +206,8 @@ def record_request(context: CommandContext, run: Run, event: history.CellSet) ->
     """List an approval, whose request follows the opening of its callback."""
     path = event.path.removesuffix(REQUEST) + DECISION
     if context.supports("approvals") and (callback := find(context.txn, run.id, path)):
-        tag, due = (
-            approvals.tag_of(callback.token),
-            callback.due and callback.due + run.clock_offset,
-        )
+        tag = approvals.tag_of(callback.token)
+        due = callback.due and callback.due + run.clock_offset
         state = approvals.TIMED_OUT if callback.outcome not in (b"", ABANDONED) else approvals.OPEN
         record = approvals.Record(tag, path, run.name, run.generation, context.now, due, state)
         approvals.add(context.txn, run, record, event)
@@ -345,18 +343,11 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
     run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or run.epoch != command.epoch:
         return refused_result("stale", "the run has another owner")
-    if (
-        run.retried
-        and not command.abandoned
-        and children.start_withheld(context, run, command.path)
-    ):
+    is_wanted_after_retry = run.retried and not command.abandoned
+    if is_wanted_after_retry and children.start_withheld(context, run, command.path):
         context.events.append(CallbackMarked(run.id, command.path))
         return ok_result("marked")
-    if (
-        run.retried
-        and not command.abandoned
-        and outcomes.release_callback(context.txn, run, command.path)
-    ):
+    if is_wanted_after_retry and outcomes.release_callback(context.txn, run, command.path):
         context.events.append(CallbackMarked(run.id, command.path))
     # The same command abandons a step on another run, such as an update that was sent to it.
     if command.abandoned:
@@ -485,7 +476,10 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
         # out the token (a *carrier*) may be executed again, the holder may be responding to that new request.
         is_pending = record is not None and not record.outcome and not outcome.carriers
         if outcome.event and (record is None or is_pending):
-            return run, token.path, Open(digest, Millis(0), 0, Millis(0), _digest_of(outcome))
+            ended = Open(
+                digest, due=Millis(0), beat=0, beaten_at=Millis(0), outcome=_digest_of(outcome)
+            )
+            return run, token.path, ended
         if record is None and run.live:
             raise _not_reached(run, token.path)
     if record is None or record.token != digest:

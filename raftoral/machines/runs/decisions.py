@@ -37,10 +37,8 @@ def decide(context: CommandContext, command: Decide) -> Result:
     record = find_open(context.txn, run.id, command.approval)
     # After a cancellation, only a new replay shows whether the code still waits.
     # The same holds for any event in a race, since the approval is withdrawn only by a later command.
-    is_outdated = command.saw_cancel != run.cancel_asked or command.saw_length not in (
-        0,
-        run.length,
-    )
+    has_grown = command.saw_length not in (0, run.length)
+    is_outdated = command.saw_cancel != run.cancel_asked or has_grown
     if not command.value or is_outdated:
         raise Refused("unavailable", f"run {run.id} has just changed; try again")
     callback = callbacks.find(context.txn, run.id, record.path)

@@ -72,7 +72,9 @@ def _descendants(reader: Reader, run_id: str, after: str = "") -> Iterator[Run]:
         start = keyspace.run_prefix(last)[:-1] + b"0" if last else b""
         if (pair := next(reader.scan(prefix, start), None)) is None:
             return
-        last = pair[0].split(b"/")[1].decode().replace("\x01", "/")
+        key, _ = pair
+        stored_id = key.split(b"/")[1]
+        last = stored_id.decode().replace("\x01", "/")
         if (run := runs.find(reader, RunId(last))) is not None:
             yield run
 

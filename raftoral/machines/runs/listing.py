@@ -114,16 +114,17 @@ def runs_in(
 ) -> Iterator[Run]:
     """Yield the runs of a range, as `newest_first` does. Topics' runs of the ``hidden`` workflows are not read."""
     prefix = keyspace.LISTS + wanted.facet
-    start = b""
+    start = cursor_key = b""
     if before is not None:
-        start = prefix + keyspace.u64(before[0]) + before[1].encode()
+        cursor_time, cursor_id = before
+        start = cursor_key = prefix + keyspace.u64(cursor_time) + cursor_id.encode()
     if wanted.started_before is not None:
         # The bare timestamp sorts before every run that started at that time.
         last = prefix + keyspace.u64(wanted.started_before)
         start = min(start or last, last)
     for key, _ in reader.scan(prefix, start, reverse=True):
         # The cursor's own run was on the previous page.
-        if before is not None and key == prefix + keyspace.u64(before[0]) + before[1].encode():
+        if key == cursor_key:
             continue
         started = keyspace.number_of(key[len(prefix) : len(prefix) + 8])
         if wanted.started_from is not None and started < wanted.started_from:

@@ -163,7 +163,7 @@ class _Kind:
     def pending(self, reader: Reader, run_id: RunId) -> Iterator[tuple[str, _MessageRecord]]:
         """Yield the id and record of each message in the run's mailboxes of this kind."""
         for _, data in reader.scan(keyspace.run_prefix(run_id) + self.box + b"/"):
-            mail_id = unpack_record(data)[0]
+            mail_id, _payload = unpack_record(data)
             seen = self.find(reader, run_id, mail_id)
             assert seen is not None, "a message is stored with the record of its id"
             yield mail_id, seen
@@ -177,8 +177,8 @@ class _Kind:
         return keyspace.run_prefix(run_id) + b"f/" + self.box + b"/" + name.encode()
 
 
-SIGNAL: Final = _Kind("signal", b"m", b"i")
-UPDATE: Final = _Kind("update", b"u", b"j")
+SIGNAL: Final = _Kind("signal", box=b"m", seen=b"i")
+UPDATE: Final = _Kind("update", box=b"u", seen=b"j")
 
 
 # ------------------------------------------------------------------ delivering
@@ -198,7 +198,7 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
             if seen.after_timer and run.live
             else ok_result("seen")
         )
-    seen = _MessageRecord(command.name, 0, sent_at=command.sent_at)
+    seen = _MessageRecord(command.name, number=0, sent_at=command.sent_at)
     if command.written_at:
         seen = seen._replace(at=_time_of_row(context, run, command.written_at))
     if command.ordered:
@@ -316,7 +316,7 @@ def deliver_with_start(
         return
     if seen is not None:
         context.txn.delete(_aside_prefix(run.id) + signal_id.encode())
-    seen = _MessageRecord(command.name, 0, log_index=context.index, with_start=True)
+    seen = _MessageRecord(command.name, number=0, log_index=context.index, with_start=True)
     _deliver(context, run, SIGNAL, seen, signal_id, command.payload, bounded=bounded)
     _add_alias(context, run.id, signal_id)
 
@@ -330,13 +330,13 @@ def record_event_id(txn: Transaction, hub_id: RunId, event_id: str) -> None:
     """Record the id of an event at its hub, so that `is_duplicate_with_start` finds it."""
     if len(event_id) > ID_LENGTH_MAX:
         raise UsageError(f"the id of an event has at most {ID_LENGTH_MAX} characters")
-    SIGNAL.put(txn, hub_id, event_id, _MessageRecord(topic_ids.EVENT, 0, with_start=True))
+    SIGNAL.put(txn, hub_id, event_id, _MessageRecord(topic_ids.EVENT, number=0, with_start=True))
 
 
 def deliver_event(context: CommandContext, run: Run, command: commands.DeliverEvent) -> None:
     """Add a topic's event to a mailbox, beyond its limit, and also after the run's end: a retry receives it."""
     name, event_id, payload = topic_ids.topic_of(command.hub), command.event_id, command.payload
-    seen = _MessageRecord(name, 0, log_index=context.index, sent_at=command.sent_at)
+    seen = _MessageRecord(name, number=0, log_index=context.index, sent_at=command.sent_at)
     if command.published_at:
         seen = seen._replace(at=_log_time(context, command.published_at))
     if command.wants_receipt:
@@ -368,7 +368,7 @@ def update(context: CommandContext, command: commands.Update) -> Result:
     run = get_run(context, command.run_id)
     seen = UPDATE.find(context.txn, run.id, command.update_id)
     if seen is None:
-        seen = _MessageRecord(command.name, 0)
+        seen = _MessageRecord(command.name, number=0)
         if command.sent:
             seen = seen._replace(
                 log_index=context.index, digests=_payload_digests(context, command)
@@ -417,7 +417,7 @@ def deliver_update_with_start(
         return
     seen = _MessageRecord(
         command.name,
-        0,
+        number=0,
         log_index=context.index,
         digests=_payload_digests(context, command),
         with_start=True,
@@ -518,8 +518,8 @@ def _count_large(txn: Transaction, run: Run, message: list[Any], bounded: bool) 
     key = SIGNAL.count_key(run.id, "")
     # Each item is `[mailbox, number, size]`. Those that the run has received since are dropped here.
     earlier = unpack_record(txn.get(key) or pack_record([]))
-    numbers = {name: unread_numbers(txn, run.id, name) for name in {each[0] for each in earlier}}
-    unread = [each for each in earlier if each[1] in numbers[each[0]]]
+    numbers = {name: unread_numbers(txn, run.id, name) for name in {box for box, _, _ in earlier}}
+    unread = [[box, number, size] for box, number, size in earlier if number in numbers[box]]
     if bounded and sum(size for _, _, size in [*unread, message]) > LARGE_UNREAD_BYTES_MAX:
         raise Refused(
             "limit_exceeded",
@@ -734,7 +734,8 @@ def oldest_sent_at(reader: Reader, run_id: RunId, name: str) -> int:
 
 def _oldest_record(reader: Reader, run_id: RunId, kind: _Kind, name: str) -> _MessageRecord | None:
     for _, data in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
-        return kind.find(reader, run_id, unpack_record(data)[0]) or _MessageRecord(name, 0)
+        mail_id, _payload = unpack_record(data)
+        return kind.find(reader, run_id, mail_id) or _MessageRecord(name, number=0)
     return None
 
 
@@ -855,7 +856,8 @@ def unread_messages(reader: Reader, run: Run) -> Iterator[tuple[str, str, Value]
     for kind, _, seen in _unread(reader, run):
         data = reader.get(kind.mail_key(run.id, seen.name, seen.number))
         assert data is not None, "a pending message is in its mailbox"
-        yield kind.noun, seen.name, unpack(unpack_record(data)[1])
+        _mail_id, payload = unpack_record(data)
+        yield kind.noun, seen.name, unpack(payload)
 
 
 def _unread(reader: Reader, run: Run) -> Iterator[tuple[_Kind, str, _MessageRecord]]:
@@ -875,9 +877,10 @@ def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
     if seen is None or not seen.after_timer:
         return False
     # `after_timer` is the run's generation and the length of its history when the signal arrived.
-    if not is_completed or seen.after_timer[0] != run.generation:
+    generation, length = seen.after_timer
+    if not is_completed or generation != run.generation:
         return seen.outlived
-    later = range(seen.after_timer[1], run.length)
+    later = range(length, run.length)
     events = (history.decode(runs.event(reader, run, position)) for position in later)
     # Since then the code has only run to its end, without a wait in which it could have read the signal.
     return all(

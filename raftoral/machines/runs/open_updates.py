@@ -89,13 +89,13 @@ def close_all(context: CommandContext, run: Run, end: str) -> None:
 
 def reopen(txn: Transaction, run_id: RunId, kept: Iterable[Event]) -> None:
     """Open the unanswered updates that a new generation holds in its ``kept`` events, or has in its mailboxes."""
-    held = {}
+    accepted = {}
     for event in kept:
         if isinstance(event, UpdateAccepted):
-            held[event.path] = event.update_id
+            accepted[event.path] = event.update_id
         elif isinstance(event, UpdateAbandoned):
-            held.pop(event.path, None)
-    for path, update_id in held.items():
+            accepted.pop(event.path, None)
+    for path, update_id in accepted.items():
         _open(txn, run_id, update_id, path)
     for update_id, seen in [*mail.UPDATE.pending(txn, run_id)]:
         if seen.accepted:

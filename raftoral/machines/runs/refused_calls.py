@@ -135,7 +135,7 @@ def _position_of(events: list[bytes], call: ChildRequested | RunAsked) -> int:
 def _request_again(context: CommandContext, run: Run, call: ChildRequested) -> None:
     """Send a parked start its corrected call. It is a new request, so what concerns the former one is ignored."""
     parent = children.Parent(
-        run.id, run.key_generation, call.path, not call.detached, context.index
+        run.id, run.key_generation, call.path, awaited=not call.detached, asked=context.index
     )
     note = pack_record([_CORRECTED, parent.asked, parent.awaited])
     context.txn.put(keyspace.refused_child_key(run.id, call.path), note)

@@ -152,8 +152,8 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
         if budget <= 0:
             break
         is_valid = is_valid_expiry(context.txn, at, generation, run_id)
-        if is_valid and (unanswered := _with_open_entry(context, run_id, generation)):
-            _postpone(context.txn, unanswered, now)
+        if is_valid and (unresolved := _with_unresolved_step(context, run_id, generation)):
+            _postpone(context.txn, unresolved, now)
             budget -= 1
             continue
         if is_valid and (hub := _needed_hub(context, run_id, generation)):
@@ -180,7 +180,7 @@ def _postpone(txn: Transaction, run: Run, now: Millis) -> None:
     runs.keep_until(txn, run, Millis(now + min(run.retention, KEPT_MAX)))
 
 
-def _with_open_entry(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
+def _with_unresolved_step(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
     """Return the run whose last history has expired, if one of its steps still needs an operator's verdict."""
     run = runs.find(context.txn, run_id) if context.supports("kept_entries") else None
     return run if run is not None and run.generation == generation and run.first_hold else None
@@ -217,8 +217,11 @@ def due_children(
         child = _ended_child(reader, run_id, generation)
         if child is not None and (parent := parent_of(child.parent)) is not None:
             # A child's id is like "order-7/0/pay": the top-level run, its key generation, and the steps.
-            top_level, keys, *_ = run_id.split("/")
-            due[run_id] = [(RunId(parent.id), parent.generation), (RunId(top_level), int(keys))]
+            top_level, key_generation, *_ = run_id.split("/")
+            due[run_id] = [
+                (RunId(parent.id), parent.generation),
+                (RunId(top_level), int(key_generation)),
+            ]
     return due
 
 

@@ -58,7 +58,8 @@ def note(context: CommandContext, command: NoteDoubts) -> Result:
         resolved = set()
     else:
         return ok_result("dropped")
-    run, error = before, "Cancelled" if before.live else "Terminated"
+    run = before
+    error = "Cancelled" if before.live else "Terminated"
     for path, activity in zip(command.paths, command.activities, strict=False):
         if path + VERDICT not in resolved:
             run = held_steps.add_ended(txn, run, path, activity, error, context.now, in_doubt=True)
@@ -80,13 +81,10 @@ def for_retry(
     ``cut`` has the events that the retry keeps and drops, and ``not_done`` the steps that an operator has declared so.
     """
     if not could_attempt(run) or reader.get(_key(run, _WAS_AT_REST)) is not None:
-        return termination(
-            reader, run
-        )  # That of an earlier retry, whose steps it may not have reached.
+        return termination(reader, run)
     dropped = map(events.__getitem__, cut.dropped)
     ended = {each.path for each in dropped if isinstance(each, history.ActivityEnded)}
-    # The time, the number of kept events, and the steps whose fate is known.
-    return Termination(ended_at, len(cut.kept), sorted({*ended, *not_done}))
+    return Termination(at=ended_at, length=len(cut.kept), spared=sorted({*ended, *not_done}))
 
 
 def mark_at_rest(txn: Transaction, run: Run) -> None:

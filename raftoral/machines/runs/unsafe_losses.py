@@ -83,7 +83,10 @@ def publish_code(txn: Transaction, command: Publish, lost_at: int | None) -> Non
     node, code = command.node, command.code
     if lost_at is not None:
         edits = _edits(txn, node, {node: code})
-        _add(txn, _Loss(lost_at, node, False, edits, last_stamp=command.last_stamp))
+        _add(
+            txn,
+            _Loss(lost_at, node, is_unwitnessed=False, edited=edits, last_stamp=command.last_stamp),
+        )
     if code:
         txn.put(keyspace.code_key(node), pack_record(code))
     elif txn.get(keyspace.code_key(node)) is not None:
@@ -115,7 +118,7 @@ def note_takeover(
     """Record a takeover if it is unwitnessed, or if one of the ``successors`` has other code."""
     codes = {node: _read(txn, keyspace.code_key(node)) for node in successors}
     edits = _edits(txn, lost, codes)
-    _add(txn, _Loss(at, lost, is_unwitnessed, edits, is_unwitnessed or was_stopping))
+    _add(txn, _Loss(at, lost, is_unwitnessed, edits, is_awaited=is_unwitnessed or was_stopping))
 
 
 def _edits(reader: Reader, lost: NodeId, codes: dict[NodeId, list[str]]) -> list[Any]:

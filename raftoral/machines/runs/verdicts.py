@@ -110,7 +110,13 @@ def _close(
         # A fallback or a compensation may wait for this verdict.
         run, at = held_runs.lift(context, run), context.time_of(run)
         event = history.StepResolved(
-            hold.path + VERDICT, command.verdict, None, at, True, command.by, command.reason
+            hold.path + VERDICT,
+            command.verdict,
+            value=None,
+            at=at,
+            in_doubt=True,
+            by=command.by,
+            reason=command.reason,
         )
         append_arrival(context, run, held_steps.remove(context.txn, run, hold), event)
         return ok_result("closed")
@@ -123,10 +129,13 @@ def _close(
 def _is_as_checked(context: CommandContext, run: Run, command: ResolveStep) -> bool:
     """Return whether a step has had no event but failed attempts since the run's owner checked the command."""
     # `checked` is the run's epoch, its generation, and the length of its history at that check.
-    if len(command.checked) != 3 or command.checked[:2] != [run.epoch, run.generation]:
+    if len(command.checked) != 3:
+        return False
+    epoch, generation, length = command.checked
+    if epoch != run.epoch or generation != run.generation:
         return False
     paths = command.step, command.step.removesuffix(OUTCOME)
-    later = map(history.decode, runs.history(context.txn, run.id, command.checked[2]))
+    later = map(history.decode, runs.history(context.txn, run.id, length))
     return not any(
         getattr(each, "path", "") in paths and not isinstance(each, history.AttemptFailed)
         for each in later

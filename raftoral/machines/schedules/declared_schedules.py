@@ -62,7 +62,9 @@ def set_standing(txn: Transaction, schedule: str, new: Standing) -> None:
 
 def record_of(reader: Reader, schedule: str) -> Record:
     """Return the record of a schedule's declarations. Its ``source`` is empty if no code has put it in format 10."""
-    return declarations.find(reader, _DECLARATIONS + schedule.encode()) or Record("", False, [])
+    return declarations.find(reader, _DECLARATIONS + schedule.encode()) or Record(
+        source="", is_overridden=False, known=[]
+    )
 
 
 def is_edited(reader: Reader, schedule: str) -> bool:
@@ -82,7 +84,9 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> boo
     """Record a put with the settings ``new``, and return whether they replace the ``current`` ones, if any."""
     key, old = _DECLARATIONS + command.schedule.encode(), standing(txn, command.schedule)
     # Most schedules without a record were put by code, before the upgrade.
-    record = declarations.find(txn, key) or Record("", False, [current] if current else [])
+    record = declarations.find(txn, key) or Record(
+        source="", is_overridden=False, known=[current] if current else []
+    )
     if command.source == OPERATOR:
         # An edit overrides the code, unless it returns to the settings that the code has declared last.
         if record.known:
@@ -100,7 +104,8 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> boo
     # The first recorded call has omitted settings that the schedule keeps. ``stated`` is the digest without those.
     if command.stated and not record.source:
         # The settings that it has omitted count as an edit from now on.
-        declarations.store(txn, key, Record(CALLER, True, [*record.known, command.stated]))
+        edited = Record(CALLER, is_overridden=True, known=[*record.known, command.stated])
+        declarations.store(txn, key, edited)
         return not (record.is_overridden and new in record.known)
     if not old.is_declared:
         return declarations.accept(txn, key, record, CALLER, new)

@@ -31,7 +31,7 @@ def record(txn: Transaction, schedule: str, at: Millis, next_at: Millis) -> bool
     if any(first <= at <= last for first, last, _ in spans):
         return False
     # Extend the span whose ``next`` is this time, or start a new one.
-    first = min((span[0] for span in spans if span[2] == at), default=at)
-    others = [span for span in spans if span[2] != at]
+    first = min((start for start, _, following in spans if following == at), default=at)
+    others = [[start, last, following] for start, last, following in spans if following != at]
     txn.put(key, pack_record([*sorted(others)[1 - SPANS_MAX :], [first, at, next_at]]))
     return True

@@ -72,12 +72,12 @@ def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
     if len(starts) == 1 and size <= FORK_BYTES_MAX + EVENT_OVERHEAD_BYTES:
         return [command]
     digest = sha256(pack_record([command.run_id, events, times])).digest()
-    parts = [
+    stages = [
         commands.StageFork(digest, Position(start), events[start:end], times[start:end])
         for start, end in pairwise(starts)
     ]
     last = starts[-1]
-    return [*parts, replace(command, events=events[last:], times=times[last:], staged=digest)]
+    return [*stages, replace(command, events=events[last:], times=times[last:], staged=digest)]
 
 
 def stage(context: CommandContext, command: commands.StageFork) -> Result:
@@ -149,7 +149,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     retention.check_cleared(context.txn, command.run_id)
     run = transitions.next_record(
         Transition.FORK,
-        None,
+        old=None,
         id=command.run_id,
         name=command.name,
         version=command.version,
@@ -193,7 +193,9 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         times.append(now)
     renewed_keys.store(context, run.id, command.renewed_keys)
     generations.rebuild(context, run, events)
-    generations.store_history(context, None, run, events, times, originals)
+    generations.store_history(
+        context, old=None, run=run, events=events, times=times, originals=originals
+    )
     return ok_result(*results.Started("started", run.version))
 
 

@@ -65,18 +65,18 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
     if "/" not in begin.run_id and isinstance(error, UnknownDefinition):
         return None
     refusal = refusal_of(error)
-    # `refusal[0]` is the error's name. `REVIVE` only retries an existing child, and never starts one.
-    if refusal[0] in begin.raises.split() or begin.policy == commands.REVIVE:
+    error_name, _message = refusal
+    if error_name in begin.raises.split() or begin.policy == commands.REVIVE:
         return None
     return commands.StartRun(
         begin.run_id,
         begin.name,
         Version(begin.version),
-        "",
-        begin.input,
-        Index(0),
-        begin.policy,
-        begin.parent,
+        meaning_hash="",
+        input=begin.input,
+        catalog_index=Index(0),
+        policy=begin.policy,
+        parent=begin.parent,
         rules=rules.number,
         thorough=begin.policy != commands.JOIN,
         refusal=refusal,
@@ -120,8 +120,8 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
 
 def _with_encryption(context: CommandContext, run: Run, given: Value) -> Run:
     """Return a parked start that takes the input ``given``. It has no code yet, so it can still become encrypted."""
-    is_sealed = history.sealed_in(given) is not None
-    run = run._replace(**transitions.encryption_fields(context, run, encrypts=is_sealed))
+    is_encrypted = history.sealed_in(given) is not None
+    run = run._replace(**transitions.encryption_fields(context, run, encrypts=is_encrypted))
     check_sealed(run, given)
     return run
 

@@ -69,7 +69,7 @@ def command_for(
     if len(begin.run_id) > child_ids.LENGTH_MAX:
         # Release 0.5 accepts a shortened id too, as that of a child of the top-level run.
         top_level, generation, path = parent.child().split("/")
-        link = children.Parent(top_level, int(generation), path, False, parent.asked)
+        link = children.Parent(top_level, int(generation), path, awaited=False, asked=parent.asked)
         begin = replace(begin, run_id=link.child(), parent=link.encode())
         message = f"{message!s}. It is step `{parent.path:.200}` of run {parent.id}"
     return commands.RefuseStart(
@@ -100,14 +100,14 @@ def command_for_message(
     text = f"the {what} for {send_queue.receiver_of(message):.1000} was refused: {why!s}"
     return commands.RefuseStart(
         RunId(f"{UNDELIVERED}-{name}"),
-        UNDELIVERED,
-        Version(0),
-        pack({}),
-        b"",
-        str(cause),
-        text[: 2 * MESSAGE_LENGTH_MAX],
-        keep,
-        MESSAGE_REFUSED,
+        name=UNDELIVERED,
+        version=Version(0),
+        input=pack({}),
+        parent=b"",
+        cause=str(cause),
+        message=text[: 2 * MESSAGE_LENGTH_MAX],
+        retention=keep,
+        error=MESSAGE_REFUSED,
     )
 
 
@@ -128,12 +128,12 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
     started = history.RunStarted(
         name,
         command.version,
-        "",
-        given,
-        context.now,
-        parent.id if parent else "",
-        0,
-        RELEASE_0_5.number,  # Every release must store the same bytes.
+        meaning_hash="",
+        input=given,
+        at=context.now,
+        parent=parent.id if parent else "",
+        generation=0,
+        rules=RELEASE_0_5.number,
     )
     failure: history.Failure = [
         command.error or START_REFUSED,
@@ -148,16 +148,16 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         command.run_id,
         name,
         command.version,
-        "",
-        b"",
-        Index(0),
-        runs.FAILED,
-        NO_NODE,
-        Epoch(0),
-        Position(0),
-        0,
-        context.now,
-        context.now,
+        meaning_hash="",
+        input_hash=b"",
+        catalog_index=Index(0),
+        status=runs.FAILED,
+        owner=NO_NODE,
+        epoch=Epoch(0),
+        length=Position(0),
+        size=0,
+        started_at=context.now,
+        ended_at=context.now,
         parent=command.parent,
         retention=command.retention,
         id_retention=command.retention,
@@ -168,6 +168,6 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         clock_offset=context.offset,
     )
     run = runs.append(context.txn, run, events, context.now)
-    runs.put(context.txn, run, None)
+    runs.put(context.txn, run, old=None)
     context.events.append(Settled(run, Position(0), events))
     return ok_result("recorded")

@@ -97,9 +97,10 @@ def store(context: CommandContext, run_id: RunId, entries: Iterable[str]) -> Non
     for entry in entries:
         if (match := _ENTRY.fullmatch(entry)) is None:
             raise UsageError(f"{entry!r:.60} is no renewal of a key")
-        key = keyspace.renewed_key(run_id, match[2])
-        if int(match[1]) > int(context.txn.get(key) or 0):
-            context.txn.put(key, match[1].encode())
+        number, digest = match.groups()
+        key = keyspace.renewed_key(run_id, digest)
+        if int(number) > int(context.txn.get(key) or 0):
+            context.txn.put(key, number.encode())
 
 
 def _numbers(reader: Reader, run_id: RunId) -> dict[str, int]:

@@ -90,7 +90,7 @@ def send(context: CommandContext, command: _Message) -> Result:
                 f"run {run.id} belongs to workflow {run.name}, not {start.name}; use another id",
             )
         stored = _next_start(txn, run.id)
-        command = _meet_earlier(context, command, is_hub=is_hub)
+        command = _match_earlier_copy(context, command, is_hub=is_hub)
         if _is_duplicate(context, run, command):
             return ok_result(
                 *results.SentWithStart("seen", 0 if stored is None else stored.marked_at)
@@ -129,7 +129,7 @@ def send(context: CommandContext, command: _Message) -> Result:
     return ok_result(*results.SentWithStart(outcome, marked_at))
 
 
-def _meet_earlier(context: CommandContext, command: _Message, *, is_hub: bool) -> _Message:
+def _match_earlier_copy(context: CommandContext, command: _Message, *, is_hub: bool) -> _Message:
     """Return the command, adjusted for a copy of the same message that has arrived by another way.
 
     A signal gets the id under which its run already knows it. At a hub, an undated copy of an event gets its date.
@@ -215,9 +215,9 @@ def _restart_ended(
     mail.refuse_late_signals(context, run)
     by_ask = lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
     given = {"wants_newest": False, "restarted_at": by_ask or context.log_time}
-    is_sealed = history.sealed_in(unpack_value(start.input)) is not None
-    given |= transitions.encryption_fields(context, run, encrypts=is_sealed)
-    if is_sealed and not mail.describe_unread(context.txn, run, 1):
+    is_encrypted = history.sealed_in(unpack_value(start.input)) is not None
+    given |= transitions.encryption_fields(context, run, encrypts=is_encrypted)
+    if is_encrypted and not mail.describe_unread(context.txn, run, limit=1):
         given["encrypted"] = True  # No plain message is carried over.
     return _restart(context, run, start, **given)
 
@@ -258,10 +258,8 @@ def provisional_defaults(reader: Reader, run: Run) -> list[str]:
     if data is None:
         return []
     # The `Run.key_generation` of the restart, and the names of the parameters that its sender did not pass.
-    keys, names = unpack_record(data)
-    return (
-        [*names] if keys == run.key_generation else []
-    )  # Continuing as new supplies another input.
+    key_generation, names = unpack_record(data)
+    return [*names] if key_generation == run.key_generation else []
 
 
 def _restart(context: CommandContext, old: Run, start: commands.StartRun, **given: Any) -> Run:
@@ -269,7 +267,7 @@ def _restart(context: CommandContext, old: Run, start: commands.StartRun, **give
     if old.subscribes:
         mail.set_aside_events(context, old, forgets_read=False)
     transitions.clear_keys(context, Transition.RESTART, old)
-    open_updates.reopen(context.txn, old.id, ())
+    open_updates.reopen(context.txn, old.id, kept=())
     send_queue.drop(context.txn, old.end_message)
     run = transitions.next_record(
         Transition.RESTART,

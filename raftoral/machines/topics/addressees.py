@@ -36,7 +36,7 @@ def _key(hub_id: str, number: int) -> bytes:
     return keyspace.run_prefix(hub_id) + SECTION + keyspace.u64(number)
 
 
-def _of(run_ids: Sequence[str]) -> bytes:
+def _pack(run_ids: Sequence[str]) -> bytes:
     return pack_record([[*run_ids[:NAMED_MAX]], len(run_ids) > NAMED_MAX])
 
 
@@ -48,7 +48,7 @@ def find(reader: Reader, hub_id: str, number: int) -> Addressees | None:
 
 def start(txn: Transaction, hub_id: str, number: int, run_ids: Sequence[str]) -> None:
     """Give a new event its record."""
-    txn.put(_key(hub_id, number), _of(run_ids))
+    txn.put(_key(hub_id, number), _pack(run_ids))
 
 
 def add(txn: Transaction, hub_id: str, number: int, run_id: str) -> None:
@@ -59,9 +59,10 @@ def add(txn: Transaction, hub_id: str, number: int, run_id: str) -> None:
         return
     if run_id in old.first:
         # An earlier run with this id may have received the event, and its mailbox is gone.
-        txn.put(_key(hub_id, number), pack_record([[*old.first], True]))
+        has_more = True
+        txn.put(_key(hub_id, number), pack_record([[*old.first], has_more]))
     else:
-        txn.put(_key(hub_id, number), _of([*old.first, run_id]))
+        txn.put(_key(hub_id, number), _pack([*old.first, run_id]))
 
 
 def remove(txn: Transaction, hub_id: str, number: int) -> None:

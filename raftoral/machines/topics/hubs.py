@@ -220,7 +220,7 @@ def _forward(
         receipts.must_read(context.txn, hub_id) or not find(context.txn, hub_id).keep
     )
     is_dated = context.supports("ordered_inlets") and not event.is_resent
-    published_at = event.written_at or event.at if is_dated else 0
+    published_at = (event.written_at or event.at) if is_dated else 0
     messages = []
     for run_id, each in receivers:
         command = commands.DeliverEvent(
@@ -228,14 +228,18 @@ def _forward(
             RunId(hub_id),
             each.token,
             event.delivered_id,
-            b"",
-            sent_at,
-            published_at,
-            wants_receipt,
+            payload=b"",
+            sent_at=sent_at,
+            published_at=published_at,
+            wants_receipt=wants_receipt,
         )
         messages.append(
             send_queue.Forward(
-                run_id, command.encode(), "", shared, len(event.payload), each.encrypted
+                run_id,
+                command.encode(),
+                shared=shared,
+                size=len(event.payload),
+                encrypted=each.encrypted,
             )
         )
     numbers = send_queue.post_all(context, messages)
@@ -254,7 +258,7 @@ def _share_kept(context: CommandContext, hub_id: str, number: int, event: _Event
     txn, key = context.txn, _shared_key(hub_id, number)
     if (earlier := keyspace.number_of(txn.get(key))) and send_queue.share_again(txn, earlier):
         return earlier
-    shared = send_queue.share_payload(txn, event.payload, 1)
+    shared = send_queue.share_payload(txn, event.payload, users=1)
     if context.supports("bounded_topics"):
         txn.put(key, keyspace.u64(shared))
     return shared
@@ -367,7 +371,7 @@ def add_subscriber(
     subscriber = Subscriber(token, command.encrypted, since=command.since)
     txn.put(_subscriber_key(hub_id, run_id), pack_record(subscriber))
     if hub.events > FEW_EVENTS and context.supports("bounded_topics"):
-        _take_turn(context, hub_id)
+        _throttle_subscription(context, hub_id)
     needs_dates = not command.is_renewal and command.since in lost
     for number in range(hub.first, hub.end):
         event = _event(txn, hub_id, number)
@@ -383,7 +387,7 @@ def add_subscriber(
             addressees.add(txn, hub_id, number, run_id)
 
 
-def _take_turn(context: CommandContext, hub_id: str) -> None:
+def _throttle_subscription(context: CommandContext, hub_id: str) -> None:
     """Refuse a subscription for now if it would add to a backlog too soon after the last one; see `BACKLOG_MAX`."""
     backlog = send_queue.count(context.txn)
     last = keyspace.number_of(context.txn.get(keyspace.LAST_SUBSCRIPTION))
@@ -423,7 +427,7 @@ def remove_subscriber(txn: Transaction, command: commands.RemoveSubscriber) -> N
 def check_no_subscribers(reader: Reader, run_id: str) -> None:
     """Refuse to delete a hub whose subscribers would then wait in vain."""
     if count := find(reader, run_id).subscribers:
-        names = ", ".join(first_subscribers(reader, run_id, 3))
+        names = ", ".join(first_subscribers(reader, run_id, limit=3))
         raise Refused(
             "run_conflict",
             f"run {run_id} cannot be deleted: {count:,} run(s) subscribe to its key, such as {names:.600}. Wait "

@@ -118,7 +118,14 @@ def request_again(context: CommandContext, run: Run) -> None:
     """
     for hub_id, each in of_run(context.txn, run.id).items():
         if each.is_confirmed:
-            ask = commands.AskRun(hub_id, "signal", "renewal", run.id, RENEWAL_PATH, run.encrypted)
+            ask = commands.AskRun(
+                hub_id,
+                verb="signal",
+                id="renewal",
+                sender=run.id,
+                path=RENEWAL_PATH,
+                encrypted=run.encrypted,
+            )
             token = send_queue.post(
                 context, send_queue.Ask(hub_id, ask.encode(), event=each.request)
             )
