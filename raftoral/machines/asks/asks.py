@@ -9,12 +9,14 @@ handled (`raftoral.machines.send_queue`). The run's *owner* is the node that exe
     3. The reply to message 41 arrives.            `on_reply` stores it in the `OpenAsk`, and wakes the owner.
     4. The owner appends `AskEnded`.               `close` removes the record.
 
-The reply waits in the record, so the owner can delay the step's end, as during a pause. After a retry or a recovery,
-the same step may be sent again. A reply names the number of its message, so one to the earlier message is dropped.
+The reply waits in the record, so the owner can delay the step's end, as during a pause. After a retry of the run, or a
+recovery of the cluster from old disks, the same step may be sent again. A reply names the number of its message, so one
+to the earlier message is dropped.
 
-The steps of topics are asks too. Each key of a topic has a built-in run, its *hub* (`raftoral.machines.topics.hubs`),
-and to subscribe is to ask that run. The group itself replies to a repeated `Subscribe`, and to the step in which a
-hub's code asks when its next event expires.
+The steps of *topics*, which deliver events to runs by a business key, are asks too. Each key has a built-in run, its
+*hub*, which keeps the events (`raftoral.machines.topics.hubs`). To subscribe is to ask that run. Two of these asks need
+no message, and the sender's own group replies at once: a repeated `Subscribe`, and the step in which a hub's code asks
+when its next event expires.
 """
 
 from __future__ import annotations
@@ -45,12 +47,15 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
 
 REPLY: Final = "/"
-"""Precedes a step's path in the `Signalled` that announces its reply. No mailbox has such a name."""
+"""A reply wakes the owner like a signal for a mailbox named `REPLY` plus the step's path. No real name has a slash."""
 
 FITS_LATER: Final = pack(
     ["InvalidInput", "the message fits only a later version of its target", {}]
 )
-"""The reply for which a sender parks (blocks) instead of failing. It is never encrypted, and no workflow sees it."""
+"""The reply at which a sender *parks*: it is blocked until the message is sent again (`resend_refused`).
+
+The step does not fail, since the target may yet move to that version. No workflow sees this, and it is never encrypted.
+"""
 
 LAST_DATE_MS: Final = 253_370_764_800_000
 """The start of the year 9999. A hub sleeps no longer, since Python has no date after that year."""
@@ -59,7 +64,12 @@ PARK_REASON: Final = "the target of a message is on a version that refuses it: "
 
 
 class OpenAsk(NamedTuple):
-    """The record of an ask that was posted as message ``number``. The last three fields are those of its reply."""
+    """The record of an ask that was posted as message ``number``, which is 0 if it needed no message.
+
+    ``verb`` is "signal", "update", "cancel" or "result", and ``id`` lets the ``target`` recognize a duplicate. The last
+    three fields are those of the reply: ``value`` is its packed result or failure, and is empty until it has come.
+    After a failure, ``outcome`` is an `AttemptOutcome`, which says whether the ask may have had an effect.
+    """
 
     verb: str
     target: str
@@ -80,7 +90,7 @@ class OpenAsk(NamedTuple):
 
 
 def find(reader: Reader, run_id: RunId, path: str) -> OpenAsk | None:
-    """Return the record of a step; None unless this generation has posted it, and has not ended it."""
+    """Return the record of a step; None unless the run's current history has posted it, and has not ended it."""
     data = reader.get(keyspace.ask_key(run_id, path))
     return None if data is None else OpenAsk(*unpack_record(data))
 
@@ -108,6 +118,8 @@ def request(context: CommandContext, run: Run, event: history.RunAsked) -> Run:
         raise Refused("stale", f"step `{event.path}` was sent already")
     send_queue.check_capacity(context.txn)
     _post(context, run, event)
+    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
+    # that it had then, or replicas would differ.
     if subscriptions.step_name(event) == topic_ids.SUBSCRIBE and context.supports("topics"):
         return run._replace(subscribes=True)
     return run
@@ -121,7 +133,7 @@ def _post(context: CommandContext, run: Run, event: history.RunAsked) -> None:
 
 
 def _send(context: CommandContext, run: Run, event: history.RunAsked) -> int:
-    """Store the record of an ask and post its message. Return the number of that."""
+    """Store the record of an ask, post its message, and return that message's number."""
     ask = OpenAsk(event.verb, event.target, event.id, number=0)
     command = _command(run, event.path, ask).encode()
     message = send_queue.Ask(event.target, command, event=history.encode(event, floats=True))
@@ -131,10 +143,12 @@ def _send(context: CommandContext, run: Run, event: history.RunAsked) -> int:
 
 
 def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) -> None:
+    """Handle an ask whose target belongs to a topic: a hub's own step, a `Subscribe`, an `Unsubscribe` or any other."""
     txn, step = context.txn, subscriptions.step_name(event)
     unsent = OpenAsk(event.verb, event.target, event.id, number=0)
-    # The step of a hub's own code. Its name has the topic's settings, since the group can read a name even if the run
-    # is encrypted.
+    # The step of a hub's own code, whose target is the bare prefix. Its name, such as "expire 604800000 must_read", has
+    # the topic's settings: for how many milliseconds to `keep` events, and whether a run must read each. They are in
+    # the name because the group can read that even if the run is encrypted.
     if event.target == topic_ids.PREFIX and (keep := topic_ids.keep_in(event.name)):
         hubs.set_must_read(txn, run.id, must_read=event.name.endswith(topic_ids.MUST_READ))
         hubs.drop_expired(context, run.id, keep)
@@ -142,9 +156,11 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
         _reply_to_hub(context, run, event.path, unsent)
     elif step == topic_ids.SUBSCRIBE:
         earlier = subscriptions.find(txn, run.id, event.target)
+        # The run is subscribed already, so the hub need not be asked.
         if earlier is not None and earlier.is_confirmed:
             _reply_here(context, run, event.path, unsent, value=None)
         else:
+            # The message's number becomes the subscription's token, which the hub sends with each event.
             token, request = _send(context, run, event), history.encode(event, floats=True)
             subscriptions.add(txn, run.id, event.target, subscriptions.Subscription(token, request))
     else:
@@ -165,7 +181,10 @@ def wake_hub(context: CommandContext, run: Run) -> None:
 
 
 def _reply_to_hub(context: CommandContext, run: Run, path: str, ask: OpenAsk) -> bool:
-    """Tell a hub when its next event expires, or that it is unused. Return False if it has only subscribers."""
+    """Reply to a hub's own step with the time at which its next event expires, or with None if the hub is unused.
+
+    A hub with subscribers but no events has nothing to do yet. It gets no reply, and the result is False.
+    """
     hub = hubs.find(context.txn, run.id)
     if hub.subscribers and not hub.events:
         return False
@@ -177,6 +196,7 @@ def _reply_to_hub(context: CommandContext, run: Run, path: str, ask: OpenAsk) ->
 def _reply_here(
     context: CommandContext, run: Run, path: str, ask: OpenAsk, value: int | None
 ) -> None:
+    """Store a successful reply that needs no message, and wake the owner."""
     _put(context.txn, run, path, ask._replace(ok=True, value=pack(value)))
     context.events.append(Signalled(run.id, REPLY + path))
 
@@ -203,6 +223,7 @@ def resend_refused(context: CommandContext, run: Run) -> None:
 
 
 def _post_again(context: CommandContext, run: Run, lost: dict[str, OpenAsk]) -> None:
+    """Post the asks in ``lost`` again, in their first order, each in place of its earlier message."""
     events = map(history.decode, runs.history(context.txn, run.id))
     requests = {each.path: each for each in events if isinstance(each, history.RunAsked)}
     for path in sorted(lost, key=lambda path: lost[path].number):
@@ -213,6 +234,7 @@ def _post_again(context: CommandContext, run: Run, lost: dict[str, OpenAsk]) -> 
 def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
     """Store the first reply to an open ask, for the run's owner."""
     value = unpack_value(command.value)
+    # The owner will put this reply into an `AskEnded`, so check now that such an event would be valid.
     end = history.AskEnded(
         path="", call=b"", ok=command.ok, value=value, attempts=0, outcome=command.outcome
     )
@@ -231,6 +253,8 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
     ):
         return ok_result("dropped")
     replied = ask._replace(ok=command.ok, value=command.value, outcome=command.outcome)
+    # A sender that an early release has started keeps that release's lower limit for values. Large values came with the
+    # command `Piece`. The outcome is `PARTIAL` because the target has done its work, and only the response is missing.
     if context.supports(commands.Piece.tag) and is_too_large_for(context.txn, run, command.value):
         failure = ["LimitExceeded", waiters.too_large_text(command.value, VALUE_BYTES_MAX), {}]
         replied = ask._replace(ok=False, value=pack(failure), outcome=AttemptOutcome.PARTIAL.value)
@@ -266,6 +290,7 @@ def close_all(context: CommandContext, run: Run) -> None:
 def _post_withdrawal(
     context: CommandContext, run: Run, path: str, ask: OpenAsk, *, awaits: bool
 ) -> None:
+    """Tell the target to forget an ask that has no reply yet. With ``awaits``, the sender still wants a reply."""
     # Only these leave anything at the target that waits: an unread update, or the request for a reply.
     if ask.verb in ("update", "result") and not ask.value:
         command = replace(_command(run, path, ask), withdraws=ask.number, awaits=awaits)

@@ -2,8 +2,9 @@
 
 An *ask* is a step that signals, updates, cancels or awaits another run (`raftoral.machines.asks.asks`). A retry cuts
 the failed run's history back (`Cut`), and the code repeats the dropped steps. For each, a `ReusableStep` says whether
-it keeps its idempotency key. The id of an ask's message contains the generation of that key. So an ask that keeps its
-key is a duplicate at the target, and one with a new key is a new message.
+it keeps its idempotency key. A key contains a *generation*, the number of one history of the run, and the id of an
+ask's message is derived from that too. So an ask that keeps its key is a duplicate at the target, and one with a new
+key is a new message.
 
 Suppose that order-7 has sent the update `reserve` to stock-3, has failed, and is retried:
 
@@ -42,8 +43,9 @@ def still_in_doubt(
 ) -> dict[str, ReusableStep]:
     """Return the records, from an earlier retry, of the messages whose outcome is still unknown.
 
-    After that retry, the step made another call, and ended without sending it. This retry would overwrite the record
-    with that end, and so forget that the first message may have taken effect.
+    An update `reserve(5)` has no response, and the run is retried. Now the code calls `reserve(6)`, which is not sent,
+    because the first may have taken effect. So the step ends without a `RunAsked`, and the run is retried again. This
+    second retry would overwrite the step's record with that end, and so forget `reserve(5)`.
     """
     sent = {each.path for each in events if isinstance(each, RunAsked)}
     return {
@@ -65,25 +67,29 @@ def record(
 ) -> None:
     """Correct the records of the asks in an ended history. Call it after `reuse.record_dropped`.
 
-    ``in_doubt`` holds the records to keep, which `still_in_doubt` has returned before that.
+    ``new_key`` is the record that gives a step a new key. ``in_doubt`` has the records to keep, which `still_in_doubt`
+    has returned before `reuse.record_dropped` overwrote them.
     """
     dropped = {*cut.dropped}
     for at, event in enumerate(events):
-        # Only the id of a child has a slash. `on_child_replaced` reads this key.
+        # Note each ask to a child, for `on_child_replaced`. Only the id of a child has a slash.
         if isinstance(event, RunAsked) and "/" in event.target:
             context.txn.put(keyspace.asked_child_key(run.id, event.target, event.path), b"")
+        # The ask was refused. It is repeated if the retry drops it, or if it is a compensation (its path starts with
+        # `UNDO`) and the retry repeats the failed ones. A failure that the code has `handled` is not repeated.
         elif isinstance(event, AskEnded) and not recorded_outcome(event).may_have_effect:
             is_repeated = at in dropped or (
                 cut.retries_compensations and event.path.startswith(UNDO)
             )
             if is_repeated and event.path not in cut.handled:
                 reuse.put(context, run, event.path, new_key)  # Its id would get the same refusal.
+    # The messages without a response. The same call keeps its key (`keys`), and any `other` call gets a new one.
     for path, event in open_messages(events).items():
         keys = reuse.key_generation(context.txn, run, path, event.call)
         step = ReusableStep(
             event.call, keys, other=run.generation + 1, outcome=AttemptOutcome.UNKNOWN.value
         )
-        # The message has no response. It keeps its key, unless it belongs to clean-up that this retry drops.
+        # But clean-up, such as a message from a `finally` block, must be done again, and so needs a new key.
         reuse.put(context, run, path, new_key if path in cut.cleanup else step)
     for path, step in in_doubt.items():
         reuse.put(context, run, path, step)
@@ -94,5 +100,6 @@ def on_child_replaced(context: CommandContext, run: Run, child: str) -> None:
     prefix = keyspace.asked_child_key(run.id, child, "")
     for key, _ in [*context.txn.scan(prefix)]:
         context.txn.delete(key)
+        # No call matches an empty one, so the step's key gets the generation `other`.
         new_key = ReusableStep(call=b"", keys=0, other=run.generation)
         reuse.put(context, run, key[len(prefix) :].decode(), new_key)

@@ -7,13 +7,15 @@ callback with that token. The run then fails, and a retry drops the event with t
   run could wait forever.
 - If it was compensated and is executed again, the courier gets a new request. The old result must not be reused.
 
-No event says which step has handed out a token, so this module searches for the token in values that leave the
-run: the arguments of activities, the inputs of children, checkpoints, and responses to updates.
+No event says which step has handed out a token, so this module searches for the token in the values that leave the run:
+the arguments of activities, the inputs of children, checkpoints, and responses to updates.
 `raftoral.machines.retry.outcomes` and `raftoral.machines.retry.truncation` act on the result.
 
-A step's *lane* lists the concurrent branches that enclose it (`raftoral.machines.retry.lanes`).
+A step's *lane* lists the concurrent branches that enclose it, such as ``("race#0", "card")`` for the branch `card` of a
+race. It is empty outside all branches (`raftoral.machines.retry.lanes`).
 
-Only a retry that goes back past work drops such a result, as those of earlier releases did.
+A new retry refuses to drop a step with an effect, such as `book_courier`. But earlier releases allowed that, and a log
+may still hold their commands.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 _TOKEN_PREFIX: Final = re.compile(rb"rcb9[a-z2-7]+9")
-"""Matches a token up to its secret, which is removed from a recorded call."""
+"""Matches a token, which is ``rcb9<step>9<secret>``, up to its secret. A recorded call has the secret masked."""
 
 
 def early_results(events: Sequence[Event]) -> dict[str, list[str]]:
@@ -72,6 +74,7 @@ def find_carriers(events: Sequence[Event]) -> dict[str, list[int]]:
     # Fast path: the run has no callback.
     if not any(isinstance(each, CallbackOpened) for each in events):
         return carriers
+    # The callbacks opened so far: their paths by the prefix of their token, their paths by lane, and those that ended.
     by_prefix: dict[bytes, str] = {}
     in_lane = defaultdict[lanes.Lane, list[str]](list)
     ended: set[str] = set()
@@ -85,6 +88,7 @@ def find_carriers(events: Sequence[Event]) -> dict[str, list[int]]:
         elif (data := _published(event)) is not None:
             found = {by_prefix[each] for each in _TOKEN_PREFIX.findall(data) if each in by_prefix}
         else:
+            # The event's values cannot be searched, so assume that it has every token that its code could see.
             for outer in _enclosing(lane):
                 in_lane[outer] = [p for p in in_lane[outer] if not (p in ended and p in carriers)]
                 found.update(in_lane[outer])
@@ -99,13 +103,15 @@ def _enclosing(lane: lanes.Lane) -> Iterator[lanes.Lane]:
 
 
 def _published(event: Event) -> bytes | None:
-    """Return the packed values that an event shows outside the run, or None if they cannot be read."""
+    """Return the packed values that an event shows outside the run: empty if none, and None if they are unreadable."""
     match event:
+        # A path that starts with `UNDO` is that of a compensation, which does not count as a carrier.
         case ActivityEnded(path, call) if not path.startswith(UNDO):
             match unpack_trusted(call):
                 # The activity's name, its positional arguments and its keyword arguments.
                 case [_, list(), dict()]:
                     return call
+                # A long call is recorded as a digest, and that of an encrypted run as ciphertext.
                 case _:
                     return None
         case (
@@ -114,6 +120,7 @@ def _published(event: Event) -> bytes | None:
             | UpdateAnswered(answer=value)
             | UpdateResponded(value=value)
         ):
+            # `sealed_in` finds the ciphertext of an encrypted value.
             return None if sealed_in(value) else encode(event, floats=True)
         case _:
             return b""

@@ -5,10 +5,12 @@ makes the same call, it sends the same key, and the provider charges at most onc
 `charge(90)`. With the old key the provider would reject the call or return the first charge, and with a new key it
 could charge twice.
 
-Neither key is safe, so the run's owner *withholds* the step: it fails the step without an attempt. An operator checks
-the provider, and retries with ``--new-key``. Until then, the doubt is carried from one retry to the next.
+Neither key is safe, so the node that executes the run *withholds* the step: it fails the step without an attempt. An
+operator checks the provider, and retries with ``--new-key``. Until then, the doubt is carried from one retry to the
+next.
 
-The doubt is read from the record that a retry stores for each dropped step (`raftoral.machines.retry.reuse`).
+A retry drops the step's events from the history, and stores a `ReusableStep` for it instead
+(`raftoral.machines.retry.reuse`). The doubt is read from that record.
 """
 
 from __future__ import annotations
@@ -37,27 +39,31 @@ _WITHHELD: Final = AttemptOutcome.PARTIAL.value
 def must_withhold(reader: Reader, run: Run, wait: ComputeWait, call: bytes, key: bytes) -> bool:
     """Return whether a pending step was in doubt before the retry, and would now get another idempotency key.
 
-    ``call`` is its packed call. ``key`` is the stored form of the key that its code has chosen, or empty if it has
-    none.
+    ``wait`` is that step, and ``call`` its packed activity name and arguments. ``key`` is the stored form of the key
+    that the code has chosen for it, or empty if the key is generated.
     """
     step, options = reuse.find(reader, run.id, wait.path), wait.effect.options
     # No retry has dropped the step, the run is too old to record outcomes, or the step is a compensation.
     if step is None or not wait.rules.records_outcomes or wait.path.startswith(UNDO):
         return False
-    # `step.answer` is a failure that the code handled. If the step has a compensation, its saga has resolved the doubt.
+    # With a doubt, `step.answer` can only be a failure that the code has handled. If the step has a compensation
+    # (`undo`), its saga has then found out whether the step took effect.
     if not _has_doubt(step) or (step.answer and options.undo is not None):
         return False
-    # A record without a call gives the step a new key. So does code that chooses another key than before.
+    # A retry stores a record without a call to give the step a new key. The code may also have chosen another key.
     if not step.call or step.key != explicit_keys.identity(key):
         return True
-    # A chosen key stays when the arguments change. A generated key stays only for the same work.
+    # A chosen key stays when the arguments change. A generated key stays only for the same call, unless the step is
+    # marked as allowing changed arguments.
     return not (key or step.is_same_work(call, is_marked=options.any_arguments))
 
 
 def _has_doubt(step: ReusableStep) -> bool:
     """Return whether a dropped step may have taken effect, although the run has no result of it."""
+    # `answer` is the encoded event with which the step had ended, if the retry repeats that end.
     if step.answer and isinstance(end := decode(step.answer), ActivityEnded):
         return is_in_doubt(end) or is_withheld(end)
+    # The outcome is `DONE` if the activity had returned, but its result could not be stored.
     return step.outcome in (AttemptOutcome.UNKNOWN, AttemptOutcome.DONE)
 
 
@@ -90,16 +96,21 @@ def remaining(
 ) -> dict[str, ReusableStep]:
     """Return the records that carry a doubt into the next retry, by path. Call it before that retry stores any record.
 
-    A withheld step keeps the record that it has. A clean-up step in doubt that runs again gets ``new_key``, the record
-    for a new key, together with its outcome, so it will be withheld.
+    ``dropped`` has the events that this retry drops, and ``cut`` classifies their steps. ``new_key`` is the record that
+    gives a step a new idempotency key.
     """
     records = {}
     for end in dropped:
+        # Only an activity with a recorded outcome can be in doubt. A failure that the code has handled is not attempted
+        # again, and its record keeps the whole event.
         if type(end) is not ActivityEnded or not end.outcome or end.path in cut.handled:
             continue
+        # A withheld step has made no attempt, so it keeps the record of the call that is in doubt.
         if is_withheld(end):
             if (step := reuse.find(reader, run.id, end.path)) and _has_doubt(step):
                 records[end.path] = step
+        # A clean-up step, as in a `finally` block, runs again under a new key. If it is in doubt and was not
+        # compensated, its record gets that outcome too, so that it will be withheld.
         elif end.path in cut.cleanup and end.path not in cut.undone and is_in_doubt(end):
             records[end.path] = new_key._replace(outcome=end.outcome)
     return records

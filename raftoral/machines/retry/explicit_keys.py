@@ -2,15 +2,15 @@
 
 A step calls `charge` with the *explicit* key ``order-7``, and is declined. The provider would repeat that response for
 the same key. So ``retry --new-key`` *renews* the key, and the step sends ``order-7/retry-1``. The number, called the
-*renewal*, is the generation that the retry started.
+*renewal*, is that of the history which the retry has started. It is 1 after a run's first retry.
 
 Suppose that the retried code takes another branch, in which another step calls `charge` with ``order-7``. The provider
 knows keys, not steps, so that step needs the renewal too. A retry therefore stores a renewal twice: in the record of
 the step (`raftoral.machines.retry.reuse`), and in a shared record under the key's `identity`. The identity includes the
 activity, since one order id may serve as the key for several services.
 
-A *stored* key is an `ActivityEnded.attempted_key`. `raftoral.machines.starts.renewed_keys` does the same job for a
-fork, or for a run that replaces another.
+A *stored* key is the activity's name and the key, packed as the step's event has them (`ActivityEnded.attempted_key`).
+`raftoral.machines.starts.renewed_keys` does the same job for a fork, or for a run that replaces another.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ if TYPE_CHECKING:
 
 
 def identity(stored: bytes) -> str:
-    """Return the path of a stored key's shared record; "" without a key. Its first byte sets it apart from steps."""
+    """Return the name of a stored key's shared record; "" without a key.
+
+    Shared records are stored among those of steps, whose names are their paths. The first character keeps them apart.
+    """
     return f"\1{digest(stored)}" if stored else ""
 
 
@@ -54,6 +57,8 @@ def to_send(reader: Reader, run: Run, path: str, key: str, stored: bytes) -> str
 def _renewal(reader: Reader, run: Run, path: str, stored: bytes) -> int:
     """Return the renewal with which the step at ``path`` sends a key, or 0."""
     own = reuse.find(reader, run.id, path)
+    # The record has the step's earlier end (`answer`), or says that it may have taken effect (`outcome`). So the step
+    # may have worked under its key, and another step's renewal must not change that key.
     if own and (own.answer or own.outcome):
         return own.renewal
     shared = reuse.find(reader, run.id, identity(stored))
@@ -63,6 +68,7 @@ def _renewal(reader: Reader, run: Run, path: str, stored: bytes) -> int:
 def _keyed_ends(events: Sequence[Event]) -> list[ActivityEnded]:
     """Return the ends of the steps with an explicit key, except a saga's checks of an unknown outcome."""
     ends = (each for each in events if isinstance(each, ActivityEnded) and each.attempted_key)
+    # Such a check repeats a step under a path like `undo/charge#outcome`.
     return [end for end in ends if not end.path.endswith(OUTCOME)]
 
 
@@ -84,18 +90,24 @@ def record(
 
     ``sent`` holds the `renewals` from before the retry. ``new_key`` is the record that gives a step a new key.
     """
+    # No step has an explicit key.
     if not sent:
         return
     outcomes, undone, ends = step_outcomes(events), compensated_steps(events), _keyed_ends(events)
     undone_requests = {_request_of(end) for end in ends if end.path in undone}
+    # The identities of the keys that this retry renews, and of those under which work may still stand.
     renewed, in_use = set[str](), set[str]()
     for end in ends:
         key, step = identity(end.attempted_key), reuse.find(context.txn, run.id, end.path)
         is_undone = _request_of(end) in undone_requests
+        # This step may have taken effect. But another has made the same request and was compensated, which has undone
+        # the work of both. Under the old key, the service would not do that work again.
         if step and step.outcome and is_undone:
-            step = new_key  # Another step has made the same request, and has compensated it.
+            step = new_key
+        # This retry has given the step a new key.
         if step and step.renewal == new_key.renewal:
             renewed.add(key)
+        # A path that starts with `UNDO` is that of a compensation, which leaves no work standing.
         elif outcomes[end.path].may_have_effect and not (is_undone or end.path.startswith(UNDO)):
             in_use.add(key)
         if step:
@@ -108,7 +120,11 @@ def record(
 
 
 def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
-    """Return the `digest` of each key under which all work was compensated, and of those compensations' own keys."""
+    """Return the `digest` of each key under which all work was compensated, and of those compensations' own keys.
+
+    A run that replaces or forks this one must renew those keys, or the service would skip its work as a duplicate.
+    ``undone_by_hand`` has the steps that an operator has compensated.
+    """
     outcomes, ends = step_outcomes(events), _keyed_ends(events)
     undone = {*compensated_steps(events), *undone_by_hand}
     undone_requests = {_request_of(end) for end in ends if end.path.removeprefix(UNDO) in undone}
@@ -122,5 +138,5 @@ def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
 
 
 def _request_of(end: ActivityEnded) -> tuple[str, bytes]:
-    """Return what a service sees of a step: its key and its call. Steps with equal results have done the same work."""
+    """Return what a service sees of a step: its key and its call. Two steps that agree in both are one request."""
     return identity(end.attempted_key), normalize_packed(end.call)

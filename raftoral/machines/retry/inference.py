@@ -80,9 +80,11 @@ def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cu
     Unless it is ``thorough``, as every retry is since cluster format 3, only the last failure is attempted again.
     """
     last = truncation.end_of(events)
+    # If failed compensations have ended the run, only those are attempted again.
     if cut := truncation.cut_for_compensations(events):
         return cut
     if not thorough:
+        # `repeated` is the path of the one step to attempt again.
         repeated, cut_at = _failed_step(events, last)
         # No step has the run's error, so the code itself has raised it.
         if cut_at == len(events) - 1 and last.status == "failed":
@@ -93,6 +95,7 @@ def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cu
     undone = truncation.compensated_steps(events)
 
     def blame(stopped_at: int | None) -> Blame:
+        # `stopped_at` is the position at which the run was stopped from outside, or None if it has failed.
         if stopped_at is None:
             return blame_failure(events, undone, _equals_end(last))
         return blame_stop(events, undone, stopped_at)
@@ -137,6 +140,7 @@ def blame_failure(
     matching = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
     # If no step has the run's error, the code has raised its own. Blame the last thing that went wrong.
     last = history.deciding_failure(matching) if matching else history.last_failure_or_timeout()
+    # Nothing went wrong that could be a cause. The failures must still be classified as handled or not.
     if last is None:
         return history.blame(
             until=len(events), last=None, matching=(), is_related=lambda _at: False
@@ -145,7 +149,9 @@ def blame_failure(
     def is_related(at: int) -> bool:
         """Return whether an event may be a further cause, concurrent with ``last`` or before it."""
         if are_concurrent(history.lanes[at], history.lanes[last]):
+            # Any failure in a concurrent branch counts. A timeout counts only if the run's error is the code's own.
             return is_failure(events[at]) or (not matching and history.is_timeout(at))
+        # An earlier failure counts if it has the same name as `last`, or if the run's error is the code's own.
         has_same_name = not matching or failure_name(events[at]) == failure_name(events[last])
         return at < last and is_failure(events[at]) and has_same_name
 
@@ -169,11 +175,13 @@ def ordinary_events(
     if not causes:
         return {*range(stopped_at)}
     history, last = _History(events, compensated), max(causes)
+    # `LaterEvents` collects the lanes that a scan has passed. `has_event_after(lane)` says whether one of them is in
+    # sequence with `lane`, rather than concurrent. The first scan runs forwards, and the second backwards.
     earlier_causes, unaffected = LaterEvents(), []
     for at, lane in enumerate(history.lanes):
         if at in causes:
             earlier_causes.add(lane)
-        elif not earlier_causes.has_event_after(lane):  # This scan runs forwards.
+        elif not earlier_causes.has_event_after(lane):
             unaffected.append(at)
     progress, ordinary = LaterEvents(), set[int]()
     for at in reversed(unaffected):
@@ -190,18 +198,22 @@ class _History:
     def __init__(self, events: Sequence[Event], compensated: Collection[str]) -> None:
         self._events = events
         self._compensated = compensated
+        # How many branches each group has.
         self._branch_counts = {
             each.path: each.n for each in events if isinstance(each, BranchesOpened)
         }
+        # The number of each step's last attempt that was announced by an event (`AttemptClaimed`) before it started.
         self._started_attempts = {
             each.path: each.attempt for each in events if isinstance(each, AttemptClaimed)
         }
+        # The steps that the code took while an exception propagated, as in a `finally` block.
         self._cleanup = cleanup_steps(events)
         self.lanes = lanes_of(events)
         self._races = self._find_races()
 
     def _find_races(self) -> set[str]:
         """Return the groups that seem to be races: one of their branches was cancelled, or has left no event."""
+        # The branches of each group that have left an event.
         active: defaultdict[str, set[str]] = defaultdict(set)
         races: set[str] = set()
         for event, lane in zip(self._events, self.lanes, strict=True):
@@ -216,7 +228,7 @@ class _History:
 
     @cached_property
     def _lone_steps(self) -> set[int]:
-        """The positions of the events that are all that their branches have done; none under earlier rules.
+        """The positions of the events that are alone in their branches; none for a run of release 0.4 or earlier.
 
         `Race` of a signal and a sleep is how code sets a time limit. If the sleep wins, the loser may leave no trace:
         it has no event if it is cancelled in a sleep or in a wait for a message, and no cancellation if its step
@@ -227,6 +239,7 @@ class _History:
         if not (isinstance(started, RunStarted) and rules_of(started.rules).finds_race_limits):
             return set()
         progress = [at for at, each in enumerate(self._events) if isinstance(each, BranchProgress)]
+        # The number of events in each branch, including those of nested branches. Each level adds two items to a lane.
         counts = Counter(
             self.lanes[at][:length]
             for at in progress
@@ -252,6 +265,7 @@ class _History:
                 path in self._cleanup
             ):
                 return False
+            # A path that starts with `UNDO` is that of a compensation.
             case ActivityEnded(path, ok=True):
                 return not path.startswith(UNDO) and path not in self._compensated
             case ChildEnded(ok=True) | CallbackEnded(ok=True) | UpdateAnswered(ok=True):
@@ -265,7 +279,8 @@ class _History:
 
     def _must_not_repeat(self, event: Event) -> bool:
         """Return whether an event is the failure of an ``at_most_once`` step that may have taken effect."""
-        # An `at_most_once` step records a *claim*, `AttemptClaimed`, before an attempt starts.
+        # An `at_most_once` step records `AttemptClaimed` before each attempt. But a step in a queue records it too,
+        # before its first attempt, and no event says which kind a step is. `was_at_most_once` guesses that.
         if not (isinstance(event, ActivityEnded) and event.path in self._started_attempts):
             return False
         was_at_most_once = (
@@ -276,7 +291,7 @@ class _History:
         return was_at_most_once and _is_in_doubt(event)
 
     def _is_last_attempt_claimed(self, event: ActivityEnded) -> bool:
-        """Return whether the last attempt of a step has a claim; False under earlier rules."""
+        """Return whether a step's last attempt has an `AttemptClaimed`; False for a run of release 0.4 or earlier."""
         started = self._events[0]
         applies = isinstance(started, RunStarted) and rules_of(started.rules).counts_later_claims
         return applies and self._started_attempts[event.path] == event.attempts
@@ -323,7 +338,8 @@ class _History:
             if at == last:
                 causes.add(at)
             elif is_failure(event):
-                # A later step with an unknown outcome is also a fallback, unless this outcome is unknown too.
+                # A failure is superseded if a fallback has followed it. That is any later progress, and also a later
+                # step with an unknown outcome, unless this step's outcome is unknown too.
                 is_superseded = progress.has_event_after(lane) or (
                     in_doubt.has_event_after(lane) and not _is_in_doubt(event)
                 )
@@ -333,6 +349,7 @@ class _History:
                 # Another error, which had a fallback or must not be risked again.
                 elif at not in matching and (is_superseded or self._must_not_repeat(event)):
                     handled.add(at)
+                # A failure without a fallback, which may have led to the end too.
                 elif not is_superseded and is_related(at):
                     causes.add(at)
             # A timeout after which the run made no progress in that branch.
@@ -342,6 +359,7 @@ class _History:
                 and is_related(at)
             ):
                 causes.add(at)
+            # Then count the event for the earlier ones. What follows `last` in its own branch is no progress.
             is_cleanup = (
                 last is not None and at > last and not are_concurrent(lane, self.lanes[last])
             )
@@ -370,6 +388,7 @@ def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
         event = events[position]
         if not isinstance(event, StepEnd) or event.ok:
             continue
+        # Skip the failures that differ from the run's error.
         if _comparable_bytes(event.value) != failure and not _matches_encrypted(
             event.value, last.value
         ):
@@ -387,7 +406,11 @@ def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
 
 
 def _matches_encrypted(failure: Value, end: Value) -> bool:
-    """Return whether an unencrypted failure, which a group wrote, has the same name as the encrypted ``end``."""
+    """Return whether a plain ``failure`` has the same name as the encrypted error ``end``.
+
+    A failure that the Raft group has written itself is plain even in an encrypted run, so the bytes of the two cannot
+    be equal. `sealed_in` finds the ciphertext of an encrypted value.
+    """
     if not (isinstance(failure, list) and isinstance(end, list)):
         return False
     if not sealed_in(end) or sealed_in(failure):
@@ -396,4 +419,5 @@ def _matches_encrypted(failure: Value, end: Value) -> bool:
 
 
 def _comparable_bytes(value: Value) -> bytes:
+    """Return a value as bytes that are equal for equal values, even for two encryptions of one value."""
     return normalize_packed(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))

@@ -7,11 +7,12 @@ the run fails. Those ten may have had an effect, and a retry normally refuses to
 So the retry goes back to the *stop*, the event with which the engine stopped the run, and continues from there:
 
 - An interrupted step that may be repeated is attempted again.
-- One that was *held*, waiting for an operator's verdict, is held again.
+- One that was *held*, that is waiting for an operator's decision (a *verdict*), is held again.
 - A child that the run's end has *closed* (cancelled or terminated) is retried with its parent.
 
 There are three such stops: a full history, the run's time limit, and the close of a child by its parent. After a time
-limit, a step of the run itself that is in doubt and may not be repeated still refuses the retry.
+limit, the retry is still refused if one of the run's own steps may not be repeated and is *in doubt*: it may have done
+its work.
 
 Only a replay knows which steps were in flight; it reports them as `Evidence`. `raftoral.machines.retry.plans` calls
 `reopen` on the `Cut`, which lists the events that the retry keeps and drops.
@@ -43,6 +44,7 @@ def stop_of(events: Sequence[h.Event], options: Options, *, is_overdue: bool = F
     """
     for at, event in enumerate(events):
         if isinstance(event, h.HistoryFull):
+            # The run can continue from there only if the retry can still raise the limits of its history.
             return at if truncation.is_extended(events) else None
         if isinstance(event, h.CancelRequested):
             return at if options.reopens or is_overdue else None
@@ -50,7 +52,9 @@ def stop_of(events: Sequence[h.Event], options: Options, *, is_overdue: bool = F
 
 
 def closed_children(events: Sequence[h.Event], stop: int) -> list[h.ChildRequested]:
-    """Return the children that were cancelled or terminated by their policy, from position ``stop`` on."""
+    """Return the requests of the children that the run has cancelled or terminated from position ``stop`` on."""
+    # Leave out the children that were over before the stop, and those that ended by themselves. A child with the policy
+    # `abandon` is left running.
     ended = {each.path for each in events[:stop] if h.closes_step(each)}
     ended |= {each.path for each in events if isinstance(each, h.ChildEnded) and not each.stopped}
     return [
@@ -69,7 +73,11 @@ def need_verdicts(events: Sequence[h.Event], evidence: Evidence) -> set[str]:
 
 
 def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut, set[str]]:
-    """Return a cut at the stop that leaves the interrupted steps open, and the steps that can safely continue."""
+    """Return the cut with the interrupted steps left open, and the steps that the retry can safely continue.
+
+    ``cut`` drops the events from the stop on. The steps in the result are exempt from the refusal that the module's
+    docstring describes.
+    """
     interrupted, repeatable = {*evidence.interrupted}, {*evidence.repeatable}
     ends = [e for e in events if isinstance(e, h.ActivityEnded) and e.path in interrupted]
     held = _held(events, need_verdicts(events, evidence))
@@ -81,7 +89,9 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
     kept.update(
         at for at, e in enumerate(events) if isinstance(e, h.AttemptState) and e.path in held
     )
+    # The children whose requests are kept. Each one's own retry checks what that child has done.
     children = {path_of(events[at]) for at in kept if isinstance(events[at], h.ChildRequested)}
+    # A step in `handled` or `pinned` would get its recorded failure again, which here is only the interruption.
     cut = cut._replace(
         kept=sorted(kept),
         dropped=[at for at in cut.dropped if at not in kept],
@@ -95,7 +105,7 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
 
 def _held(events: Sequence[h.Event], paths: Collection[str]) -> set[str]:
     """Return those of ``paths`` that were held when they ended."""
-    # Of the events of one path, the last one wins.
+    # Of the events of one path, the last one wins: a failed attempt can hold a step, and a verdict releases it.
     is_held = {
         each.path: isinstance(each, h.AttemptFailed) and bool(each.held)
         for each in events

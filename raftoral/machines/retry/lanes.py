@@ -12,7 +12,8 @@ does not show that, because concurrent branches interleave. But a step's path do
 `transfer` is recorded after `charge`, but is concurrent with it. `ship` follows both.
 
 Here a *group* is a set of concurrent branches, such as a race or a fan-out, and a *lane* says which branches enclose a
-step. Replicas use these functions when they apply commands, so changing their results requires a new cluster format.
+step. Replicas use these functions when they apply commands, and all releases must get the same results. So changing
+those requires a new cluster format (`raftoral.formats`).
 """
 
 from __future__ import annotations
@@ -44,13 +45,19 @@ def lanes_of(events: Sequence[Event]) -> list[Lane]:
 
 
 def branches_by_group(events: Sequence[Event], paths: Iterable[str]) -> dict[str, str]:
-    """Map the group of each branch in ``paths`` to that branch, both as lanes name them."""
+    """Map the group of each branch in ``paths`` to that branch: ``["race#0/card"]`` gives ``{"race#0": "card"}``."""
     groups = {each.path for each in events if isinstance(each, BranchesOpened)}
+    # With a final slash, a branch's path is parsed like that of a step inside it. The last two items of that lane are
+    # the branch's group and the branch itself.
     return {lane[-2]: lane[-1] for path in paths if (lane := _lane(f"{path}/", groups))}
 
 
 def _lane(path: str, groups: Collection[str]) -> Lane:
-    """Parse a path into its lane. A branch is written ``group/branch``, or ``group[key]`` in a fan-out."""
+    """Parse a step's path into its lane, given the paths of all ``groups``.
+
+    A branch is written ``group/branch``, as in the module's example. In a fan-out it is written ``group[key]``, so
+    ``pages[7]/fetch`` has the lane ``("pages", "pages[7]")``.
+    """
     lane: list[str] = []
     scopes, prefix = path.split("/"), ""
     for scope, inner in pairwise(scopes):
@@ -72,20 +79,22 @@ def are_concurrent(one: Lane, other: Lane) -> bool:
 
 
 def preceding(lanes: Sequence[Lane], positions: Collection[int]) -> set[int]:
-    """Return the positions that one of ``positions`` follows in their branch, or after their group."""
+    """Return the positions of the events that come before one of ``positions``, and are not concurrent with it."""
     return _reached(lanes, positions, reversed(range(len(lanes))))
 
 
 def following(lanes: Sequence[Lane], positions: Collection[int]) -> set[int]:
-    """Return the positions that follow one of ``positions`` in its branch, or after its group."""
+    """Return the positions of the events that come after one of ``positions``, and are not concurrent with it."""
     return _reached(lanes, positions, range(len(lanes)))
 
 
 def _reached(lanes: Sequence[Lane], positions: Collection[int], order: Iterable[int]) -> set[int]:
-    """Scan a history in ``order``, and return the events that are not concurrent with some of ``positions`` so far."""
+    """Scan a history in ``order``, and return the events in sequence with one of the ``positions`` passed so far."""
     passed, found = LaterEvents(), set[int]()
+    # The lanes of the ``positions`` passed so far. A second event in one of them would change no result.
     added: set[Lane] = set()
-    is_reached: dict[Lane, bool] = {}  # Valid until an event in a new lane is passed.
+    # A cache of `has_event_after`, which is valid until another lane is added.
+    is_reached: dict[Lane, bool] = {}
     for at in order if positions else ():
         lane = lanes[at]
         if lane not in is_reached:
@@ -113,10 +122,12 @@ class LaterEvents:
         self._inside.update(lane[:length] for length in range(len(lane) + 1))
 
     def has_event_after(self, lane: Lane) -> bool:
-        """Return whether any of these events follows ``lane`` sequentially, rather than in a concurrent branch."""
+        """Return whether any counted event is in sequence with ``lane``, rather than in a concurrent branch."""
         inside = self._inside
-        # For each enclosing group: the events inside the group, minus those inside our own branch of it.
+        # For each enclosing group: the events inside the group, minus those inside our own branch of it. `lane[at]` is
+        # the group, and `lane[at + 1]` our branch.
         concurrent = sum(
             inside[lane[: at + 1]] - inside[lane[: at + 2]] for at in range(0, len(lane), 2)
         )
+        # The empty prefix counts all events.
         return inside[()] > concurrent

@@ -53,9 +53,13 @@ NO_VERDICTS: Final = Verdicts()
 
 
 def record(context: CommandContext, run: Run, hold: held_steps.Hold) -> None:
-    """Store the verdict with the length of the history, so that it covers no later attempt."""
-    # `hold.keys` is the generation in the step's idempotency key. If it is not the run's, the step is from before the
-    # run continued as new or started again, and no retry reaches it.
+    """Store the verdict with the current length of the history, so that it covers no later attempt.
+
+    ``hold`` is the record by which the step is listed for operators.
+    """
+    # `hold.keys` numbers the history in which the step ran. If it is not the run's current number, the step is from
+    # before the run continued as new or started again, and no retry reaches it. A log entry from before the feature
+    # "retry.not_done" must store nothing, as it did then.
     if hold.keys == run.key_generation and context.supports("retry.not_done"):
         context.txn.put(keyspace.not_done_key(run.id, hold.path), keyspace.u64(run.length))
 
@@ -71,15 +75,16 @@ def stored(reader: Reader, run: Run) -> dict[str, int]:
 def find(reader: Reader, run: Run, events: Sequence[Event]) -> Verdicts:
     """Return the verdicts on a run that has ended with these events."""
     lengths = stored(reader, run)
+    # The steps that still wait for an operator's verdict.
     listed = {
         each.path for each in held_steps.listed(reader, run) if each.keys == run.key_generation
     }
     if not (lengths or listed):
         return NO_VERDICTS
-    # A *part* is a result that was saved with `remember`.
+    # A `Remembered` event is a result that was saved with `remember`.
     with_saved_results = {each.path for each in events if isinstance(each, Remembered)}
     last_at = {path_of(each): at for at, each in enumerate(events)}
-    # A verdict does not count if its step has an event from after it.
+    # A verdict does not count if its step has an event from after it, such as another attempt.
     given = {path for path, length in lengths.items() if last_at.get(path, 0) < length}
     return Verdicts(given - with_saved_results, listed - with_saved_results)
 
@@ -113,10 +118,11 @@ def without_doubt(events: Sequence[Event], steps: Collection[str]) -> Sequence[E
 
 
 def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
-    """Return the cut without the recorded attempts of those ``steps`` that it leaves open.
+    """Return the cut without the recorded attempts of those ``steps`` that have no end among the kept events.
 
-    A replay of those attempts would put the steps in doubt again. A compensation keeps its attempts, because the run
-    has continued while it waited for an operator. `for_sagas` gives it a verdict instead.
+    A replay of those attempts would put the steps in doubt again. A compensation, whose path starts with `UNDO`, keeps
+    its attempts, because the run has continued while the compensation waited for an operator. `for_sagas` gives it a
+    verdict instead.
     """
     if not steps:
         return cut
@@ -133,8 +139,8 @@ def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
 def for_sagas(kept: Sequence[Event], steps: Collection[str], now: Millis) -> list[StepResolved]:
     """Return the verdicts to append to a retry's history, for the ``steps`` of sagas that still wait for an operator.
 
-    A compensation is attempted again. A saga's check of whether a step was done (`OUTCOME`) fails, so there is nothing
-    to compensate.
+    A compensation that was not done, such as ``undo/charge``, is attempted again. At ``undo/charge#outcome``, the saga
+    checks whether ``charge`` was done. That check fails, so the saga has nothing to compensate.
     """
     last = {path_of(each): each for each in kept}
     reason = "an operator has stated that it was not done"
@@ -149,5 +155,6 @@ def for_sagas(kept: Sequence[Event], steps: Collection[str], now: Millis) -> lis
             reason=reason,
         )
         for path in sorted(steps)
+        # A step waits for an operator if its last event is a failed attempt with `held`.
         if path.startswith(UNDO) and isinstance(hold := last.get(path), AttemptFailed) and hold.held
     ]

@@ -6,15 +6,15 @@ had beaten a one-hour timer in a race, and that both are dropped. On the next da
 again. The signal is back in its mailbox, but the timer is overdue, and nothing shows which of them had won.
 
 So the retry stores an `Outcome` for each dropped wait, with a *rank* that orders the ends. The signal has a rank, and
-the timer that lost has none. The run's owner ends ranked waits first, in their order (`raftoral.owner.retracing`). A
-callback or a child would not send its result again, so its `Outcome` holds that too.
+the timer that lost has none. The run's *owner*, the node that executes it, ends ranked waits first, in their order
+(`raftoral.owner.retracing`). A callback or a child would not send its result again, so its `Outcome` holds that too.
 
-Today's retries drop only a few waits, such as timers. A retry of an earlier release can go back before a compensated
-step, and then drops much more, as in this example.
+A new retry drops only waits without an effect, such as timers. But a log may still hold the retry of an earlier
+release, which can go back before a compensated step, and then drops much more, as in this example.
 
 `raftoral.machines.retry.reuse` keeps the results of dropped activities. A *carrier* of a callback is a step that may
-have handed out its token (`raftoral.machines.retry.carriers`). If all carriers are executed again, the token's holder
-gets a new request, and the old result is discarded.
+have handed out its token, such as an activity that sends it to a courier (`raftoral.machines.retry.carriers`). If all
+carriers are executed again, the courier gets a new request, and the old result is discarded.
 """
 
 from __future__ import annotations
@@ -68,15 +68,17 @@ class Outcome(NamedTuple):
 
     kind: str
     rank: Sequence[int] = ()
-    """Sorts the waits in the order in which they ended. It is empty for one that lost or was still open."""
+    """Sorts the waits in the order of their ends (`_Recorder._rank`). Empty for one that lost or was still open."""
     event: bytes = b""
     """The encoded end of a callback or a child."""
     due: int = 0
+    """When a timer was due."""
     span: int = 0
     """The length of a timer, less the time that it took to record it."""
     code: str = ""
     """The hash of the workflow's code when it started a timer."""
     token: str = ""
+    """The token of a callback, which it gets again when it reopens."""
     opened: Sequence[int] = ()
     """The rank of a callback's opening."""
     carriers: Sequence[str] = ()
@@ -86,7 +88,7 @@ class Outcome(NamedTuple):
     request: bytes = b""
     """The `request_digest` of a child."""
     is_withheld: bool = False
-    """Whether a callback accepts no result until the owner releases it, because that would arrive too early."""
+    """Whether a callback refuses results until the owner releases it. A result could otherwise pass ranked waits."""
 
 
 def find(reader: Reader, run: Run, path: str, kind: str = "") -> Outcome | None:
@@ -102,6 +104,7 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
 
 
 def _all(reader: Reader, run: Run) -> list[Outcome]:
+    """Return all records of a run. One that was never retried has none, so it needs no scan."""
     stored = reader.scan(keyspace.outcome_key(run.id, "")) if run.retried else ()
     return [Outcome(*unpack_record(data)) for _, data in stored]
 
@@ -123,7 +126,10 @@ def request_digest(request: ChildRequested) -> bytes:
 
 
 def note_activity(txn: Transaction, run: Run, path: str, *, is_reused: bool) -> None:
-    """Keep or drop the results of the callbacks that an activity carried, now that it has ended again."""
+    """Keep or drop the results of the callbacks that an activity carried, now that it has ended again.
+
+    The activity ``is_reused`` if it has got its earlier result without being executed.
+    """
     step = find(txn, run, path, ACTIVITY)
     for carried in () if step is None else step.carries:
         callback = find(txn, run, carried, CALLBACK)
@@ -150,9 +156,9 @@ def record(
 ) -> Cut:
     """Store the outcomes that ``cut`` drops from the history of ``run``, and return the cut to apply.
 
-    A cut may keep the result of a callback or a child from after its position. That result would end its wait too
-    early, ahead of the dropped ones. So it is dropped as well, and gets a rank. The records of an earlier retry stay,
-    unless this history has decided the same wait.
+    ``times`` has the timestamp of each event. A cut may keep the result of a callback or a child that came after the
+    first dropped event. That result would end its wait too early, ahead of the dropped ones. So it is dropped as well,
+    and gets a rank. The records of an earlier retry stay, unless this history has decided the same wait.
     """
     position = min(cut.dropped, default=len(events))
     recorder = _Recorder(txn, run, events, times, cut)
@@ -174,6 +180,7 @@ def record_pinned_children(
         for at in cut.dropped
         if isinstance(end := events[at], ChildEnded) and end.path in cut.pinned
     ]
+    # The steps that caused the run's end are attempted again, so what an earlier retry has stored for them must go.
     for at in cut.causes:
         txn.delete(keyspace.outcome_key(run.id, path_of(events[at])))
     if ends:
@@ -193,13 +200,14 @@ class _Recorder:
         self._txn, self._run, self._events, self._times, self._cut = txn, run, events, times, cut
         # The events that are not part of the run's end, and so must happen again as they did.
         self._ordinary = cut.ordinary
+        # The position at which each timer, callback and child was started, by path.
         self._starts = {
             event.path: at
             for at, event in enumerate(events)
             if isinstance(event, TimerStarted | CallbackOpened | ChildRequested)
         }
+        # The positions of each callback's carriers, by the callback's path.
         self._carriers = find_carriers(events)
-
         self._ended_callbacks = {each.path for each in events if isinstance(each, CallbackEnded)}
         # The dropped ends of groups of branches, such as races, which must be decided in the same way again.
         self._group_ends = [
@@ -211,7 +219,8 @@ class _Recorder:
     def can_repeat(self, event: Event) -> bool:
         """Return whether an event is a result from outside that the owner can append again, in its order."""
         if isinstance(event, ChildEnded):
-            # A child's result is moved only if the cut goes back before the start of the run's end.
+            # A child's result gets a rank only if the cut goes back before `origin`, where the run began to fail or to
+            # stop. A child that is `stopped` has ended only because this run cancelled it.
             return (
                 self._cut.dropped[0] < self._cut.origin
                 and not event.stopped
@@ -241,11 +250,13 @@ class _Recorder:
                     self._record_callback(event.path, at)
                 case ChildEnded(stopped=False) | ChildAbandoned():
                     self._record_child(event, at)
+                # The cases below apply only to events that are no part of the run's end.
                 case _ if at not in self._ordinary:
                     pass
                 case ActivityEnded(path):
                     kind = STOPPED if is_cancellation(event) else ACTIVITY
                     self._put(path, Outcome(kind, self._rank(at)))
+                # An operator has skipped a compensation, which then counts as done. Its path starts with `UNDO`.
                 case StepSkipped(path):
                     self._put(UNDO + path.removeprefix(UNDO), Outcome(ACTIVITY, self._rank(at)))
                 case SignalReceived(path) | UpdateAnswered(path, ok=True) | UpdateAccepted(path):
@@ -259,11 +270,16 @@ class _Recorder:
             self._link_carriers(path)
 
     def _record_detached_compensations(self) -> None:
-        """Give a failing compensation the rank of the moment at which its group closed without waiting for it."""
+        """Give a failing compensation the rank of the moment at which its group closed without waiting for it.
+
+        A compensation that keeps failing does not block the winner of a race forever. It is then *detached*: the race
+        ends, and the compensation ends later.
+        """
         group_ends, failing, detached = {*self._group_ends}, set[str](), set[str]()
         for at, event in enumerate(self._events):
             path = getattr(event, "path", "")
             if at in group_ends:
+                # The compensations of this group's steps are at `undo/group/...`, or `undo/group[key]...` in a fan-out.
                 inside = f"{UNDO}{path}/", f"{UNDO}{path}["
                 for each in sorted(each for each in failing - detached if each.startswith(inside)):
                     detached.add(each)
@@ -276,7 +292,8 @@ class _Recorder:
     def _rank(self, at: int, *, after: bool = False) -> list[int]:
         """Return the rank of the event at a position. With ``after``, it sorts directly after that event's own rank.
 
-        The generation is negated, so a wait that only an earlier history has reached sorts after all of this one.
+        A rank is like ``[-1, 12, False]`` for position 12 in generation 1, the run's second history. The generation is
+        negated, so a wait that only an earlier history has reached sorts after all of this one.
         """
         return [-self._run.generation, at, after]
 
@@ -287,6 +304,7 @@ class _Recorder:
         self._txn.delete(keyspace.outcome_key(self._run.id, path))
 
     def _record_timer(self, path: str, fired_at: int | None) -> None:
+        """Store the record of a timer. ``fired_at`` is the position of its `TimerFired`, or None for its start."""
         started_at = self._starts[path]
         started = self._events[started_at]
         assert isinstance(started, TimerStarted), "a timer is started before it fires"
@@ -306,6 +324,7 @@ class _Recorder:
         return (end.ok or end.path in self._cut.handled) and end.path not in self._cut.cleanup
 
     def _request(self, path: str) -> ChildRequested:
+        """Return the event that has requested the child at ``path``."""
         request = self._events[self._starts[path]]
         assert isinstance(request, ChildRequested), "a child is requested before it ends"
         return request
@@ -315,10 +334,13 @@ class _Recorder:
         return child_ids.is_own(self._request(path), self._run.id, self._run.key_generation)
 
     def _record_child(self, end: ChildEnded | ChildAbandoned, at: int) -> None:
+        """Store the record of a child that has ended or lost at ``at``, or delete it if the child runs again."""
         path = end.path
         child = Outcome(CHILD, request=request_digest(self._request(path)))
+        # The end is not repeated if the child belongs to a fork's source, or is clean-up, which is executed again.
         if not self._is_own(path) or path in self._cut.cleanup:
             self._delete(path)
+        # The run stopped waiting for the child, as when it lost a race. Like any loser, it gets no rank.
         elif isinstance(end, ChildAbandoned):
             if at in self._ordinary:
                 self._put(path, child)
@@ -336,6 +358,7 @@ class _Recorder:
         ]
 
     def _is_redone(self, at: int) -> bool:
+        """Return whether the step at a position is executed again, because it was compensated or is clean-up."""
         path = getattr(self._events[at], "path", "")
         return path in self._cut.undone or path in self._cut.cleanup
 
@@ -346,12 +369,13 @@ class _Recorder:
         assert isinstance(opening, CallbackOpened), "a callback is opened before it ends"
         assert end is None or isinstance(end, CallbackEnded)
         lasting = self._lasting_carriers(path)
+        # The callback starts afresh if its token is handed out again in a new request, or if its failure is retried.
         is_requested_again = not lasting and any(map(self._is_redone, self._carriers.get(path, ())))
         if is_requested_again or (end is not None and not self._stays(end)):
             self._delete(path)
             return
-        # The result can be discarded later only if every carrier is a dropped activity. Any other carrier makes it
-        # stay.
+        # `Outcome.carriers` lets `note_activity` discard the result once all of them have been executed again. That is
+        # possible only if every carrier is a dropped activity. Otherwise the list is empty, and the result stays.
         steps = [self._events[at] for at in lasting if at >= self._cut.dropped[0]]
         names = [each.path for each in steps if isinstance(each, ActivityEnded)]
         carriers = names if len(names) == len(lasting) else []
@@ -359,19 +383,25 @@ class _Recorder:
             CALLBACK, token=opening.token, opened=self._rank(opened_at), carriers=carriers
         )
         if end is None or ended_at is None:
+            # The callback has no result in this history. If it has the token that an earlier retry recorded, that
+            # record stays, with any result in it.
             earlier = find(self._txn, self._run, path, CALLBACK)
             if earlier is not None and stored_tokens.digest(earlier.token) == stored_tokens.digest(
                 opening.token
             ):
                 callback = earlier._replace(opened=callback.opened)
+            # No carrier has handed out the token, and only the run's end has opened the callback.
             elif not (lasting or opened_at in self._ordinary):
                 return
+            # Refuse results for now if one could win a race that this callback had lost, or while it is undecided
+            # whether the earlier result stays.
             may_have_lost = bool(self._group_ends) and opened_at < self._group_ends[-1]
             if may_have_lost or (callback.event and callback.carriers):
                 callback = callback._replace(is_withheld=True)
         else:
             callback = callback._replace(
-                # A holder can respond before the step that sent it the token has ended.
+                # A courier can respond before the step that sent it the token has ended. The result then ranks after
+                # the first such step.
                 rank=self._rank(max(ended_at, *lasting[:1], 0), after=True),
                 event=encode(end, floats=True),
                 is_withheld=bool(carriers),

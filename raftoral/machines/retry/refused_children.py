@@ -9,8 +9,9 @@ The kept *request* holds the child's version and input. So the retry would ask f
 corrected code. `drop_requests` therefore moves the cut before the request. The other functions find the requests that
 had to stay, so that the operator can be advised to fork the run.
 
-``never_started`` holds the steps that `raftoral.machines.children.earlier_children` has marked. The error of a step
-proves nothing, since a child that has started can pass on the same error from a call of its own.
+``never_started`` holds the paths of the steps whose children were refused, as
+`raftoral.machines.children.earlier_children` has recorded them. A step's error would not show that: a child that has
+started can pass on the same error from a call of its own.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 START_ERRORS: Final = ("UnknownDefinition", "InvalidInput")
-"""The failures of a refused start. Before format 4, `apply` recognizes one by them, so they must not change."""
+"""The failures of a refused start. Replicas need them to apply old log entries, so they must not change."""
 START_REFUSED: Final = "StartRefused"
-"""The failure of the run that records the refused start of a detached child or of a scheduled run."""
+"""If no caller waits for a refused start, as for a detached child, the refusal is stored as a run with this failure."""
 
 
 def drop_requests(events: Sequence[Event], cut: Cut, never_started: Collection[str]) -> Cut:
@@ -39,11 +40,13 @@ def drop_requests(events: Sequence[Event], cut: Cut, never_started: Collection[s
     Only events without an effect may lie between them, so that no other work is dropped. The cut is unchanged unless a
     refusal caused the run's end.
     """
+    # The steps in `handled` and `pinned` are not attempted again, so their requests stay.
     refused = {*never_started} - {*cut.handled, *cut.pinned}
     if refused.isdisjoint(path_of(events[at]) for at in cut.causes):
         return cut
     first_dropped = min(cut.dropped)
-    # The kept events after that position are results from outside. They stay, and so do their requests.
+    # The cut also keeps some events after that position: the results of children and callbacks, which would not be sent
+    # again. Their requests must stay with them.
     refused -= {path_of(events[at]) for at in cut.kept if at > first_dropped}
     first_request = first_dropped
     for at in reversed([at for at in cut.kept if at < first_dropped]):
@@ -76,6 +79,7 @@ def awaited_start(events: Sequence[Event], cut: Cut) -> int | None:
     failed = {
         path_of(events[at]) for at in cut.dropped if failure_name(events[at]) == START_REFUSED
     }.difference(cut.handled)
+    # `RunAsked` with the verb "result" is a step that awaits the run `target`.
     awaited = {
         each.target
         for each in events

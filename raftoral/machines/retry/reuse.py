@@ -2,7 +2,7 @@
 
 `charge(100)` fails an order, and a retry drops that step's events so that it runs again. The history no longer shows
 the step, but the payment provider has seen its idempotency key. So the retry stores a `ReusableStep` under the step's
-path, and the run's owner looks it up when the code gets there:
+path, and the node that executes the run looks it up when the code gets there:
 
     before the retry              the code now calls    the step
     it failed                     charge(100)           is attempted with the same key
@@ -14,19 +14,22 @@ path, and the run's owner looks it up when the code gets there:
 Under the old key, the provider would reject another call or return the earlier result, even a refunded one.
 
 A generated key contains a *generation*, the number of one history of the run. Each retry starts a generation, so "a new
-key" means the number of that one. `Run.key_generation` is the number to use by default. If it equals the current
-generation, the run was not retried, and has no records.
+key" means the number of that one. `Run.key_generation` is the number to use by default, which a retry does not change.
+So if it equals `Run.generation`, the run was not retried and has no records, and the functions here return early.
 
 Invariants:
 
-- A completed step that was not compensated is never repeated, unless it is clean-up (`Cut.cleanup`).
+- A completed step that was not compensated is never repeated with the same call, unless it is *clean-up*: a step such
+  as the release of a lock in a `finally` block.
 - A *pinned* step ends as it did even if its call changes. A failure is pinned if its fallback has done the work.
 - A repeated attempt keeps its idempotency key.
 - A different call never reuses an idempotency key, unless the code has chosen that key, or the step is *marked* with
   `Compute.allow_changed_arguments`.
 
 A *part* is a result that an activity saved with `remember` before it ended. Parts are stored among these records, under
-the step's path, a zero byte and the part's name. `raftoral.machines.starts.retries` calls the functions that write.
+the step's path, a zero byte and the part's name. The compensation of ``charge`` has the path ``undo/charge`` (`UNDO`),
+and at ``undo/charge#outcome`` (`OUTCOME`) a saga finds out whether ``charge`` took effect.
+`raftoral.machines.starts.retries` calls most functions that write.
 """
 
 from __future__ import annotations
@@ -90,8 +93,8 @@ class ReusableStep(NamedTuple):
     - ``renewal``: the generation in which it last got a new key regardless of its call, or 0. That number is appended
       to a key that the code has chosen (`raftoral.machines.retry.explicit_keys`).
     - ``outcome``: its `AttemptOutcome`, if it must be attempted although it may have taken effect.
-    - ``any_arguments``: whether it was marked when it made that call.
-    - ``key``: the `explicit_keys.identity` of the chosen key that it has sent, if any.
+    - ``any_arguments``: whether it was marked with ``allow_changed_arguments`` when it made that call.
+    - ``key``: a digest of the key that the code had chosen for it, if any (`explicit_keys.identity`).
     """
 
     call: bytes
@@ -105,6 +108,7 @@ class ReusableStep(NamedTuple):
 
     def is_same_work(self, call: bytes, *, is_marked: bool) -> bool:
         """Return whether an attempt of ``call`` continues the recorded step."""
+        # A step that is marked, now or before, may change its arguments. But an empty `call` demands a new key.
         if self.call and (is_marked or self.any_arguments):
             return True
         return normalize_packed(self.call) == normalize_packed(call)
@@ -136,6 +140,7 @@ def key_generation(
 
 
 def _renewal(reader: Reader, run: Run, path: str) -> int:
+    """Return the `ReusableStep.renewal` of a step, or 0 if it has no record."""
     record = find(reader, run.id, path)
     return 0 if record is None else record.renewal
 
@@ -143,6 +148,8 @@ def _renewal(reader: Reader, run: Run, path: str) -> int:
 def new_key_record(run: Run, rules: Rules) -> ReusableStep:
     """Return the record that gives a step a new idempotency key in the generation after that of ``run``."""
     generation = run.generation + 1
+    # A run's *rules* are flags for the behaviour of the release that started it. Early releases never changed a key
+    # that the code had chosen.
     renewal = generation if rules.renews_explicit_keys else 0
     return ReusableStep(call=b"", keys=0, other=generation, renewal=renewal)
 
@@ -161,6 +168,7 @@ def renew_compensation(context: CommandContext, run: Run, path: str) -> bool:
     """
     txn, undo = context.txn, UNDO + path
     has_succeeded = is_completed(txn, run, undo)
+    # A pinned compensation has a recorded end too, although that may be a failure.
     if has_succeeded or _has_pin(txn, run, undo):
         txn.delete(keyspace.pinned_step_key(run.id, undo))
         new_key = ReusableStep(call=b"", keys=0, other=run.generation, renewal=run.generation)
@@ -175,7 +183,7 @@ def call_of(reader: Reader, run: Run, path: str) -> bytes:
 
 
 def was_dropped(reader: Reader, run: Run, path: str) -> bool:
-    """Return whether a retry may have dropped a step from the history. Not every compensation has a record."""
+    """Return whether a retry may have dropped a step. A dropped compensation may have no record, so each counts."""
     return path.startswith(UNDO) or find(reader, run.id, path) is not None
 
 
@@ -196,6 +204,7 @@ def is_pinned(reader: Reader, run: Run, path: str) -> bool:
 
 
 def _has_pin(reader: Reader, run: Run, path: str) -> bool:
+    """Return whether a pin is stored for a step."""
     return reader.get(keyspace.pinned_step_key(run.id, path)) is not None
 
 
@@ -206,7 +215,10 @@ def pinned_steps(reader: Reader, run: Run) -> set[str]:
 
 
 def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut: Cut) -> None:
-    """Store the pins of a cut, and lift those of the steps that it repeats. Call it before `record_dropped`."""
+    """Store the pins of a retry, and lift those of the steps that it repeats. Call it before `record_dropped`.
+
+    ``cut`` names the steps to pin, the clean-up steps, and the positions of the ``events`` that caused the run's end.
+    """
     txn = context.txn
     # A failed compensation that is no longer pinned is attempted again, so its recorded failure is removed.
     for path in sorted(failed_compensations(events) - {*cut.pinned}):
@@ -232,17 +244,19 @@ def earlier_outcome(
     record = find(reader, run.id, path)
     if not (record and record.outcome and record.is_same_work(call, is_marked=is_marked)):
         return AttemptOutcome.NOT_STARTED
-    # A step that was done is attempted again only if its result was lost.
+    # The recorded outcome may also be `DONE`, if the activity had returned but its result was lost. The run does not
+    # know that result, so this counts as unknown.
     is_partial = record.outcome == AttemptOutcome.PARTIAL
     return AttemptOutcome.PARTIAL if is_partial else AttemptOutcome.UNKNOWN
 
 
 def other_call_in_doubt(reader: Reader, run: Run, path: str, call: bytes) -> ReusableStep | None:
-    """Return the record of a step that made another call before the retry, which has no result but may have worked."""
+    """Return a step's record if it made another call than ``call`` before the retry, and that may have taken effect."""
     record = find(reader, run.id, path) if run.retried else None
     if record is None or record.is_same_work(call, is_marked=False):
         return None
     end = decode(record.answer) if record.answer else None
+    # The code has handled that call's failure, so the record has the event instead of an outcome. Convert it.
     if isinstance(end, ActivityEnded) and not end.ok and recorded_outcome(end).may_have_effect:
         return record._replace(answer=b"", outcome=recorded_outcome(end).value)
     return record if record.outcome else None
@@ -270,7 +284,7 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
 
 
 def sealed_calls(reader: Reader, run: Run) -> list[Sealed]:
-    """Return all encrypted calls that `call_of` can return."""
+    """Return all encrypted (*sealed*) calls that `call_of` can return."""
     steps = steps_of(reader, run) if run.encrypted and run.retried else ()
     calls = (unpack_trusted(step.call) for _, step in steps if may_be_sealed(step.call))
     return [sealed for each in calls if (sealed := sealed_in(each))]
@@ -280,6 +294,7 @@ def steps_of(reader: Reader, run: Run) -> Iterator[tuple[str, ReusableStep]]:
     """Yield the path and the record of each dropped step."""
     prefix = keyspace.dropped_step_key(run.id, "")
     for key, data in reader.scan(prefix):
+        # A key with a zero byte is that of a part.
         if b"\0" not in (path := key[len(prefix) :]):
             yield path.decode(), ReusableStep(*unpack_record(data))
 
@@ -309,6 +324,7 @@ def store_parts(
                 key = _parts_prefix(run, path) + part.encode()
                 context.txn.put(key, encode(event, floats=True))
             case AttemptFailed(path, error=failure) | ActivityEnded(path, ok=False, value=failure):
+                # A failure can name the parts that the next attempt must compute again. Those nested in them go too.
                 if redo := parts_to_redo(failure):
                     prefix = _parts_prefix(run, path)
                     for key in [key for key, _ in context.txn.scan(prefix)]:
@@ -335,15 +351,18 @@ def record_dropped(
 ) -> None:
     """Store a record for each step that a retry drops from the history of ``run``.
 
-    Steps in ``undone`` were compensated, so the run repeats them. Steps in ``handled`` keep their failures. With
-    ``renewed``, all further attempts use new idempotency keys, except those of a terminated run's steps with an unknown
-    outcome: a saga may still have to resolve them. ``new_key`` is the `new_key_record`.
+    Steps in ``undone`` were compensated, so the run repeats them. Steps in ``handled`` keep their failures. ``renewed``
+    stands for ``retry --new-key``: further attempts use new idempotency keys. ``new_key`` is the `new_key_record`.
     """
     rules = runs.rules_of(context.txn, run)
     was_interrupted = run.status == runs.TERMINATED and rules.retries_undo_end
     outcomes = step_outcomes(dropped) if rules.records_outcomes else {}
+    # The outcome of each dropped step that may have taken effect, by path. Runs of early releases record none.
     effects = {path: each.value for path, each in outcomes.items() if each.may_have_effect}
+    # A terminated run had no chance to compensate. Its saga may still have to find out whether these steps took effect,
+    # which needs their old keys. So they keep those even with `renewed`.
     in_doubt = _steps_in_doubt(dropped) if was_interrupted else ()
+    # A compensated step will do its work again, so its compensation needs a new key too.
     for path in undone:
         put(context, run, f"{UNDO}{path}", new_key)
     for event in dropped:
@@ -351,6 +370,7 @@ def record_dropped(
             case ActivityEnded(path) if path.startswith(UNDO) and path not in handled:
                 continue  # The loop above has stored a record for each compensation whose step will be repeated.
             case ActivityEnded(path, ok=ok):
+                # A result is not whole if the activity has stopped early because it was cancelled.
                 is_reusable = has_whole_result(event) if ok else path in handled
                 needs_new_key = renewed and not is_reusable and path not in in_doubt
                 if path in undone or needs_new_key:
@@ -374,10 +394,15 @@ def _with_same_key(
     *,
     is_reusable: bool,
 ) -> ReusableStep:
-    """Return the record of a dropped step that keeps its idempotency key: with its end, or else with its outcome."""
+    """Return the record of a dropped step that keeps its idempotency key.
+
+    If the step ``is_reusable``, the record has its end. Otherwise it has the step's outcome from ``effects``, if any.
+    """
     path, call = event.path, event.call
     is_marked = event.any_arguments
     keys = key_generation(context.txn, run, path, call, is_marked=is_marked)
+    # Only earlier releases recorded a `trigger`, on compensations. They stored it as `REUSED` here, and every release
+    # must store the same bytes.
     end = event._replace(trigger=REUSED) if event.trigger else event
     answer = encode(end, floats=True) if is_reusable else b""
     renewal = _renewal(context.txn, run, path)
@@ -392,6 +417,7 @@ def _steps_in_doubt(events: Iterable[Event]) -> set[str]:
         for event in events
         if isinstance(event, ActivityEnded) and not event.ok
     }
+    # The default True means that no saga's check of the step has failed.
     return {
         path
         for path, unknown in is_unknown.items()
@@ -455,10 +481,13 @@ def renew_keys(
             record = ReusableStep(event.call, keys, run.generation + 1, renewal=renewal)
             put(context, run, event.path, record)
     if interrupted is None:
+        # Steps without a record get a new generated key. With `renewal=0`, a key that the code has chosen stays.
         put(context, run, DEFAULT_PATH, new_key._replace(renewal=0))
         return
+    # The run was terminated, so only the steps that cannot have been in flight get new keys.
     for path in _steps_between_attempts(interrupted, runs.end_time(context.txn, run)):
         put(context, run, path, new_key)
+    # This default record changes no key. It only makes `has_new_keys` true, so that the run's children get new keys.
     if not has_new_keys(context.txn, run):
         put(context, run, DEFAULT_PATH, ReusableStep(call=b"", keys=0, other=run.key_generation))
 
@@ -470,6 +499,7 @@ def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
     for event in events:
         if isinstance(event, AttemptFailed) and not event.path.endswith(OUTCOME):
             next_at[event.path] = event.next_at
+            # `lost` counts the attempts that never finished, as when their node crashed.
             if event.lost or outcome_of_failure(event.error).may_have_effect:
                 in_doubt.add(event.path)
         elif isinstance(event, ActivityEnded):
@@ -479,5 +509,6 @@ def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
 
 def put(context: CommandContext, run: Run, path: str, record: ReusableStep) -> None:
     """Store the record of a step."""
+    # Trailing defaults are omitted. But earlier releases always store the first four fields, up to `answer`.
     fields = record[: max(4, len(trim_defaults(record)))]
     context.txn.put(keyspace.dropped_step_key(run.id, path), pack_record(fields))

@@ -12,8 +12,8 @@ needs special care when a retry drops it:
 branch, group, branch, ...)`` for the concurrent branches that enclose it (`raftoral.machines.retry.lanes`).
 
 A new retry refuses to drop a step with an effect, such as `unlock` (`raftoral.machines.retry.effectless`). But a log
-may still hold the retry of an earlier release, which drops it. Replicas use these functions to apply such commands,
-so changing their results requires a new cluster format.
+may still hold the retry of an earlier release, which drops it. Replicas use these functions to apply such commands, and
+must all get the same results. So changing those requires a new cluster format (`raftoral.formats`).
 """
 
 from __future__ import annotations
@@ -57,6 +57,8 @@ def failure_name(event: Event) -> Value:
 
 def is_cancellation(event: Event) -> bool:
     """Return whether an event ends a step because its branch was cancelled."""
+    # The names with `Ask` are those of steps on other runs, such as an update. Their target can fail with "Cancelled"
+    # too, so `AskEnded` has a flag for this, and must be tested before its base class `ActivityEnded`.
     if isinstance(event, AskEnded):
         return event.is_stopped
     if isinstance(event, ChildEnded):
@@ -67,13 +69,17 @@ def is_cancellation(event: Event) -> bool:
 
 
 def is_failure(event: Event) -> TypeGuard[StepEnd]:
-    """Return whether an event is a step's own failure: not a compensation's, a cancellation or an agent's wait."""
+    """Return whether an event is the failure of an ordinary step.
+
+    That excludes a compensation, whose path starts with `UNDO`, and a cancellation. It also excludes the step of an AI
+    agent that has stopped to wait for a person, which is stored as a failure with the name `WAITS`.
+    """
     failed = isinstance(event, StepEnd) and not event.ok and not event.path.startswith(UNDO)
     return failed and not is_cancellation(event) and failure_name(event) != WAITS
 
 
 def cleanup_steps(events: Sequence[Event]) -> set[str]:
-    """Return the steps that are marked as clean-up after an exception. There are none before format 4."""
+    """Return the steps that are marked as clean-up after an exception. Runs of early releases have no such marks."""
     return {
         each.path
         for each in events
@@ -90,6 +96,8 @@ def final_cleanup(events: Sequence[Event], since: int) -> set[str]:
     # Fast path: the run has no clean-up.
     if not marked:
         return marked
+    # The scan runs backwards. `ordinary` has the lanes of the ordinary steps that it has passed, and `has_event_after`
+    # ignores those in concurrent branches.
     lanes, ordinary, final = lanes_of(events), LaterEvents(), set[str]()
     for at, event in reversed([*enumerate(events)]):
         if isinstance(event, ActivityEnded | ChildRequested) and event.cleanup:
@@ -121,6 +129,7 @@ def cleanup_after_repeated(
 
     def add(lane: Lane, paths: Collection[str]) -> None:
         pending[lane].update(paths)
+        # A lane ends with its innermost group and that group's branch.
         if lane:
             branches[lane[-2]].add(lane)
 
@@ -132,7 +141,8 @@ def cleanup_after_repeated(
             # The scan leaves a group at its opening, so clean-up in its branches was caused outside it.
             add(lane, [each for inner in branches[path] for each in pending.pop(inner, ())])
         elif is_cancellation(event) or (is_failure(event) and path in repeated):
-            # This step runs again. So does the clean-up after it, in its own branch and in the enclosing ones.
+            # This step runs again. So does the clean-up after it, in its own branch and in the enclosing ones. Each
+            # level of branches adds two items to a lane.
             for length in range(0, len(lane) + 1, 2):
                 found |= pending.pop(lane[:length], set())
         elif isinstance(event, StepEnd) and not path.startswith(UNDO):

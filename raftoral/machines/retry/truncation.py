@@ -17,12 +17,12 @@ This module only places the cut. Its caller passes in which failures are to blam
 `raftoral.machines.retry.inference` for a command of release 0.5 or earlier. `raftoral.machines.retry.effectless` then
 refuses a cut that drops work, such as that compensation.
 
-A step is *open* if it has started and not ended. A history's *capacity* is the factor by which retries have raised its
-size limits.
+Steps are named by their paths, and the compensation of ``reserve`` has the path ``undo/reserve``. A step is *open* if
+it has started and not ended.
 
-Replicas use these functions to apply those old commands, so changing their results requires a new cluster format. That
-includes the messages of refusals, which a parent's history may store; `raftoral.runtime.control.retry.refusals` rewords
-them.
+Replicas still use these functions to apply the commands of release 0.5, and must all get the same result. So changing a
+result requires a new cluster *format*, the version of what nodes may write. That includes the messages of refusals,
+which a parent's history may store; `raftoral.runtime.control.retry.refusals` rewords them for users.
 """
 
 from __future__ import annotations
@@ -72,14 +72,14 @@ class Blame(NamedTuple):
 
 
 FindBlame: TypeAlias = "Callable[[int | None], Blame]"
-"""Returns the blame for a run that was stopped at a position, or (None) that failed."""
+"""Returns the `Blame`, given the position at which the run was stopped from outside, or None if the run has failed."""
 
 
 class Options(NamedTuple):
     """How a run is retried.
 
-    - ``on_other_code``: it continues on other code. So it is worth retrying even if its own code has failed it, long
-      after a compensation.
+    - ``on_other_code``: the run continues on another version of its workflow. So the retry is worth making even if the
+      workflow's own code has raised the error, which the same code would only raise again.
     - ``keeps_cancel``: it was cancelled, and then terminated during a compensation. The retry keeps the cancellation,
       so that the compensation finishes.
     - ``reopens``: it is a child that its parent's end has cancelled. The retry drops that cancellation, even if the
@@ -109,7 +109,8 @@ class Cut(NamedTuple):
     - ``origin``: the position at which the run's end started. The cut is earlier if steps were compensated.
     - ``ordinary``: the positions of the events that would have happened without that end, such as a timer that fired in
       another branch. If they are dropped, they must happen again as they did (`raftoral.machines.retry.outcomes`).
-    - ``pinned``: the steps that must end as they did, even with another call and in later retries. From format 5 on.
+    - ``pinned``: the steps that must end as they did, in later retries too, even if the code changes their arguments.
+      From format 5 on.
     """
 
     kept: list[int]
@@ -129,6 +130,7 @@ def open_steps(events: Iterable[Event]) -> dict[str, ExternalOpened]:
     waiting: dict[str, ExternalOpened] = {}
     for event in events:
         if isinstance(event, ExternalOpened):
+            # The run does not wait for a detached child.
             if not (isinstance(event, ChildRequested) and event.detached):
                 waiting[event.path] = event
         elif closes_step(event):
@@ -141,6 +143,7 @@ def compensation_results(events: Iterable[Event]) -> dict[str, bool]:
     ended: dict[str, bool] = {}
     for event in events:
         match event:
+            # A path with the suffix `OUTCOME` is no compensation. There a saga finds out whether a step took effect.
             case ActivityEnded(path, ok=ok) if path.startswith(UNDO) and not path.endswith(OUTCOME):
                 ended[path.removeprefix(UNDO)] = ok
             case StepSkipped(path):
@@ -185,9 +188,10 @@ def stop_position(events: Sequence[Event]) -> int:
 
 
 def cut_for_compensations(events: Sequence[Event]) -> Cut | None:
-    """Return the cut that retries failed compensations, which comes before any other; None if none ended the run.
+    """Return the cut that only retries failed compensations; None unless those have ended the run.
 
-    Raises `UsageError` if a step could not be compensated because its outcome is unknown.
+    Callers try this before any other cut. Raises `UsageError` if a step could not be compensated because its outcome is
+    unknown.
     """
     last = end_of(events)
     if error_name(last) == "CompensationFailed":
@@ -212,7 +216,10 @@ def is_code_failure(events: Sequence[Event], cut: Cut) -> bool:
 
 
 def next_capacity(events: Sequence[Event]) -> int:
-    """Return the capacity of an ended run's history after a retry: doubled if the full history ended the run."""
+    """Return the capacity of an ended run's history after a retry: doubled if the full history ended the run.
+
+    The *capacity* is the factor by which the size limits of a history are multiplied. It starts at 1.
+    """
     return capacity_of(events) * (1 if _history_full_position(events) is None else 2)
 
 
@@ -224,6 +231,8 @@ def is_extended(events: Sequence[Event]) -> bool:
 def _history_full_position(events: Sequence[Event]) -> int | None:
     """Return the position of the `HistoryFull` that ended a run, if a retry may raise its limits; else None."""
     match events[0], events[-1]:
+        # A failure is a list that starts with the error's name. A run's *rules* are flags for the behaviour of the
+        # release that started it.
         case RunStarted(rules=rules), RunEnded("failed" | "terminated", [name, *_]) if (
             name == HISTORY_TOO_LONG
             and rules_of(rules).extends_full_history
@@ -249,6 +258,8 @@ def _start_of_end(
     if end_of(events).status != "failed":
         stopped_at = end if options.keeps_cancel else stopped_at
         return stopped_at, find_blame(stopped_at)
+    # The run has failed. Its end started at the first step that is to blame. If no step is, the code has raised an
+    # error of its own, and the end started with the compensations and the clean-up that followed.
     blame, reopens = find_blame(None), options.reopens and stopped_at < end
     failed_at = (
         min(blame.causes)
@@ -274,14 +285,18 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
     """
     end = len(events) - 1
     origin, blame = _start_of_end(events, find_blame, options)
+    # Clean-up is what the code does while an exception propagates, as in a `finally` block.
     cut_at, cleanup = origin, steps.final_cleanup(events, origin)
+    # The position at which each callback was opened.
     opened = {
         each.path: position
         for position, each in enumerate(events)
         if isinstance(each, CallbackOpened)
     }
-    # The callbacks that were completed before the step which handed out their token had returned.
+    # Maps each callback that was completed early to the steps that may have handed out its token. It is early if its
+    # result came before any of those steps had returned, and so precedes them in the history.
     early_results = carriers.early_results(events) if _keeps_outcomes(events[0]) else {}
+    # The dropped failures, by path: those that are attempted again, and those that stay because the code handled them.
     repeated: set[str] = set()
     handled: set[str] = set()
     # Scan backwards over the dropped events. Dropping a compensation or a failed callback moves the cut further
@@ -297,10 +312,12 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
                 handled.add(event.path)
             else:
                 repeated.add(event.path)
-                cut_at = min(cut_at, opened.get(event.path, cut_at))  # A callback must reopen.
+                # A failed callback has used up its token or its deadline, so it must be opened again.
+                cut_at = min(cut_at, opened.get(event.path, cut_at))
         if early_results:
             undone_now = compensated_steps(events[cut_at:])
-            # A result must not outlive the compensated request to which it responds.
+            # If the steps that handed out a callback's token are all compensated, its result responds to a request that
+            # was taken back. So the cut must drop that result too.
             stale = [
                 opened[path] for path, by in early_results.items() if undone_now.issuperset(by)
             ]
@@ -310,6 +327,8 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
     cleanup |= steps.cleanup_after_repeated(events, cut_at, repeated)
     failed = {getattr(events[position], "path", "") for position in blame.causes}
     has_only_cleanup_failed = failed <= steps.cleanup_steps(events)
+    # If only clean-up has failed and no successful compensation is dropped, that clean-up is an ordinary failed step.
+    # Its next attempt must keep its idempotency key, whereas the steps in `cleanup` get new ones.
     if has_only_cleanup_failed and not any(compensation_results(events[cut_at:]).values()):
         cleanup -= failed
     cut = cut_at_position(events, cut_at, repeated | cleanup)
@@ -319,6 +338,7 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
 
 
 def _keeps_outcomes(first: Event) -> bool:
+    """Return whether a retry repeats the results of dropped callbacks; False for a run of release 0.4 or earlier."""
     return isinstance(first, RunStarted) and rules_of(first.rules).retries_keep_outcomes
 
 
@@ -327,12 +347,13 @@ def cut_at_position(events: Sequence[Event], position: int, repeated: set[str]) 
     end = len(events) - 1
     undone = compensated_steps(events[position:end])
     restarted = repeated | undone
-    # A step that restarts loses its recorded attempts, so that it has all attempts of its policy again.
+    # A step that restarts loses its recorded attempts, so that it has all attempts of its policy again. `Remembered`
+    # events, the intermediate results of activities, move out of the history (`reuse.store_parts`).
     kept = [
         at
         for at, event in enumerate(events[:position])
         if not (isinstance(event, AttemptState) and event.path in restarted)
-        and not isinstance(event, Remembered)  # `reuse.store_parts` stores those that are needed.
+        and not isinstance(event, Remembered)
     ]
     # A child or a callback that stays open would not send its result twice, so a result from after the cut is kept.
     waiting = open_steps(events[at] for at in kept).keys() - repeated
@@ -359,6 +380,7 @@ def has_unknown_outcome(failure: Value) -> bool:
 
 def error_name(last: RunEnded) -> Value:
     """Return the name of the error of a run that failed; None for any other end."""
+    # A failure is a list that starts with the error's name.
     return last.value[0] if last.status == "failed" and isinstance(last.value, list) else None
 
 
@@ -368,6 +390,7 @@ def _is_end_of(event: Event, paths: Collection[str]) -> bool:
 
 def move_before_compensated(events: Sequence[Event], cut_at: int) -> int:
     """Move a cut back from ``cut_at`` until it drops no compensation of a step that it keeps."""
+    # The position of each activity's first end. The events are reversed, so that an earlier one overwrites a later one.
     first_ends = {
         event.path: position
         for position, event in reversed([*enumerate(events)])
@@ -376,16 +399,17 @@ def move_before_compensated(events: Sequence[Event], cut_at: int) -> int:
     for position in range(len(events) - 1, -1, -1):
         if position < cut_at:
             break
+        # This yields one item if the event at `position` ends a compensation, and otherwise none.
         for path, ok in compensation_results(events[position : position + 1]).items():
             cut_at = min(cut_at, first_ends.get(path, cut_at)) if ok else cut_at
     return cut_at
 
 
 def start_of_compensations(events: Sequence[Event], *, or_end: bool = False) -> int:
-    """Return the position of the first compensation or clean-up step after the code's own failure, or the end.
+    """Return where a run that its own code has failed began to compensate or clean up; its end if it did neither.
 
-    If the run did anything else after its compensations, their cause is unknown. That raises `UsageError`, unless
-    ``or_end`` is set.
+    If the run made progress after its last compensation, that compensation was not part of the failure, and the same
+    code would fail again. That raises `UsageError`, unless ``or_end`` is set.
     """
     end = len(events) - 1
     undone = compensation_results(events)

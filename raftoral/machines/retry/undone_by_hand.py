@@ -5,9 +5,10 @@ that with `raftoral resolve`: the *verdict* "done" on ``undo/charge``. The histo
 without a refund. A retry would refund it a second time, and a fork would continue as if the order were paid. So the
 verdict is stored under a key of its own, and both are refused.
 
-The verdict may also name a step itself, which was in doubt when its run was terminated. That counts as undoing it only
-if the step's saga was still open, which only a replay shows. If no node could replay the run at that time, the verdict
-is stored as *unchecked*, and the retry or the fork makes the replay.
+The verdict may also be on ``charge`` itself, if its outcome was unknown when the run was terminated. If the step's saga
+was still open, it would have refunded the charge, so the verdict counts as a refund by hand too. Only a replay shows
+whether the saga was open. If no node could replay the run at that time, the verdict is stored as *unchecked*, and the
+retry or the fork makes the replay.
 
 `raftoral.machines.runs.verdicts` calls `record`.
 """
@@ -36,16 +37,22 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 
+# The values under a step's key.
 _UNDONE: Final = b""
 _UNCHECKED: Final = b"?"
 
 
 def record(context: CommandContext, run: Run, hold: Hold, command: ResolveStep) -> None:
-    """Store the verdict "done" if its step is a compensation, or one that its saga may have had to undo."""
-    # A step with another generation in its key is from before the run continued as new or started again, so no retry
-    # reaches it.
+    """Store the verdict "done" if its step is a compensation, or one that its saga may have had to undo.
+
+    ``hold`` is the record by which the step is listed for operators.
+    """
+    # `hold.keys` numbers the history in which the step ran. If it is not the run's current number, the step is from
+    # before the run continued as new or started again, so no retry reaches it. A log entry from before the feature
+    # "failed_compensations" must store nothing, as it did then.
     if hold.keys != run.key_generation or not context.supports("failed_compensations"):
         return
+    # The key names the step that was undone: `charge` for `undo/charge`.
     key = keyspace.undone_by_hand_key(run.id, hold.path.removeprefix(UNDO))
     if (
         command.in_saga
@@ -60,6 +67,7 @@ def record(context: CommandContext, run: Run, hold: Hold, command: ResolveStep) 
 def _was_being_checked(reader: Reader, run: Run, path: str) -> bool:
     """Return whether a run has ended while its saga was finding out the outcome of a step."""
     events = () if run.live else map(decode, runs.history(reader, run.id))
+    # A saga does that in a step with a path like `undo/charge#outcome`.
     return any(path_of(each) == UNDO + path + OUTCOME for each in events)
 
 
@@ -74,14 +82,18 @@ def unchecked(reader: Reader, run_id: RunId) -> list[str]:
 
 
 def _paths(reader: Reader, run_id: RunId, mark: bytes) -> list[str]:
+    """Return the paths of the steps whose stored value is ``mark``."""
     prefix = keyspace.undone_by_hand_key(run_id, "")
     return [key[len(prefix) :].decode() for key, value in reader.scan(prefix) if value == mark]
 
 
 def explain_retry(run_id: str, by_hand: Sequence[str], events: Sequence[Event], cut: Cut) -> str:
-    """Return why a retry with this cut could repeat a compensation that was done ``by_hand``; "" if it could not."""
-    # A step is safe only if the kept events have the end of its compensation, and the retry does not repeat failed
-    # ones.
+    """Return why a retry could repeat the compensation of a step that was undone ``by_hand``; "" if it could not.
+
+    ``cut`` has the positions of the ``events`` that the retry keeps.
+    """
+    # The code would not request a compensation again whose end is among the kept events. But a retry with
+    # `retries_compensations` repeats the failed ones although it keeps their ends, so then no step is safe.
     kept = () if cut.retries_compensations or not by_hand else map(events.__getitem__, cut.kept)
     staying = compensation_results(kept)
     path = next((each for each in by_hand if each not in staying), "")

@@ -57,12 +57,15 @@ class Generation(NamedTuple):
 
 def lasting_work(events: Sequence[Event]) -> set[int]:
     """Return the positions of the lasting work in a history, except for the `unfinished_children`."""
+    # `outcomes` says of each activity, by path, whether it may have had an effect.
     outcomes, unfinished = step_outcomes(events), unfinished_children(events)
+    # Clean-up is what the code does while an exception propagates, as in a `finally` block.
     withdrawn = compensated_steps(events) | cleanup_steps(events)
     last_of_step = {path_of(event): at for at, event in enumerate(events)}
 
     def is_work(at: int, event: Event) -> bool:
         path = path_of(event)
+        # A path that starts with `UNDO` is that of a compensation, which takes work back.
         if path in withdrawn or path.startswith(UNDO):
             return False
         if path in outcomes:
@@ -100,7 +103,8 @@ def may_have_worked(run_id: str) -> Generator[Read, Generation | None, bool]:
         if (generation := (yield request)) is None:
             return True
         events = [*map(decode, generation.events)]
-        # An attempt in flight has no event, in a run that is live or was terminated.
+        # An attempt in flight has no event. So a run that was terminated, or whose history has not ended (with a
+        # `GenerationEnd`), may have done work that its history does not show.
         match events[-1]:
             case RunEnded("terminated"):
                 return True
@@ -111,6 +115,7 @@ def may_have_worked(run_id: str) -> Generator[Read, Generation | None, bool]:
         children = {*unfinished_children(events).values()} - seen
         seen |= children
         pending += map(Read, sorted(children))
+        # Read the run's earlier histories too. The first one has the number 0.
         if generation.number:
             pending.append(Read(request.run_id, generation.number - 1))
     return False

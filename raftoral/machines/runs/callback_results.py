@@ -1,10 +1,12 @@
 """The results of callbacks that were accepted, and that their runs have yet to read.
 
-A claim is withdrawn by a signal at 9:00, while its run is busy. At 9:01 a callback reports that the claim is checked.
-If that result entered the history at once, it would pass the signal in the mailbox, and win their race. So it waits
-here, as the only message of a mailbox of its own, until a branch awaits it and `raftoral.owner.barrier` lets it pass.
+A *callback* is a step that an outside system completes. A loan application races a callback, the credit check, against
+the signal `withdraw`. The signal arrives at 9:00, and waits in its mailbox because the run is busy. At 9:01 the credit
+check reports its result. If that entered the history at once, it would pass the signal and win the race. So it waits
+here, as the only message of a mailbox of its own, until a branch awaits it and no earlier message competes with it
+(`raftoral.owner.barrier`).
 
-A result that loses stays here, where `show` finds it, and so does a retry.
+A result that loses its race stays here. `raftoral show` lists it, and a retry of the run can still read it.
 
 `raftoral.machines.runs.callbacks` accepts a result, and removes it from here when it enters the history.
 """
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
 
 SECTION: Final = b"mc/"
+"""Precedes a callback's path in the key of its record, below the prefix of its run."""
 MAILBOX: Final = SECTION.decode()
 """Precedes a callback's path in the name of its mailbox."""
 ASIDE: Final = "~callback:"
@@ -84,5 +87,6 @@ def set_aside(context: CommandContext, run: Run, path: str) -> None:
     """Replace a result that no code can read any more by a note for `show`."""
     remove(context.txn, run.id, path)
     reason = "its result was accepted, but the run went on without it"
+    # The note is stored like a signal that was set aside (`mail.Aside`): its name, payload, reason and time.
     key = keyspace.run_prefix(run.id) + f"x/{ASIDE}{path}".encode()
     context.txn.put(key, pack_record([path, pack(None), reason, context.now]))

@@ -18,9 +18,10 @@ Three things complicate that:
 - A result must not overtake a signal that was acknowledged earlier. So it may wait outside the history until the owner
   reads it (`raftoral.machines.runs.callback_results`).
 - A retry may drop a callback's events while the courier still has the token. `raftoral.machines.retry.outcomes` then
-  remembers the token and any result, and may *withhold* the callback: refuse a result until its turn has come.
+  remembers the token and any result, and may *withhold* the callback: refuse a result until the earlier steps have
+  ended again.
 
-An approval is a callback whose path ends with `DECISION`. It is also listed in an inbox
+An approval is a callback whose path ends with `DECISION`. It is also listed in an inbox for the people who decide
 (`raftoral.machines.records.approvals`).
 """
 
@@ -78,7 +79,11 @@ ABANDONED: Final = b"abandoned"
 # ------------------------------------------------------------------ tokens
 @dataclass(frozen=True, slots=True)
 class Token:
-    """The contents of a callback token. ``secret`` is 16 random bytes."""
+    """The contents of a callback token.
+
+    ``generation`` numbers the history of the run in which the step ``path`` has opened the callback. ``secret`` is 16
+    random bytes.
+    """
 
     run_id: RunId
     generation: int
@@ -99,28 +104,35 @@ def _to_base32(data: bytes) -> str:
 
 
 def _from_base32(text: str) -> bytes:
+    # Restore the padding to a multiple of eight characters, which `_to_base32` has removed.
     return b32decode(text.upper() + "=" * (-len(text) % 8))
 
 
 def token_of(text: str) -> Token:
     """Parse a token; raise `Refused` if it is invalid."""
     try:
+        # A token of release 0.1.0 is all base32, which has no digit 9.
         if "9" not in text:
             return _legacy_token(text)
         _, head, secret = text.split("9")
         match unpack_record(_from_base32(head)):
+            # `int()` would match a bool too.
             case [str(run_id), int(generation), str(path)] if type(generation) is int:
                 token = Token(RunId(run_id), generation, path, _from_base32(secret))
                 # Accept only the canonical spelling, so that each callback has exactly one token.
                 if token.encode() == text and len(token.secret) == SECRET_BYTES:
                     return token
     except CorruptionError, Base32Error, ValueError:
-        pass
+        pass  # Every malformed token gets the refusal below.
     raise Refused("unknown_callback", "this is not a valid callback token")
 
 
 def hidden_token(text: str) -> str:
-    """Return the hidden form of a token; see `stored_tokens`. `token_of` refuses it, so no caller can present it."""
+    """Return the form in which an encrypted run stores a token: its secret is zeroed, and its SHA-256 appended.
+
+    That is enough to check a token (`stored_tokens`). But `token_of` refuses it, so a reader of the disk cannot present
+    it.
+    """
     return stored_tokens.hide(text, replace(token_of(text), secret=bytes(SECRET_BYTES)).encode())
 
 
@@ -203,11 +215,15 @@ def _close(txn: Transaction, run_id: RunId, event: CallbackEnded, record: Open) 
 
 
 def record_request(context: CommandContext, run: Run, event: history.CellSet) -> None:
-    """List an approval, whose request follows the opening of its callback."""
+    """Add an approval to the inbox. ``event`` publishes what it asks for, and follows the opening of its callback."""
     path = event.path.removesuffix(REQUEST) + DECISION
+    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
+    # that it had then, or replicas would differ.
     if context.supports("approvals") and (callback := find(context.txn, run.id, path)):
         tag = approvals.tag_of(callback.token)
+        # 0 means no deadline. Adding the offset converts a time in the run's history to the timestamp of a log entry.
         due = callback.due and callback.due + run.clock_offset
+        # Nobody can decide an approval before it is listed. So if the callback has ended already, it has timed out.
         state = approvals.TIMED_OUT if callback.outcome not in (b"", ABANDONED) else approvals.OPEN
         record = approvals.Record(tag, path, run.name, run.generation, context.now, due, state)
         approvals.add(context.txn, run, record, event)
@@ -239,6 +255,7 @@ def record_completed(txn: Transaction, run: Run, event: CallbackEnded) -> None:
 
 def still_abandoned(reader: Reader, run: Run, kept: Sequence[Event]) -> list[str]:
     """Return the abandoned callbacks whose branches are closed in the events that a retry keeps."""
+    # The paths inside a group of branches start with `group/`, or with `group[` in a fan-out.
     closed = tuple(
         event.path + separator
         for event in kept
@@ -281,20 +298,23 @@ def _before_retry(reader: Reader, run: Run, path: str, token: bytes) -> outcomes
 
 
 def _digest_of(outcome: outcomes.Outcome) -> bytes:
+    """Return the `result_digest` of the end that a retry has recorded for a callback."""
     event = history.decode(outcome.event)
     assert isinstance(event, history.CallbackEnded), "the outcome of a callback is its end"
     return result_digest(event.ok, event.value)
 
 
 def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
-    """End a callback for its owner: with its unread result, as it ended before a retry, or else with a timeout."""
+    """Apply a `CallbackEnded` that the run's owner proposes. It is valid in one of three cases."""
     record = find(context.txn, run.id, event.path)
+    # 1. The holder's result waits outside the history, and the owner has now read it.
     if record and (accepted := callback_results.find(context.txn, run.id, event.path)):
         is_same = result_digest(event.ok, event.value) == accepted.outcome
         if not (is_same or _is_sealed_result(context.txn, run, event)):
             raise Refused("stale", "a result arrived first")
         callback_results.remove(context.txn, run.id, event.path)
         return
+    # 2. The callback ends as it did before a retry. Otherwise: 3. it has timed out.
     outcome = record and _before_retry(context.txn, run, event.path, record.token)
     if record and outcome and outcome.event and record.outcome in (b"", ABANDONED):
         _close(context.txn, run.id, event, replace(record, outcome=_digest_of(outcome)))
@@ -303,7 +323,10 @@ def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
 
 
 def _is_sealed_result(reader: Reader, run: Run, event: CallbackEnded) -> bool:
-    """Return whether the owner has encrypted a result that was accepted while its run was plain."""
+    """Return whether ``event`` can be the encrypted form of a plain result from before the run became encrypted.
+
+    The group cannot decrypt it, so it compares only success or failure, and the name of a failure.
+    """
     data = callback_results.event_of(reader, run.id, event.path) if run.was_plain else None
     stored: Any = data and history.decode(data)
     if not stored or history.sealed_in(stored.value) is not None or stored.ok != event.ok:
@@ -337,19 +360,22 @@ def time_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
 def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
     """Mark a pending callback as abandoned, so that its holder is refused, or remove that mark.
 
-    A child that had lost before a retry counts as marked, and removing its mark starts it. Removing a mark also
-    releases a callback that a retry has withheld.
+    The owner sends the same command whenever the code no longer wants a step that is completed from outside, or wants
+    it again. So this also serves children, and updates to other runs.
     """
     run = runs.find(context.txn, command.run_id)
+    # The epoch is a fencing token that rises with each new owner, so a former owner's command is refused.
     if run is None or not run.live or run.epoch != command.epoch:
         return refused_result("stale", "the run has another owner")
     is_wanted_after_retry = run.retried and not command.abandoned
+    # The step is a child that had lost a race before the retry, and so was not started again. Now it must start.
     if is_wanted_after_retry and children.start_withheld(context, run, command.path):
         context.events.append(CallbackMarked(run.id, command.path))
         return ok_result("marked")
+    # The step is a callback that the retry has withheld. It may now accept a result.
     if is_wanted_after_retry and outcomes.release_callback(context.txn, run, command.path):
         context.events.append(CallbackMarked(run.id, command.path))
-    # The same command abandons a step on another run, such as an update that was sent to it.
+    # The step may be an update that was sent to another run. That is taken back if it is still unread.
     if command.abandoned:
         asks.withdraw(context, run, command.path)
     record = find(context.txn, run.id, command.path)
@@ -371,8 +397,9 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _find_by_token(context, command.token)
-    # The result waits outside the history if it could overtake another message. With an outbox, an earlier signal may
-    # still be on its way.
+    # The result waits outside the history, like mail, if it could overtake another message. That may be so if the run
+    # has had other messages. It may also be so if the application relays signals from a table in its database (an
+    # *outbox*), since an earlier one may still be on its way.
     is_mail = context.supports("ordered_inlets") and not path.endswith(DECISION)
     if is_mail and not command.has_outbox:
         is_mail = _has_other_inlets(context.txn, run)
@@ -380,7 +407,7 @@ def complete(context: CommandContext, command: commands.CompleteCallback) -> Res
 
 
 def _has_other_inlets(reader: Reader, run: Run) -> bool:
-    """Return whether a run can have had any message but this callback's result. If not, that can overtake none."""
+    """Return whether a run can have other messages than this result: from a topic, another callback or a mailbox."""
     callbacks = [*islice(reader.scan(keyspace.callback_key(run.id, "")), 2)]
     return run.subscribes or len(callbacks) > 1 or mail.has_had_any(reader, run.id)
 
@@ -393,6 +420,7 @@ def append_unread_results(context: CommandContext, run: Run) -> Run:
     """
     results = callback_results.of_run(context.txn, run.id)
     oldest = mail.oldest_unread(context.txn, run) if results else None
+    # Without concurrent branches there is no race, so no message competes.
     if oldest is not None and not _has_open_group(context.txn, run):
         oldest = None
     for path, each in results.items():
@@ -405,6 +433,7 @@ def append_unread_results(context: CommandContext, run: Run) -> Run:
 
 
 def _has_open_group(reader: Reader, run: Run) -> bool:
+    """Return whether a run is inside a group of concurrent branches, such as a race."""
     opened = 0
     for data in runs.history(reader, run.id):
         opened += history.is_kind(data, history.BranchesOpened)
@@ -425,10 +454,12 @@ def complete_step(
 ) -> Result:
     """End a callback with a packed result or failure, unless it has ended with that one.
 
-    If it ``is_mail``, the result enters the history only when the run's owner reads it.
+    ``by`` names the person who has decided an approval. With ``is_mail``, the result enters the history only when the
+    run's owner reads it.
     """
     value = unpack_outcome(ok, data, "the result of a callback")
     check_size_for(context.txn, run, data, "the result of a callback")
+    # The value must be encrypted exactly if the run is.
     check_sealed(run, value)
     event = history.CallbackEnded(path, ok, value, by)
     try:
@@ -448,6 +479,7 @@ def complete_step(
         context.log_time, context.index, record.token, result_digest(ok, value)
     )
     callback_results.add(context.txn, run.id, path, accepted, history.encode(event, floats=True))
+    # Have the owner look at the callback, even if the run has been idle.
     idle_runs.wake(context.txn, run)
     context.events.append(CallbackMarked(run.id, path, len(data) > VALUE_BYTES_MAX))
     return ok_result("completed")
@@ -472,14 +504,16 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
             f"run {token.run_id} not found; finished runs are deleted after their retention time",
         )
     if outcome := _before_retry(context.txn, run, token.path, digest):
-        # The callback had ended before a retry, so respond as if it still had that result. But while a step that hands
-        # out the token (a *carrier*) may be executed again, the holder may be responding to that new request.
+        # A retry has dropped this callback's events. If it had ended (`outcome.event`), respond as if it still had that
+        # result. But a step that hands out the token (one of the `carriers`) may be executed again. The holder may then
+        # be responding to that new request, so a reopened callback is treated as it is.
         is_pending = record is not None and not record.outcome and not outcome.carriers
         if outcome.event and (record is None or is_pending):
             ended = Open(
                 digest, due=Millis(0), beat=0, beaten_at=Millis(0), outcome=_digest_of(outcome)
             )
             return run, token.path, ended
+        # The retried code has yet to open the callback again.
         if record is None and run.live:
             raise _not_reached(run, token.path)
     if record is None or record.token != digest:
@@ -529,6 +563,8 @@ def _how_it_ended(reader: Reader, run: Run, path: str, record: Open) -> str:
             continue
         if event.ok:
             break
+        # A holder can report a failure named "Timeout" too. It was a real timeout only if one was due when the event
+        # was appended. A failure is a list that starts with its name.
         expired = record.overdue(runs.settled_at(reader, run, position))
         if not (expired and isinstance(event.value, list) and event.value[0] == expired):
             return "was already completed with a failure"

@@ -30,15 +30,18 @@ def decide(context: CommandContext, command: Decide) -> Result:
     """End an approval with its decision. A duplicate changes nothing."""
     run = get_run(context, command.run_id)
     known = approvals.find(context.txn, run.id, command.approval)
-    # The command has digests of the decision in several forms. The last is of a form without classes, which may be all
-    # that distinguishes an acceptance from a rejection. So only the first two identify a duplicate.
+    # `digests` identifies the decision in three forms: as it was sent, as it is stored, and as raw data without its
+    # classes. The class may be all that distinguishes an acceptance from a rejection, so only the first two forms prove
+    # that this command is a duplicate.
     if known is not None and not {*known.digests}.isdisjoint(command.digests[:2]):
         return ok_result("seen")
     record = find_open(context.txn, run.id, command.approval)
-    # After a cancellation, only a new replay shows whether the code still waits.
-    # The same holds for any event in a race, since the approval is withdrawn only by a later command.
+    # If the run was cancelled since the check, only a new replay shows whether the code still waits. In a race, the
+    # same holds after any new event, since a losing approval is withdrawn only by a later command. Outside a race,
+    # `saw_length` is 0.
     has_grown = command.saw_length not in (0, run.length)
     is_outdated = command.saw_cancel != run.cancel_asked or has_grown
+    # The command has no `value` if the approval was not open when the node looked, so nothing has checked the decision.
     if not command.value or is_outdated:
         raise Refused("unavailable", f"run {run.id} has just changed; try again")
     callback = callbacks.find(context.txn, run.id, record.path)
@@ -52,7 +55,7 @@ def decide(context: CommandContext, command: Decide) -> Result:
 
 
 def find_open(reader: Reader, run_id: RunId, tag: str) -> approvals.Record:
-    """Return an open approval, or raise `Refused` with the reason why it is not open."""
+    """Return the approval with this ``tag``, its id within the run. If it is not open, raise `Refused` to say why."""
     record, name = approvals.find(reader, run_id, tag), f"approval {approvals.id_of(run_id, tag)}"
     if record is None:
         raise Refused("unknown_callback", f"run {run_id} does not wait for the {name}")

@@ -14,8 +14,9 @@ the order went first and the deleting node crashed, the child would be left. So 
 
 Invariants:
 
-- A run that is live, or that was started or retried after the survey, is never deleted. Both give it a new *epoch*,
-  which is a log index, and each command names the index that was surveyed. That holds even if a lock has expired.
+- A run that is live, or that was started or retried after the survey, is never deleted. A start and a retry both store
+  their log index as the run's *epoch*, and each command names the index that was surveyed. So this holds even if a lock
+  has expired.
 - A run is not deleted while the message that started it may arrive again, since its record is what makes that duplicate
   harmless.
 """
@@ -51,7 +52,7 @@ LOCK_MS: Final = 30_000
 """How long descendants stay locked if the proposer dies before it deletes or unlocks them."""
 
 RECEIPT_MS: Final = 86_400_000
-"""The shortest time for which a request's id is remembered. It is also kept while the run's id stays reserved."""
+"""How long a deletion's *receipt*, its request id and result, is kept: longer if the run's id is still reserved."""
 
 DONE, UNFINISHED = "done", "unfinished"
 
@@ -68,7 +69,7 @@ def _descendants(reader: Reader, run_id: str, after: str = "") -> Iterator[Run]:
     prefix = keyspace.run_prefix(f"{run_id}/")[:-1]
     last = after
     while True:
-        # The byte after "/" skips the other keys of the last run.
+        # Start after all keys of the last run. They go on with "/" after its id, and "0" is the next byte.
         start = keyspace.run_prefix(last)[:-1] + b"0" if last else b""
         if (pair := next(reader.scan(prefix, start), None)) is None:
             return
@@ -83,12 +84,14 @@ def _descendants(reader: Reader, run_id: str, after: str = "") -> Iterator[Run]:
 class Survey(NamedTuple):
     """What one group has of a family, at log position ``applied`` or later.
 
-    - ``runs``, ``epoch``: the number of members, and their highest epoch. Any start or retry changes the second.
+    - ``runs``, ``epoch``: the number of the family's runs, its *members*, and their highest epoch. Any start or retry
+      raises that epoch.
     - ``descendant``: the id of one descendant; empty if there is none.
     - ``live``, ``status``: the id and the status of one live member; empty if there is none.
     - ``is_quiescent``: whether no message about the members is in flight.
     - ``is_deleting``: whether a `DeleteDescendants` is in the send queue.
-    - ``generation``: that of the top-level run, if it is here. ``has_tombstone``: it was here, and is gone.
+    - ``generation``: the number of the top-level run's history, if that run is here. ``has_tombstone``: it was here and
+      is gone, but its id is still reserved.
     - ``receipt``: how many runs the request has deleted, if it has taken effect.
     """
 
@@ -112,6 +115,7 @@ class Survey(NamedTuple):
             descendant=run.id if "/" in run.id else self.descendant,
             live=run.id if run.live else self.live,
             status=run.status if run.live else self.status,
+            # A run `is_referenced` while the message that started it, or the report of its end, is in flight.
             is_quiescent=self.is_quiescent and not run.is_referenced,
         )
 
@@ -148,15 +152,16 @@ def survey(
 
 def _is_about(message: send_queue.Message, run_id: RunId) -> bool:
     """Return whether a message starts a member of a family, is for a descendant, or reports a member's end."""
+    # `Begin` starts a run. A `Say` carries any other command `to` a run, and is `about` a run whose end it reports.
     if isinstance(message, Begin):
         return top_level_id(message.run_id) == run_id
     return message.to.startswith(f"{run_id}/") or top_level_id(message.about) == run_id
 
 
 def ancestors(reader: Reader, run_ids: Sequence[str]) -> Iterator[str]:
-    """Yield those top-level ``run_ids`` that have a descendant in this group, or a message for one.
+    """Yield those top-level ``run_ids`` that have a descendant in this group, or a pending message for one.
 
-    Each other id and message yields an empty string, so that the caller can pause.
+    For every other id and message it yields an empty string, so that the caller can pause during a long search.
     """
     for run_id in run_ids:
         prefix = keyspace.run_prefix(f"{run_id}/")[:-1]
@@ -171,6 +176,7 @@ def ancestors(reader: Reader, run_ids: Sequence[str]) -> Iterator[str]:
 def check_top_level(run_id: str) -> RunId:
     """Return ``run_id`` if it can name a top-level run; raise `InvalidInput` for a child."""
     if "/" in runs.check_known_id(run_id):
+        # `quoting("")` marks an error as one whose message quotes no value of the application.
         raise InvalidInput(
             f"run {run_id} is a child, and its parent may need it for a retry; delete the top-level run "
             f"{top_level_id(run_id)}, which takes its descendants with it"
@@ -180,6 +186,7 @@ def check_top_level(run_id: str) -> RunId:
 
 def check_deletable(run_id: RunId, surveys: Sequence[Survey], generation: int | None) -> None:
     """Raise `UnknownRun` or `RunConflict` unless a family can be deleted. ``generation`` is the expected one."""
+    # No group has a member, the tombstone, or a message about the family.
     if not any(each.runs or each.has_tombstone or not each.is_quiescent for each in surveys):
         raise UnknownRun(f"run {run_id!r} not found, so there is nothing to delete").quoting("")
     # Look at the top-level run's group first, so that the error names that run if it can.
@@ -213,6 +220,7 @@ def command_for(
 def lock(context: CommandContext, command: commands.LockFamily) -> Result:
     """Lock or unlock the descendants of a run in this group."""
     name = notes.lock(runs.check_run_id(command.run_id))
+    # A lock is a small record without a value, which expires by the group's `age`, its total uptime.
     if command.locked:
         notes.put(context.txn, name, 0, retention.age(context) + LOCK_MS)
     else:
@@ -229,6 +237,7 @@ def check_unlocked(reader: Reader, run_id: RunId) -> None:
 def delete(context: CommandContext, command: commands.Delete) -> Result:
     """Delete a top-level run, and post the messages that delete its descendants."""
     txn, run_id = context.txn, runs.check_run_id(command.run_id)
+    # Refuse the command if the id belongs to another group.
     check_slot(txn, run_id)
     if len(command.descendants) != len(command.indexes) or not all(
         runs.check_child_id(each).startswith(f"{run_id}/") for each in command.descendants
@@ -242,15 +251,20 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         run = runs.find(txn, run_id)
         if run is not None and not _is_as_surveyed(run, command.index):
             raise Refused("run_conflict", f"run {run_id} was retried or started again just now")
+        # The run may be the built-in one for a key of a topic, for whose events other runs still wait.
         hubs.check_no_subscribers(txn, run_id)
+        # The earlier removal has used up this entry. The proposer sends the command again.
         if budget <= 0:
             return ok_result(*results.Deleted(UNFINISHED, 0))
         until = retention.age(context) + RECEIPT_MS
         if run is not None:
             retention.delete_now(context, run, budget)
             until = max(until, run.ended_age + run.id_retention)
+        # That counter keeps a later run with this id from reusing the ids of descendants, which are deleted now.
         generation_counters.drop(txn, run_id)
         notes.put(txn, receipt, command.runs, until)
+        # The command has the id of one descendant in each group, which serves as that group's address. It names the
+        # groups themselves only if the cluster has added some. Otherwise 0 stands for the group at that address.
         groups = chain(command.groups, repeat(0))
         for descendant, index in zip(command.descendants, command.indexes, strict=True):
             rest = commands.DeleteDescendants(run_id, Index(index), group=next(groups))
@@ -265,7 +279,8 @@ def delete_descendants(context: CommandContext, command: commands.DeleteDescenda
     if command.after and not runs.check_child_id(command.after).startswith(f"{run_id}/"):
         raise UsageError(f"{command.after:.200} is no descendant of run {run_id}")
     budget = KEYS_MAX - retention.continue_deletion(txn, KEYS_MAX)
-    # A message is routed by an id, which must be one of this group.
+    # `after` is the last run that is dealt with. `here` is the last one seen, whose id routes the next message back to
+    # this group.
     after = here = command.after
     for run in _descendants(txn, run_id, after):
         here = run.id
@@ -273,6 +288,7 @@ def delete_descendants(context: CommandContext, command: commands.DeleteDescenda
             break
         after = run.id
         is_due = _is_as_surveyed(run, command.index)
+        # A run that is skipped costs one unit too, so that the entry's work stays bounded.
         budget -= retention.delete_now(context, run, budget) if is_due else 1
     if budget <= 0 and here:
         send_queue.post(context, Say(here, replace(command, after=after).encode()))

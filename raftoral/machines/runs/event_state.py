@@ -1,9 +1,9 @@
 """Keeps the state that a Raft group derives from single events: timers, searchable checkpoints and attempts in flight.
 
-When a run's owner appends `TimerStarted`, the group also stores the due time under a key. So it can refuse a
-`TimerFired` from a node whose clock is ahead, without reading the history. These functions run when events are
-appended, and when a retry or a fork rebuilds that state from a whole history. Only `check_timer_due` can refuse an
-event.
+When a run's *owner*, the node that executes it, appends `TimerStarted`, the group also stores the due time under a key.
+So it can refuse a `TimerFired` from a node whose clock is ahead, without reading the history. These functions run when
+events are appended, and when a retry or a fork rebuilds that state from a whole history. Only `check_timer_due` can
+refuse an event.
 
 A step that is attempted ten thousand times, with a heartbeat every few seconds, would fill its history. So heartbeats
 and most later failures are stored outside ("beside") the history, under the step's path. Only the latest of each is
@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 
 
 def index_checkpoint(context: CommandContext, run: Run, event: CellSet) -> Run:
-    """Update the search index if the checkpoint is searchable, or the inbox if it is the request of an approval."""
+    """Update the search index if a checkpoint is searchable, and list it for approvers if it requests an approval."""
+    # An `Approval` publishes what it asks for as a checkpoint whose path ends with `~request`.
     if event.path.endswith(REQUEST):
         callbacks.record_request(context, run, event._replace(value=_value_of(event)))
     if event.path in run.search:
@@ -70,6 +71,7 @@ def delete_timer(txn: Transaction, run: Run, path: str) -> None:
 def record_failure(context: CommandContext, run: Run, event: AttemptFailed) -> Run:
     """Store a failure if it belongs outside the history. Any failure discards the last heartbeat."""
     data = encode(event, floats=True)
+    # The failure replaces the step's earlier failure and heartbeat. One that enters the history only deletes them.
     if is_beside(data):
         return _store_outside_history(context.txn, run, event.path, [data])
     return clear_attempts(context, run, event)
@@ -86,6 +88,7 @@ def record_heartbeat(context: CommandContext, run: Run, event: HeartbeatNoted) -
 
 
 def _store_outside_history(txn: Transaction, run: Run, path: str, events: list[bytes]) -> Run:
+    """Replace a step's stored ``events``, which are at most one failure and one heartbeat. Return the updated run."""
     txn.put(keyspace.attempts_key(run.id, path), pack_record(events))
     return run._replace(events_beside=run.events_beside + 1)
 

@@ -79,6 +79,7 @@ class Filter:
 
     def facet(self) -> bytes:
         """Return the narrowest facet that all matching runs have."""
+        # Any one of the checkpoints will do, so take the first.
         for path, data in sorted(self.cells.items()):
             return search.facet(path, data)
         # Most runs complete, so a name is narrower than that status, but not than the others.
@@ -112,7 +113,11 @@ def newest_first(
 def runs_in(
     reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None, hidden: Collection[str] = ()
 ) -> Iterator[Run]:
-    """Yield the runs of a range, as `newest_first` does. Topics' runs of the ``hidden`` workflows are not read."""
+    """Yield the runs of a range, as `newest_first` does.
+
+    A topic has one built-in run for each of its keys, its *hub*. The hubs of the ``hidden`` workflows are skipped
+    without reading their records.
+    """
     prefix = keyspace.LISTS + wanted.facet
     start = cursor_key = b""
     if before is not None:
@@ -161,13 +166,16 @@ def counts(reader: Reader) -> Counts:
 
 
 def count_runs(context: CommandContext, command: CountRuns) -> Result:
-    """Add the next batch of older runs to the counters and to the index by parent, which earlier releases lacked.
+    """Add the next batch of older runs to the counters and to the index by parent.
 
-    See `counters` and `parent_index` in `raftoral.machines.records`.
+    Earlier releases kept neither, so the runs from before an upgrade are added by a series of these commands. See
+    `counters` and `parent_index` in `raftoral.machines.records`.
     """
     txn, limit = context.txn, max(1, min(command.limit, 10_000))
     for run in _next_batch(txn, counters.CURSOR, limit):
         counters.add(txn, run, 1)
+    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
+    # that it had then, or replicas would differ.
     if context.supports("parent_index"):
         for run in _next_batch(txn, parent_index.CURSOR, limit):
             parent_index.update(txn, run, None)
@@ -175,11 +183,15 @@ def count_runs(context: CommandContext, command: CountRuns) -> Result:
 
 
 def _next_batch(txn: Transaction, cursor_key: bytes, limit: int) -> Iterator[Run]:
-    """Move the cursor of a backfill, and yield the runs that it has passed."""
+    """Yield the next ``limit`` runs, oldest first, and move the cursor under ``cursor_key`` past them.
+
+    The cursor is the last key that was passed in the index of all runs, or `counters.ALL` once none is left.
+    """
     prefix = keyspace.LISTS + keyspace.EVERYTHING
     cursor = txn.get(cursor_key) or prefix
     if cursor == counters.ALL:
         return
+    # With a zero byte appended, the cursor is the first possible key after itself.
     keys = [key for key, _ in islice(txn.scan(prefix, cursor + b"\0"), limit)]
     txn.put(cursor_key, keys[-1] if len(keys) == limit else counters.ALL)
     for key in keys:

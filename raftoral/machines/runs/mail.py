@@ -5,7 +5,8 @@ only the code decides when it is read. So it waits in the mailbox of its name, a
 When the code waits for that name, the run's *owner*, the node that executes it, proposes `SignalReceived`, which
 removes the signal. The sender may also time out and send it again, even after that.
 
-So a signal has three keys below its run's prefix. Those of an update start with ``u/``, ``j/`` and ``f/u/``.
+So a signal has three keys below its run's prefix. Those of an update start with ``u/``, ``j/`` and ``f/u/``. A variable
+named ``seen`` holds a `_MessageRecord`.
 
     m/    by name and number    the id and the payload, until the run receives the signal
     i/    by id                 a `_MessageRecord`, which stays, and so identifies a duplicate
@@ -21,12 +22,12 @@ Invariants:
 - An acknowledged message that the run never received stays in its mailbox, where `describe_unread` finds it. A signal
   that the code cannot accept is *set aside*, under ``x/``.
 
-A message *with start* also starts its run if necessary (`raftoral.machines.starts.signal_starts`). An *event* is a
-signal from a topic, which comes from the *hub*, the built-in run for one key of that topic. An *outbox* is a table in
-the application's database from which signals are relayed.
+The file has four parts: delivering a message to a mailbox, receiving it from there, what a retry of an ended run does
+to its messages, and reading mailboxes for callers.
 
-The cluster's *format* is the version of what its nodes may write. Before format 4, commands do not set the fields of
-`_MessageRecord` after ``response``.
+The cluster's *format* is the version of what its nodes may write. A log entry of an older format must have the effect
+that it had then, so the code asks whether the entry ``supports`` a feature. Before format 4, commands do not set the
+fields of `_MessageRecord` after ``response``.
 """
 
 from __future__ import annotations
@@ -85,22 +86,25 @@ if TYPE_CHECKING:
 
 MAILBOX_MAX: Final = 1_000
 LARGE_UNREAD_BYTES_MAX: Final = 32 * 1024 * 1024
-"""How much the large messages in all mailboxes of a run may take."""
+"""How many bytes the large messages, those above `VALUE_BYTES_MAX`, may take in all mailboxes of a run together."""
 REASON_LENGTH_MAX: Final = 500
 ID_LENGTH_MAX: Final = 200
 
 MAILBOX_FULL: Final = "which is the limit; try again when the run has received some"
-"""The end of the refusal by a full mailbox. In every release, only this distinguishes it from a permanent limit."""
+"""Ends the refusal by a full mailbox. Senders tell that from a permanent limit only by this text, so it must stay."""
 
 ALIASES: Final = b"ia/"
-"""The section of a run's keys for `known_id`."""
+"""Precedes the keys that map the digest of a signal's id to that id; see `known_id`."""
 
 AFTER_TIMER: Final = "after_timer"
 """Last item of a signal's result if it arrived directly after a timer fired, and so may be too late (`is_late`)."""
 
 
 class _MessageRecord(NamedTuple):
-    """The stored record of a message id. ``number`` is the message's position in the mailbox ``name``."""
+    """The stored record of a message id. ``number`` is the message's position in the mailbox ``name``.
+
+    A new record has the number 0, until `_deliver` assigns the real one.
+    """
 
     name: str
     number: int
@@ -112,21 +116,30 @@ class _MessageRecord(NamedTuple):
     digests: Sequence[bytes] = ()
     """Digests of an update's payload, as it was sent and as it is stored."""
     after_timer: Sequence[int] = ()
-    """The run's generation and length when a signal arrived, if its last event was `TimerFired`."""
+    """The number and the length of the run's history when a signal arrived, if its last event was `TimerFired`."""
     outlived: bool = False
-    """Whether the run's end refused the message, and the run was then retried or restarted."""
+    """Whether the sender was told that the run had ended, and the run was then retried or restarted."""
     with_start: bool = False
-    """Whether the message restarts a run that completes without receiving it (`machines.starts.signal_starts`)."""
+    """Whether it is a message *with start*, which starts its run if necessary (`machines.starts.signal_starts`).
+
+    It also restarts a run that completes without receiving it.
+    """
     accepted: str = ""
-    """The path of the update's latest `UpdateAccepted`, even if a retry has dropped that event."""
+    """The path of the step that has accepted the update to respond later, even if a retry has dropped that step."""
     unanswered: str = ""
     """Why an accepted update gets no response."""
     sent_at: int = 0
-    """When it was first sent, if an outbox delivers it again after a restore."""
+    """When it was first sent, if an *outbox* delivers it again after a restore from a backup.
+
+    An outbox is a table in the application's database, whose rows are relayed as signals.
+    """
     at: int = 0
-    """The log time at which it was acknowledged; 0 before format 10."""
+    """The *log time*, the timestamp of a log entry, at which it was acknowledged; 0 before format 10."""
     receipt_to: str = ""
-    """The hub that wants to know when the run has received this event."""
+    """For an *event*, which is a signal from a topic: the *hub* that wants to know when the run has received it.
+
+    A hub is the built-in run that keeps and forwards the events for one key of a topic.
+    """
 
 
 class Arrival(NamedTuple):
@@ -185,10 +198,12 @@ UPDATE: Final = _Kind("update", box=b"u", seen=b"j")
 def signal(context: CommandContext, command: commands.Signal) -> Result:
     """Add a signal to its mailbox, unless it is a duplicate."""
     run = get_run(context, command.run_id)
+    # Every hub is `restartable`, so that cheap test comes first.
     if run.restartable and context.supports("topics") and topic_ids.is_hub(run.id, run.name):
         raise hub_error(run.id)
     signal_id = known_id(context, run.id, command.signal_id)
     seen = SIGNAL.find(context.txn, run.id, signal_id)
+    # A duplicate. Its sender may have missed the first response, and must still hear if the signal came too late.
     if seen is not None:
         _check_name(run, SIGNAL, command.signal_id, seen, command.name)
         if is_late(context.txn, run, signal_id):
@@ -199,8 +214,10 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
             else ok_result("seen")
         )
     seen = _MessageRecord(command.name, number=0, sent_at=command.sent_at)
+    # The signal comes from an outbox, and counts as sent when its row was written.
     if command.written_at:
         seen = seen._replace(at=_time_of_row(context, run, command.written_at))
+    # Only the commands of early releases lack this flag.
     if command.ordered:
         seen = seen._replace(log_index=context.index)
         # The code may have returned because of that timer, with its end not yet committed. Note the position for
@@ -208,7 +225,7 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
         if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
             seen = seen._replace(after_timer=(run.generation, run.length))
     _deliver(context, run, SIGNAL, seen, command.signal_id, command.payload)
-    # Only an outbox sets these, so the signal was sent directly.
+    # Only an outbox sets these two. Without them, the signal was sent directly.
     if not (command.written_at or command.sent_at):
         _add_alias(context, run.id, command.signal_id)
     return (
@@ -223,6 +240,7 @@ def _alias_key(run_id: RunId, digest: str) -> bytes:
 
 
 def _add_alias(context: CommandContext, run_id: RunId, signal_id: str) -> None:
+    """Let `known_id` find a direct signal by the digest of its id."""
     if len(signal_id) <= ID_LENGTH_MAX and context.supports("shared_signal_ids"):
         context.txn.put(_alias_key(run_id, topic_ids.event_id(signal_id)), signal_id.encode())
 
@@ -238,19 +256,24 @@ def known_id(context: CommandContext, run_id: RunId, signal_id: str) -> str:
         return signal_id
     digest, txn = topic_ids.event_id(signal_id), context.txn
     if txn.get(SIGNAL.seen_key(run_id, digest)) is not None:
-        other = digest
+        other = digest  # This signal is direct, and its copy from the outbox has come first.
     elif len(signal_id) == len(digest) and (direct := txn.get(_alias_key(run_id, signal_id))):
-        other = direct.decode()
+        other = (
+            direct.decode()
+        )  # This signal is from the outbox, and its direct copy has come first.
     else:
         return signal_id
+    # A signal that has a record of its own keeps its id. An alias may also have outlived the record that it names.
     is_own = txn.get(SIGNAL.seen_key(run_id, signal_id)) is not None
     return signal_id if is_own or SIGNAL.find(txn, run_id, other) is None else other
 
 
 def forget_read_signals(txn: Transaction, run: Run) -> None:
-    """Free the ids of the signals that a run has read, since the run that replaces it waits for them again.
+    """Free the ids of the signals that an ended run has read, when a new run with its id replaces it.
 
-    In a run that signals start, what an earlier generation has read is work that is done, so its id stays taken.
+    The new run starts from the beginning and waits for those signals again, so a repeated one must not count as a
+    duplicate. But a run that signals restart has had several histories. What an earlier one has read is work that is
+    done, so those ids stay taken.
     """
     run_id, prefix = run.id, SIGNAL.seen_key(run.id, "")
     received = (each for each in runs.history(txn, run_id) if history.is_kind(each, SignalReceived))
@@ -262,12 +285,14 @@ def forget_read_signals(txn: Transaction, run: Run) -> None:
         if (seen.with_start or run.restartable) and key[len(prefix) :].decode() not in last_read:
             continue
         is_unread = txn.get(SIGNAL.mail_key(run_id, seen.name, seen.number)) is not None
+        # Unread and set-aside signals pass to the new run, and keep their ids.
         if not is_unread and txn.get(_aside_prefix(run_id) + key[len(prefix) :]) is None:
             txn.delete(key)
 
 
 def _time_of_row(context: CommandContext, run: Run, written_at: int) -> int:
     """Return the log time of an outbox's signal. A run's rows keep their order, whatever their dates."""
+    # No mailbox has the name "/", so its counter is free to hold the time of the run's latest row.
     key = SIGNAL.count_key(run.id, "/")
     at = max(keyspace.number_of(context.txn.get(key)), _log_time(context, written_at))
     context.txn.put(key, keyspace.u64(at))
@@ -275,7 +300,7 @@ def _time_of_row(context: CommandContext, run: Run, written_at: int) -> int:
 
 
 def _log_time(context: CommandContext, date: int) -> int:
-    """Return the log time of a date in the past."""
+    """Return the log time of a date, which is at most the present. It is at least 1, since 0 means "no time"."""
     return max(1, min(date, context.now) + context.offset)
 
 
@@ -290,9 +315,10 @@ def is_after_timer(result: Result) -> bool:
 
 
 def is_duplicate_with_start(reader: Reader, run: Run, command: commands.SignalWithStart) -> bool:
-    """Return whether a signal with start has nothing left to do.
+    """Return whether a signal with start is a duplicate that has nothing left to do.
 
-    If its id was first sent without a start, that signal may have been refused as late, or may be left unread.
+    Its id may first have been sent without a start. It is then no duplicate if that signal is still unread, or was
+    refused because the run had ended. In both cases the run must still be made to receive it.
     """
     seen = SIGNAL.find(reader, run.id, command.signal_id)
     if seen is None:
@@ -307,13 +333,14 @@ def deliver_with_start(
 ) -> None:
     """Add a signal with start to a live run's mailbox, or mark the unread signal that has its id as one.
 
-    Unless ``bounded``, the mailbox may exceed its limit.
+    Unless ``bounded``, the mailbox may exceed `MAILBOX_MAX`.
     """
     signal_id = command.signal_id
     seen = SIGNAL.find(context.txn, run.id, signal_id)
     if seen is not None and not seen.outlived:
         SIGNAL.put(context.txn, run.id, signal_id, seen._replace(after_timer=(), with_start=True))
         return
+    # The run's end had refused this signal and set it aside. It is now delivered afresh.
     if seen is not None:
         context.txn.delete(_aside_prefix(run.id) + signal_id.encode())
     seen = _MessageRecord(command.name, number=0, log_index=context.index, with_start=True)
@@ -341,7 +368,8 @@ def deliver_event(context: CommandContext, run: Run, command: commands.DeliverEv
         seen = seen._replace(at=_log_time(context, command.published_at))
     if command.wants_receipt:
         seen = seen._replace(receipt_to=command.hub)
-    if run.generation:  # See `set_aside_events`.
+    # `set_aside_events` may have set this event aside when an earlier history of the run ended.
+    if run.generation:
         context.txn.delete(_aside_prefix(run.id) + event_id.encode())
     _deliver(context, run, SIGNAL, seen, event_id, payload, bounded=False, needs_live=False)
 
@@ -369,6 +397,7 @@ def update(context: CommandContext, command: commands.Update) -> Result:
     seen = UPDATE.find(context.txn, run.id, command.update_id)
     if seen is None:
         seen = _MessageRecord(command.name, number=0)
+        # `sent` is a digest of the payload as its caller sent it. The commands of early releases have none.
         if command.sent:
             seen = seen._replace(
                 log_index=context.index, digests=_payload_digests(context, command)
@@ -381,7 +410,7 @@ def update(context: CommandContext, command: commands.Update) -> Result:
     response = _stored_response(context.txn, run, command.update_id)
     if response is not None:
         is_accepted, data = response
-        # A result must fit into one frame, so the caller reads a large response from the state.
+        # A command's result must fit into one network message. So the caller reads a large response from the state.
         is_large = len(data) > EVENT_BYTES_MAX
         return (
             ok_result("seen")
@@ -398,7 +427,7 @@ def update(context: CommandContext, command: commands.Update) -> Result:
 def is_duplicate_update_with_start(
     context: CommandContext, run: Run, command: commands.UpdateWithStart
 ) -> bool:
-    """Like `is_duplicate_with_start`, for an update."""
+    """Return whether an update with start is a duplicate: it came with a start before, or the run has received it."""
     seen = UPDATE.find(context.txn, run.id, command.update_id)
     if seen is None:
         return False
@@ -409,7 +438,7 @@ def is_duplicate_update_with_start(
 def deliver_update_with_start(
     context: CommandContext, run: Run, command: commands.UpdateWithStart, *, bounded: bool
 ) -> None:
-    """Like `deliver_with_start`, for an update."""
+    """Add an update with start to a live run's mailbox, or mark the unread update that has its id as one."""
     update_id = command.update_id
     seen = UPDATE.find(context.txn, run.id, update_id)
     if seen is not None and not seen.outlived and is_unread_update(context.txn, run.id, seen):
@@ -454,10 +483,12 @@ def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _MessageRecord, name:
 def _payload_digests(
     context: CommandContext, command: commands.Update | commands.UpdateWithStart
 ) -> list[bytes]:
-    """Return two digests of an update's payload. A duplicate has at least one of them.
+    """Return the digests of an update's payload as it was sent, and as it is stored. A duplicate has one of them.
 
-    Validation may fill in a random default, and two clients may spell one value differently.
+    One would not do. Validation may fill in a random default, so one request can be stored in two ways. And two clients
+    may spell one value differently.
     """
+    # Check that the payload is a valid value. `kept_packed` accepts a long, plain one without decoding it.
     if kept_packed(context, command.payload) is None:
         unpack_canonical(command.payload, f"the payload of a {UPDATE.noun}")
     return [command.sent, payload_digest(command.payload)]
@@ -486,11 +517,13 @@ def _deliver(
     check_key(name)
     if len(mail_id) > ID_LENGTH_MAX:
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
-    # `_payload_digests` has checked the form already.
+    # An update with digests has had its payload checked by `_payload_digests`. It must be decoded again only if the run
+    # is encrypted, or the payload may be (*sealed*).
     if not seen.digests or run.encrypted or may_be_sealed(payload):
         packed = kept_packed(context, payload)
         value = packed or unpack_canonical(payload, f"the payload of a {kind.noun}")
-        # Only a retry reads the mail of an ended run, and that encrypts it.
+        # A payload must be encrypted exactly if its run is. An ended, plain run is exempt: only a retry reads its mail,
+        # and that retry encrypts the run.
         if run.live or run.encrypted or not context.supports("whole_encryption"):
             check_sealed(run, value)
     check_size_for(context.txn, run, payload, f"the payload of a {kind.noun}")
@@ -508,15 +541,20 @@ def _deliver(
     at = seen.at or (context.log_time if context.supports("ordered_inlets") else 0)
     kind.put(context.txn, run.id, mail_id, seen._replace(number=number, at=at))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
+    # Have the owner look at the mailbox. An ended run, which only an event can reach, has nobody to wake.
     if needs_live or run.live:
         idle_runs.wake(context.txn, run)
         context.events.append(Signalled(run.id, name, len(payload) > VALUE_BYTES_MAX))
 
 
 def _count_large(txn: Transaction, run: Run, message: list[Any], bounded: bool) -> None:
-    """Record the mailbox, number and size of a large message. If ``bounded``, refuse it beyond their limit."""
+    """Record a large ``message``, which is ``[mailbox, number, size]``.
+
+    If ``bounded``, refuse it if the run's unread large messages would then exceed `LARGE_UNREAD_BYTES_MAX`.
+    """
+    # No mailbox has an empty name, so its counter is free to hold the list of large messages.
     key = SIGNAL.count_key(run.id, "")
-    # Each item is `[mailbox, number, size]`. Those that the run has received since are dropped here.
+    # Those that the run has received since are dropped from the list here.
     earlier = unpack_record(txn.get(key) or pack_record([]))
     numbers = {name: unread_numbers(txn, run.id, name) for name in {box for box, _, _ in earlier}}
     unread = [[box, number, size] for box, number, size in earlier if number in numbers[box]]
@@ -532,6 +570,7 @@ def _count_large(txn: Transaction, run: Run, message: list[Any], bounded: bool) 
 def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: int) -> int:
     """Return the number of the oldest pending message, or ``end`` if there is none. Numbers are consecutive."""
     for key, _ in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
+        # A message's key ends with its number.
         return keyspace.number_of(key[-8:])
     return end
 
@@ -561,7 +600,8 @@ def respond_to_update(context: CommandContext, run: Run, event: UpdateAnswered) 
 def store_response(
     context: CommandContext, run: Run, update_id: str, seen: _MessageRecord, ok: bool, value: Value
 ) -> None:
-    """Store a response or a refusal, unless the update was accepted and got one before a retry."""
+    """Store the response to an update (``ok``) or its refusal, unless it has got one before the run was retried."""
+    # A long value may still be in its packed form, `Encoded`.
     packed: object = value
     data = (
         packed.data
@@ -582,7 +622,10 @@ def store_response(
 def conclude_update(
     context: CommandContext, run: Run, update_id: str, seen: _MessageRecord
 ) -> None:
-    """Store a record with a response, a refusal or ``unanswered``. Every received update gets its outcome here."""
+    """Store the final record of an update, and notify its sender.
+
+    The record has a response, a refusal or ``unanswered``. Every update that the run receives gets its outcome here.
+    """
     UPDATE.put(context.txn, run.id, update_id, seen)
     if seen.accepted:
         context.txn.delete(keyspace.open_update_key(run.id, update_id))
@@ -591,7 +634,7 @@ def conclude_update(
 
 
 def reply_to_waiter(context: CommandContext, run_id: RunId, update_id: str) -> None:
-    """Post the outcome of an update, if it has one and another run waits for it."""
+    """Send the outcome of an update to the step of another run that waits for it, if both exist."""
     waiter = waiters.find(context.txn, run_id, update_id)
     if waiter is None or (seen := UPDATE.find(context.txn, run_id, update_id)) is None:
         return
@@ -599,6 +642,7 @@ def reply_to_waiter(context: CommandContext, run_id: RunId, update_id: str) -> N
         waiters.reply(context, waiter, bool(seen.ok), seen.response)
     elif seen.unanswered:
         message = unanswered_message(run_id, update_id, seen)
+        # The outcome is `PARTIAL` because the run has accepted the update, and may have done some of its work.
         waiters.fail(context, waiter, "Unanswered", message, AttemptOutcome.PARTIAL)
 
 
@@ -622,12 +666,15 @@ def acknowledge_signal(txn: Transaction, run_id: RunId, signal_id: str) -> None:
 def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
     """Move a signal that the code cannot accept out of its mailbox, so that the run can receive the next one."""
     run = get_run(context, command.run_id)
+    # The epoch is a fencing token that rises with each new owner, so a former owner's command is refused.
     if not run.live or run.epoch != command.epoch:
         return refused_result("stale", "the run has another owner")
     seen = context.txn.get(SIGNAL.seen_key(run.id, command.signal_id))
+    # These are the first two fields of a `_MessageRecord`.
     name, number = ("", 0) if seen is None else unpack_record(seen)[:2]
     key = SIGNAL.mail_key(run.id, name, number)
     waiting = context.txn.get(key)
+    # The signal has left its mailbox, whose items are `[id, payload]`. This command may be a duplicate.
     if waiting is None or unpack_record(waiting)[0] != command.signal_id:
         return ok_result("taken")
     _move_aside(context, run, name, number, command.reason)
@@ -661,11 +708,13 @@ def _remove_oldest(
 
 
 def _is_oldest(reader: Reader, run: Run, prefix: bytes, mail_id: str, value: Value) -> bool:
-    """Compare a message with the first of a mailbox by their bytes, because ``True == 1`` in Python."""
+    """Return whether the first message of a mailbox has this id and value. It compares bytes, since ``True == 1``."""
     for _, data in reader.scan(prefix):
         oldest_id, payload = unpack_record(data)
+        # The run became encrypted after this plain message had arrived. The owner has encrypted the payload for its
+        # event, so only the ids can be compared.
         if run.was_plain and history.sealed_in(unpack_value(payload)) is None:
-            return bool(oldest_id == mail_id)  # The owner has encrypted the payload.
+            return bool(oldest_id == mail_id)
         one = history.pack_pair(oldest_id, Encoded(payload))
         other = history.pack_pair(mail_id, value)
         return one == other or normalize_packed(one) == normalize_packed(other)
@@ -673,12 +722,13 @@ def _is_oldest(reader: Reader, run: Run, prefix: bytes, mail_id: str, value: Val
 
 
 def mailbox_name(kind: _Kind, name: str) -> str:
-    """Return the name of a mailbox in `commands.Settle.empty`."""
+    """Return the full name of a mailbox, such as ``m/add_item``, which commands use (`commands.Settle.empty`)."""
     return f"{kind.box.decode()}/{name}"
 
 
 def is_empty(reader: Reader, run_id: RunId, mailbox: str) -> bool:
     """Return whether the mailbox with this `mailbox_name` has no message."""
+    # The unread result of a callback counts as the only message of a mailbox of its own.
     if mailbox.startswith(callback_results.MAILBOX):
         return oldest_arrival(reader, run_id, mailbox) is None
     box, _, name = mailbox.partition("/")
@@ -688,6 +738,7 @@ def is_empty(reader: Reader, run_id: RunId, mailbox: str) -> bool:
 def unread_numbers(reader: Reader, run_id: RunId, mailbox: str) -> range:
     """Return the numbers of the messages in the mailbox with this `mailbox_name`."""
     if mailbox.startswith(callback_results.MAILBOX):
+        # Such a mailbox has one message, number 0, or none.
         return range(not is_empty(reader, run_id, mailbox))
     box, _, name = mailbox.partition("/")
     kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
@@ -717,6 +768,7 @@ def oldest_named(
 
 def has_had_any(reader: Reader, run_id: RunId) -> bool:
     """Return whether a run has ever been sent a signal, an update or an event."""
+    # The counters of all mailboxes are below `f/`.
     return next(reader.scan(keyspace.run_prefix(run_id) + b"f/"), None) is not None
 
 
@@ -733,6 +785,7 @@ def oldest_sent_at(reader: Reader, run_id: RunId, name: str) -> int:
 
 
 def _oldest_record(reader: Reader, run_id: RunId, kind: _Kind, name: str) -> _MessageRecord | None:
+    """Return the record of a mailbox's oldest message; None if the mailbox is empty."""
     for _, data in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
         mail_id, _payload = unpack_record(data)
         return kind.find(reader, run_id, mail_id) or _MessageRecord(name, number=0)
@@ -746,6 +799,8 @@ def refuse_updates(txn: Transaction, run_id: RunId, *, of_any_format: bool) -> N
     Updates stored before format 4 stay in their mailboxes, unless ``of_any_format`` is set.
     """
     for update_id, seen in [*UPDATE.pending(txn, run_id)]:
+        # An update that was received before an earlier retry may be in its mailbox again, and stays. One from before
+        # format 4 has no `log_index`.
         if seen.ok is None and not seen.accepted and (seen.log_index or of_any_format):
             txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
             UPDATE.put(txn, run_id, update_id, seen._replace(outlived=True))
@@ -794,8 +849,10 @@ def restore(
         # and repeat their steps. Only a rejection by its handler keeps it out.
         if isinstance(event, history.UpdateAnswered) and not event.ok:
             return
+    # The message is from before format 4. Its record is reset, so an update loses its response.
     elif not (seen.log_index or of_any_format):
         kind.put(txn, run_id, mail_id, _MessageRecord(seen.name, seen.number))
+    # Its handler has rejected it, and the sender has heard that.
     elif seen.ok is False:
         return
     payload = pack(event.value, floats=True, bytes_max=EVENT_BYTES_MAX)
@@ -863,6 +920,8 @@ def unread_messages(reader: Reader, run: Run) -> Iterator[tuple[str, str, Value]
 def _unread(reader: Reader, run: Run) -> Iterator[tuple[_Kind, str, _MessageRecord]]:
     for kind in (SIGNAL, UPDATE):
         for mail_id, seen in kind.pending(reader, run.id):
+            # The end of a run refuses its unread updates, except those that it had received before a retry put them
+            # back.
             if kind is SIGNAL or run.live or seen.ok or seen.accepted:
                 yield kind, mail_id, seen
 
@@ -870,19 +929,22 @@ def _unread(reader: Reader, run: Run) -> Iterator[tuple[_Kind, str, _MessageReco
 def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
     """Return whether a signal arrived after the workflow's last timer fired, but before its result was committed.
 
-    No code could have received such a signal, so its sender gets `RunEnded`.
+    A cart waits an hour for `add_item`, times out, and returns. A signal that arrives between that `TimerFired` and the
+    run's end finds the run live, but no code could have received it. So its sender gets `RunEnded`.
     """
     is_completed = run.status == runs.COMPLETED
+    # A `restartable` run may have completed and started again since.
     seen = SIGNAL.find(reader, run.id, signal_id) if is_completed or run.restartable else None
     if seen is None or not seen.after_timer:
         return False
-    # `after_timer` is the run's generation and the length of its history when the signal arrived.
+    # If the run has left that history, `refuse_late_signals` has recorded whether the signal was late.
     generation, length = seen.after_timer
     if not is_completed or generation != run.generation:
         return seen.outlived
     later = range(length, run.length)
     events = (history.decode(runs.event(reader, run, position)) for position in later)
-    # Since then the code has only run to its end, without a wait in which it could have read the signal.
+    # It is late if the code has since only run to its end, without a wait in which it could have read the signal.
+    # `Yielded` events are those that follow from the code alone.
     return all(
         isinstance(event, history.Yielded | history.Paused | history.Resumed) for event in events
     )
@@ -926,6 +988,7 @@ class Aside(NamedTuple):
 
     def describe(self) -> str:
         """Return its line in `show`. It may stand for the result of a callback."""
+        # The result of a callback that no code has read is stored as a signal whose name is the callback's path.
         if self.id == callback_results.ASIDE + self.name:
             return f"callback {self.name}: {self.reason}"
         return f"signal {self.name} ({self.id}): {self.reason}"
@@ -970,7 +1033,10 @@ def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Valu
 
 
 def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
+    """Return whether an update was accepted, and its packed response; None while its sender must wait."""
     seen = UPDATE.find(reader, run.id, update_id)
+    # `catching_up` names an update whose checkpoints, the variables that the workflow publishes, are not committed yet.
+    # A sender that reads them after the response must see the new values.
     if seen is None or seen.response is None or run.catching_up == update_id:
         return None
     return bool(seen.ok), seen.response

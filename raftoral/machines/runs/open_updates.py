@@ -10,8 +10,9 @@ address. So an accepted update is always in one of three states:
                   retry of the run opens it again (`reopen`).
 
 The state is in the record of the update's id (`raftoral.machines.runs.mail`), whose field ``accepted`` holds the path
-of the accepting step. An event concerns an update only if both its id and that path match. So a fork's response to a
-copied update goes nowhere, even if the fork was sent another update with that id.
+of the accepting step. An event concerns an update only if both its id and that path match. That matters for a *fork*, a
+new run that starts with a copy of another's events. Its code may respond to a copied update. That response must go
+nowhere, even if the fork was sent another update with the same id.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event, UpdateResponded
 
 CONTINUED: Final = "continued"
+"""Stands in for a final status if the run has ended its history to continue as new."""
 
 _AFTER_RETRY: Final = "; after `raftoral retry`, send the update again with the same id"
 _REASONS: Final = {
@@ -49,13 +51,16 @@ def accept(context: CommandContext, run: Run, event: UpdateAccepted) -> None:
     seen = mail.receive_update(context, run, event)
     mail.UPDATE.put(context.txn, run.id, event.update_id, seen._replace(accepted=event.path))
     _open(context.txn, run.id, event.update_id, event.path)
+    # This wakes a sender that waits only until the update is accepted.
     context.events.append(Answered(run.id, event.update_id))
 
 
 def _open(txn: Transaction, run_id: RunId, update_id: str, path: str) -> None:
+    """List an update as open, if the step at ``path`` has accepted it and it has no response yet."""
     seen = mail.UPDATE.find(txn, run_id, update_id)
     if seen is not None and seen.accepted == path and seen.response is None:
         txn.put(keyspace.open_update_key(run_id, update_id), b"")
+        # The run's end had left the update unanswered, and a retry now continues it.
         if seen.unanswered:
             mail.UPDATE.put(txn, run_id, update_id, seen._replace(unanswered=""))
 
@@ -78,17 +83,22 @@ def abandon(context: CommandContext, run: Run, event: UpdateAbandoned) -> Run:
 
 
 def close_all(context: CommandContext, run: Run, end: str) -> None:
-    """Leave the open updates of a generation unanswered. ``end`` is the run's final status, or `CONTINUED`."""
+    """Leave a run's open updates unanswered when its history ends. ``end`` is its final status, or `CONTINUED`."""
     for update_id in _open_ids(context.txn, run.id):
         seen = mail.UPDATE.find(context.txn, run.id, update_id)
         assert seen is not None, "an open update has a record"
-        # One that a retry has returned to its mailbox carries over.
+        # A retry may have returned an open update to its mailbox. A run that continues as new can still receive it from
+        # there.
         if not (end == CONTINUED and mail.is_unread_update(context.txn, run.id, seen)):
             mail.conclude_update(context, run, update_id, seen._replace(unanswered=_REASONS[end]))
 
 
 def reopen(txn: Transaction, run_id: RunId, kept: Iterable[Event]) -> None:
-    """Open the unanswered updates that a new generation holds in its ``kept`` events, or has in its mailboxes."""
+    """Open the unanswered updates again when a retry or a restart gives a run a new history.
+
+    These are the updates that the ``kept`` events of the old history have accepted, and the accepted ones that are back
+    in their mailboxes.
+    """
     accepted = {}
     for event in kept:
         if isinstance(event, UpdateAccepted):
@@ -103,7 +113,7 @@ def reopen(txn: Transaction, run_id: RunId, kept: Iterable[Event]) -> None:
 
 
 def describe(reader: Reader, run_id: RunId) -> list[str]:
-    """Describe the open updates that a run's code holds, oldest first."""
+    """Describe the open updates on which a run's code is working, oldest first."""
     found = [
         (seen.log_index, f"{seen.name} ({update_id})")
         for update_id in _open_ids(reader, run_id)

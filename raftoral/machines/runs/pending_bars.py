@@ -32,7 +32,11 @@ if TYPE_CHECKING:
 
 
 class PendingBar(NamedTuple):
-    """The step at ``path``. ``run`` is its run's record at that time, and ``keys`` the generation in its row's key."""
+    """The step at ``path``, whose bar has yet to be written.
+
+    ``run`` is a copy of its run's record from that time, which a later retry does not change. ``keys`` is the
+    *generation* in the key of the step's row. A generation numbers one history of a run.
+    """
 
     run: Run
     path: str
@@ -45,7 +49,7 @@ def key_of(run_id: str, generation: int, path: str) -> bytes:
 
 
 def add(context: CommandContext, command: commands.AddPendingBar) -> Result:
-    """Record that a step needs a bar, unless its generation is over or it has a record."""
+    """Record that a step needs a bar, unless the run has another history by now, or the step has a record."""
     run = runs.find(context.txn, command.run_id)
     key = key_of(command.run_id, command.generation, command.path)
     if run is not None and run.generation == command.generation and context.txn.get(key) is None:

@@ -1,9 +1,9 @@
 """Lets a release correct a call that nothing has executed: a child that cannot start, or a message that was refused.
 
-A run calls the child `invoce`, a misspelt name. No workflow accepts that, so the child waits as a *parked start*
-(`raftoral.machines.starts.parked_starts`). The next release calls `invoice`. That code does not replay the recorded
-request, so the parent would be stuck too. As the old call has had no effect, `correct` replaces its event in the
-parent's history, and gives the parked start the new call.
+A run calls the child `invoce`, a misspelt name. No workflow accepts that, so the child is a *parked start*: a run
+without code, which waits for a deploy that accepts it (`raftoral.machines.starts.parked_starts`). The next release
+calls `invoice`. That code does not replay the recorded request, so the parent would be stuck too. As the old call has
+had no effect, `correct` replaces its event in the parent's history, and gives the parked start the new call.
 
 Meanwhile a deploy may make the old call acceptable. The child must not start with it while its parent records the new
 one, and the two may be in different Raft groups. So the parent's group decides, by a *note* for each such child:
@@ -12,8 +12,9 @@ one, and the two may be in different Raft groups. So the parent's group decides,
     corrected    the parent has sent a new call, and a report about the old one gets `SUPERSEDED`
     starts       the child is about to start with its call, which is then final
 
-The child starts only after `note_start` has stored the last state. A refused message to another run (`RunAsked`) needs
-no note, since its sender has the reply.
+The child starts only after `note_start` has stored the state ``starts``. A signal or an update to another run (an
+*ask*, with the event `RunAsked`) can be refused and corrected too. It needs no note, since its refusal is stored with
+the sender, and only the sender can send it again.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ def paths(reader: Reader, run: Run) -> list[str]:
     """Return the steps of a live run whose calls were refused, and still wait."""
     prefix = keyspace.refused_child_key(run.id, "")
     notes = {key[len(prefix) :].decode(): unpack_record(data) for key, data in reader.scan(prefix)}
+    # An awaited child without a record in its parent has ended, or is no longer awaited.
     of_children = [
         path
         for path, (state, _, is_awaited) in notes.items()
@@ -66,15 +68,18 @@ def paths(reader: Reader, run: Run) -> list[str]:
 
 def note_start(context: CommandContext, command: commands.NoteChildStart) -> Result:
     """Record that a child is a parked start, or that it is about to start, which is final."""
+    # `parent` identifies one request for the child: the parent's id, its step (`path`), and the log index (`asked`).
     parent = children.parent_of(command.parent)
     if parent is None or not parent.path:
         raise UsageError("a note is about the child of a step")
     run = runs.find(context.txn, RunId(parent.id))
+    # The parent has ended, or has continued as new since it made the request.
     if run is None or not run.live or run.key_generation != parent.generation:
         return ok_result("dropped")
     key = keyspace.refused_child_key(run.id, parent.path)
     data = context.txn.get(key)
     state, asked, _ = ("", 0, False) if data is None else unpack_record(data)
+    # The parent has made a newer request.
     if asked > parent.asked:
         return ok_result(SUPERSEDED)
     # A late report that the child is parked must not reopen a call that is final.
@@ -85,7 +90,10 @@ def note_start(context: CommandContext, command: commands.NoteChildStart) -> Res
 
 
 def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
-    """Replace refused calls in the history of a run without an owner, and make them again."""
+    """Replace refused calls in the history of a run, and make them again.
+
+    The run has no *owner*, no node that executes it, because the corrected code fails to replay the old calls.
+    """
     run = runs.find(context.txn, command.run_id)
     # `chain` is the hash of the history for which the corrections were made.
     if run is None or not run.live or run.owner or run.chain != command.chain:
@@ -99,7 +107,8 @@ def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
     for call in map(_decoded_call, command.events):
         if isinstance(call, ChildRequested):
             _request_again(context, run, call)
-    # The new epoch is a fencing token for the changed history. Members that lacked matching code may try again.
+    # The epoch is a fencing token, so a new one rejects what was proposed for the old history. The members that have
+    # declined the run may try again.
     new = without_fault(context, run)._replace(
         epoch=Epoch(context.index),
         refused_by=(),
@@ -113,6 +122,7 @@ def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
 
 
 def _decoded_call(data: bytes) -> ChildRequested | RunAsked:
+    """Decode and validate the event of a call. Raises `UsageError` for any other bytes."""
     try:
         call = history.decode_untrusted(data)
     except CorruptionError as error:
@@ -133,7 +143,7 @@ def _position_of(events: list[bytes], call: ChildRequested | RunAsked) -> int:
 
 
 def _request_again(context: CommandContext, run: Run, call: ChildRequested) -> None:
-    """Send a parked start its corrected call. It is a new request, so what concerns the former one is ignored."""
+    """Send a parked start its corrected call. It has a new log index, so reports on the old call are ignored."""
     parent = children.Parent(
         run.id, run.key_generation, call.path, awaited=not call.detached, asked=context.index
     )

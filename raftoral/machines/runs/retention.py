@@ -12,9 +12,12 @@ is due. The last generation expires last, and takes the run with it. A small *to
 A history can have tens of thousands of keys, and deleting them at once would stall the group. So no log entry deletes
 more keys than its limit. The next one continues, and meanwhile the run's id cannot be used.
 
-A run that is due is kept for longer if an operator has yet to decide about one of its steps, if it is the *hub* of a
-topic's key that is in use, or if it is a child whose parent is live. The parent may be in another group, so the leader
-asks for it beforehand (`raftoral.runtime.control.sweeps.kept_children`), and the command carries the result.
+A run that is due is kept for longer in three cases:
+
+- An operator has yet to decide about one of its steps.
+- It is a *hub*, the built-in run that keeps the events for one key of a topic, and that key is in use.
+- It is a child whose parent is live. The parent may be in another group, so the leader looks it up beforehand
+  (`raftoral.runtime.control.sweeps.kept_children`), and the command carries the result.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ Leaders propose one every ten seconds. Setting the clock forward by a week thus 
 
 
 KEPT_MAX: Final = 86_400_000
-"""The longest time after which a run expires again, if it is kept for its parent or for a verdict."""
+"""A run that is due but must be kept is looked at again after its retention, or after this time if that is shorter."""
 
 
 def age(context: CommandContext) -> Millis:
@@ -72,6 +75,7 @@ def expiry_date(reader: Reader, run: Run) -> int:
 
 
 def _age_at(reader: Reader, log_time: Millis) -> Millis:
+    """Return the group's age at ``log_time``, the timestamp of a log entry."""
     # The age at the last `Forget`, and that entry's timestamp, in eight bytes each.
     stored = reader.get(keyspace.AGE) or bytes(16)
     last_age, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
@@ -85,6 +89,7 @@ def stored_age(reader: Reader) -> Millis:
 
 def has_expiring(reader: Reader) -> bool:
     """Return whether anything is waiting to expire. If not, a `Forget` would do nothing."""
+    # The indexes of all that expires by the group's age, or that `Forget` advances.
     prefixes = (
         keyspace.REMOVABLE,
         keyspace.FREE_IDS,
@@ -101,12 +106,12 @@ def has_expiring(reader: Reader) -> bool:
 
 
 def lacks_retention(reader: Reader) -> bool:
-    """Return whether any migrated run still needs `retain`. `Forget` must not be proposed until none does."""
+    """Return whether any run still needs `retain`. `Forget` must not be proposed until none does."""
     return any(True for _ in reader.scan(keyspace.MIGRATED))
 
 
 def retain(context: CommandContext, command: commands.Retain) -> Result:
-    """Set the retention of a batch of migrated runs. Before the migration it was a setting of the nodes."""
+    """Set the retention of a batch of runs that were migrated from release 0.1.0, where it was a node's setting."""
     txn = context.txn
     keys = [key for key, _ in islice(txn.scan(keyspace.MIGRATED), command.limit)]
     for key in keys:
@@ -117,6 +122,7 @@ def retain(context: CommandContext, command: commands.Retain) -> Result:
         retention = command.retention
         if runs.oldest_generation(txn, run) < run.generation:
             retention = max(retention, run.retention)  # A run outlives its earlier generations.
+        # Removing the run and storing it afresh moves its entry in the expiry index.
         runs.remove(txn, run)
         runs.put(txn, run._replace(retention=retention, id_retention=command.id_retention), None)
     return ok_result(len(keys))
@@ -139,9 +145,11 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     Runs that another group still depends on are not in the expiry index: a child whose end has not been reported
     yet, and a run whose start message may arrive again.
     """
+    # Runs whose start message can no longer arrive again enter the expiry index here.
     send_queue.release_runs(context)
     now = age(context)
     context.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(context.log_time))
+    # The number of keys that this entry may still delete. Postponing a run counts as one.
     budget = command.limit - continue_deletion(context.txn, command.limit)
     # An entry of the index is the age at which it is due, the generation, and the run's id.
     due = takewhile(
@@ -160,7 +168,8 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
             _postpone(context.txn, hub, now)
             budget -= 1
             continue
-        # A child is purged only once the leader has `released` it. One that it has not asked about stays due.
+        # The leader has looked up the parents: a child is `kept` if an ancestor still needs it, and else `released`. A
+        # child in neither list stays due until the leader has done so. Early commands lack `spares_children`.
         may_be_spared = is_valid and command.spares_children and run_id not in released
         if may_be_spared and (child := _ended_child(context.txn, run_id, generation)):
             if run_id in kept:
@@ -169,6 +178,8 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
             continue
         context.txn.delete(keyspace.removable_key(at, generation, run_id))
         budget -= _remove(context, run_id, generation, budget) if is_valid else 1
+    # The rest of the budget goes to the other records that expire: tombstones, the receipts of deletions, and the
+    # chunks of large forks and commands whose last chunk never came.
     budget -= purged_runs.release_expired(context.txn, now, max(budget, 0))
     budget -= notes.drop_expired(context.txn, now, max(budget, 0))
     budget -= staged_forks.drop_expired(context.txn, now, max(budget, 0))
@@ -177,17 +188,23 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
 
 
 def _postpone(txn: Transaction, run: Run, now: Millis) -> None:
+    """Have a run that is due expire again later; see `KEPT_MAX`."""
     runs.keep_until(txn, run, Millis(now + min(run.retention, KEPT_MAX)))
 
 
 def _with_unresolved_step(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
-    """Return the run whose last history has expired, if one of its steps still needs an operator's verdict."""
+    """Return the run if ``generation`` is its last history, and one of its steps still needs an operator's decision."""
+    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
+    # that it had then, or replicas would differ.
     run = runs.find(context.txn, run_id) if context.supports("kept_entries") else None
     return run if run is not None and run.generation == generation and run.first_hold else None
 
 
 def _needed_hub(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
-    """Return the run whose last history has expired, if it is a hub that is in use, or has lost an unread event."""
+    """Return the run if ``generation`` is its last history, and it is a hub that must stay.
+
+    A hub stays while its key is in use, and while it lists an event that has expired although a run had to read it.
+    """
     run = runs.find(context.txn, run_id) if topic_ids.is_hub_id(run_id) else None
     is_last = run is not None and run.generation == generation
     is_kept = is_last and (
@@ -197,7 +214,7 @@ def _needed_hub(context: CommandContext, run_id: RunId, generation: int) -> Run 
 
 
 def _ended_child(reader: Reader, run_id: RunId, generation: int) -> Run | None:
-    """Return the run whose last history has expired, if it is a child."""
+    """Return the run if ``generation`` is its last history, and it is a child. Only a child's id has a slash."""
     run = runs.find(reader, run_id) if "/" in run_id else None
     return run if run is not None and run.generation == generation else None
 
@@ -205,10 +222,11 @@ def _ended_child(reader: Reader, run_id: RunId, generation: int) -> Run | None:
 def due_children(
     reader: Reader, log_time: Millis, limit: int
 ) -> dict[RunId, list[tuple[RunId, int]]]:
-    """Return the children among the next ``limit`` expired histories, with the runs that keep each while they live.
+    """Return the children among the next ``limit`` expired histories, each with the ancestors that keep it.
 
-    Those are its parent and its top-level run, each with the `Run.key_generation` under which it has started that
-    branch. So a run that continues as new forever does not keep all its children.
+    Those are its parent and its top-level run, as pairs (id, `Run.key_generation`). An ancestor keeps the child only
+    while it is live with that number, which rises when it continues as new. So a run that continues as new forever does
+    not keep all its children.
     """
     now, due = _age_at(reader, log_time), {}
     for at, generation, run_id in islice(runs.expiring_histories(reader), limit):
@@ -226,7 +244,10 @@ def due_children(
 
 
 def record_survey(context: CommandContext, command: commands.SurveyedCounters) -> Result:
-    """Drop the generation counters that no descendant needs any more."""
+    """Drop the generation counters for which the leader has found no descendants in any group.
+
+    Such a counter outlives a purged run, so that a later run with its id does not give its children ids that are taken.
+    """
     generation_counters.record_survey(context.txn, command, age(context))
     return ok_result()
 
@@ -254,6 +275,7 @@ def _remove(context: CommandContext, run_id: RunId, generation: int, limit: int)
     run = runs.find(context.txn, run_id)
     assert run is not None, "an index refers to a missing run"
     if run.generation != generation:
+        # An earlier history goes alone, with the record of the version on which it ended.
         if context.txn.get(code := keyspace.final_code_key(run_id, generation)) is not None:
             context.txn.delete(code)
         return 1 + _delete_prefix(
@@ -268,17 +290,20 @@ def delete_now(context: CommandContext, run: Run, limit: int) -> int:
     No other deletion may be unfinished; see `continue_deletion`.
     """
     if runs.oldest_generation(context.txn, run) < run.generation:
-        # They expire no later than the run would have.
+        # The earlier generations leave their entries in the expiry index. This mark invalidates those
+        # (`is_valid_expiry`). It is needed only until the run would have expired, since they expire no later.
         until = runs.expiry(run, run.ended_age)
         notes.put(context.txn, notes.deleted_generations(run.id), context.index, until)
     return _remove_run(context, run, limit, deleted=True)
 
 
 def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool = False) -> int:
+    """Remove a run's record and up to ``limit`` keys; return their number. It is ``deleted`` if a user has asked."""
+    # A run that has not completed keeps its subscriptions to topics until now, since it may be retried.
     if run.subscribes:
         subscriptions.end_all(context, run)
-    # A late attempt of a terminated run could still commit its transaction. The node needs the history to prevent that
-    # (`raftoral.machines.runs.pending_bars`).
+    # A late attempt of a terminated run could still commit its database transaction. The node prevents that by writing
+    # a conflicting row, a *bar*, for which it needs the history (`raftoral.machines.runs.pending_bars`).
     may_need_bars = deleted and run.status == runs.TERMINATED
     history = (*runs.history(context.txn, run.id),) if may_need_bars else ()
     _remove_record(context.txn, run, deleted=deleted, keeps_sent=context.supports("inputs_as_sent"))
@@ -287,7 +312,10 @@ def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool 
 
 
 def _remove_record(txn: Transaction, run: Run, *, deleted: bool, keeps_sent: bool) -> None:
-    """Replace a run's record and indexes with what reserves its id."""
+    """Replace a run's record and indexes with its tombstone, and with what a later run with its id must know.
+
+    With ``keeps_sent``, the tombstone also has a digest of the start as its caller sent it.
+    """
     search.clear(txn, run)
     runs.remove(txn, run)
     purged_runs.add_tombstone(txn, run, deleted=deleted, keeps_sent=keeps_sent)
@@ -296,7 +324,7 @@ def _remove_record(txn: Transaction, run: Run, *, deleted: bool, keeps_sent: boo
 
 
 def drop_unreadable(txn: Transaction, run: Run) -> None:
-    """In a recovery, outside any log: delete an ended run whose own keys may be missing from ``txn``."""
+    """Delete an ended run whose own keys may be missing. Only the offline recovery of a damaged cluster calls this."""
     _remove_record(txn, run, deleted=True, keeps_sent=True)
     keyspace.clear(txn, prefix := keyspace.run_prefix(run.id))
     if (txn.get(keyspace.PARTIAL_DELETE) or b"").startswith(prefix):

@@ -38,14 +38,15 @@ BATCHES_MAX: Final = 20_000
 """How many batches a stream keeps."""
 
 STORED_BATCH_BYTES_MAX: Final = VALUE_BYTES_MAX
-"""The size limit of a batch, which lets a codec double it."""
+"""The size limit of a stored batch. It is above `BATCH_BYTES_MAX`, since encryption may double a batch's size."""
 
 
 class Head(NamedTuple):
     """The record of a stream. All fields are 0 before the first `Emit`.
 
-    ``created`` is the log index of that command, which differs between the streams of runs with the same id.
-    No batch ends at or before the offset ``trimmed``. ``size`` is the bytes of the stored keys and batches.
+    ``created`` is the log index of that command, which differs between the streams of runs with the same id. ``end`` is
+    the number of items emitted so far. The batches up to the offset ``trimmed`` were deleted to make room. ``size`` is
+    the bytes of the stored keys and batches, and ``batches`` their number.
     """
 
     created: int = 0
@@ -62,11 +63,15 @@ def head_of(reader: Reader, run_id: RunId) -> Head:
 
 
 def append(context: CommandContext, command: commands.Emit) -> Result:
-    """Append a batch to the stream of a live run, and return the stream's new end."""
+    """Append a batch to the stream of a live run, and return the stream's new end.
+
+    The command has ``count`` items, which follow the offset ``base``.
+    """
     txn, end = context.txn, command.base + command.count
     if not command.base < end <= INT_MAX or len(command.batch) > STORED_BATCH_BYTES_MAX:
         raise UsageError(f"a batch counts items, and has at most {STORED_BATCH_BYTES_MAX:,} bytes")
     run = runs.find(txn, command.run_id)
+    # The epoch rises whenever the run gets another node as its owner, so a former owner's batch is refused.
     if run is None or not run.live or not run.owner or run.epoch != command.epoch:
         return refused_result("stale", "the run has ended, or has another owner")
     head = head_of(txn, run.id)
@@ -76,6 +81,7 @@ def append(context: CommandContext, command: commands.Emit) -> Result:
     head = head._replace(created=head.created or context.index, end=end)
     # A command without a batch only counts items that were dropped.
     if command.batch:
+        # An encrypted run must not store a plain batch.
         if run.encrypted:
             check_sealed(run, unpack_value(command.batch))
         key = keyspace.batch_key(run.id, end)
@@ -114,7 +120,7 @@ def has_applied(reader: Reader, command: commands.Emit) -> bool:
 
 
 def page(reader: Reader, run_id: RunId, head: Head, offset: int) -> list[tuple[int, bytes]]:
-    """Return the first batches that end after ``offset``, each after its end. Empty only if there are none."""
+    """Return the first batches that end after ``offset``, as pairs (end, batch). Empty only if there are none."""
     start = max(offset, head.trimmed)
     batches: list[tuple[int, bytes]] = []
     if start >= head.end:
@@ -125,10 +131,12 @@ def page(reader: Reader, run_id: RunId, head: Head, offset: int) -> list[tuple[i
     ):
         end, size = _end_of(key), size + len(batch)
         batches.append((end, batch))
+        # Stop at the end of the stream as ``head`` has it, or once the page is as large as one full batch.
         if end == head.end or size >= BATCH_BYTES_MAX or end - start >= BATCH_ITEMS_MAX:
             break
     return batches
 
 
 def _end_of(key: bytes) -> int:
+    """Return the offset at which a batch ends, from the last eight bytes of its key."""
     return keyspace.number_of(key[-8:])

@@ -1,16 +1,15 @@
 """Lists the steps in doubt that only a replay shows, and carries a termination over to the run's retry.
 
-`terminate` ends a run while it charges a card. The charge is *in doubt*: it may have gone through. But this attempt
-has left no event, so the Raft group does not know of it, and a retry would charge again. Two things
-prevent that:
+`terminate` ends a run while it charges a card. The charge is *in doubt*: it may have gone through. But this attempt has
+left no event, so the Raft group does not know of it, and a retry would charge again. Two things prevent that:
 
 - Each member that can replay the run reports such steps (`note`), and the group lists them for an operator, once.
 - The retry does not depend on that report, which may be late or lost. It stores a `Termination` (`for_retry`). From
   that, the node that executes the retried run finds the same steps, and *holds* them: they wait for an operator's
   decision, or *verdict*. The rule is in `raftoral.replay.doubt`.
 
-A live run's node uses `note` too, if a branch waits for the verdict on a step in doubt that is not listed yet, such as
-a child.
+The node that executes a live run uses `note` too. That happens if the code must not go on before the verdict on a step
+that has ended in doubt, such as a terminated child, and that step is not listed yet.
 """
 
 from __future__ import annotations
@@ -47,9 +46,11 @@ def note(context: CommandContext, command: NoteDoubts) -> Result:
     """List steps as ended in doubt, except those on which an operator may have decided since the report was made."""
     txn = context.txn
     before = runs.find(txn, command.run_id)
+    # The report is about another history of the run, as before a retry.
     if before is None or before.generation != command.generation:
         return ok_result("dropped")
     if before.live:
+        # The report was made when the history had `command.length` events. Look for verdicts since then.
         later = map(history.decode, runs.history(txn, before.id, command.length))
         resolved = {each.path for each in later if isinstance(each, history.StepResolved)}
     # Only the first report on an ended run counts. A second could list a step again that an operator has resolved.
@@ -61,10 +62,12 @@ def note(context: CommandContext, command: NoteDoubts) -> Result:
     run = before
     error = "Cancelled" if before.live else "Terminated"
     for path, activity in zip(command.paths, command.activities, strict=False):
+        # The verdict on a step that has ended is recorded at a path like `charge#verdict`.
         if path + VERDICT not in resolved:
             run = held_steps.add_ended(txn, run, path, activity, error, context.now, in_doubt=True)
     runs.put(txn, run, before)
-    context.events.append(Parked(run))  # Its owner needs the new record.
+    # Despite its name, `Parked` here only tells the node that the run's record has changed.
+    context.events.append(Parked(run))
     return ok_result("noted")
 
 
@@ -78,28 +81,33 @@ def for_retry(
 ) -> Termination | None:
     """Return the termination that the retry of an ended run must allow for, or None if no step was interrupted.
 
-    ``cut`` has the events that the retry keeps and drops, and ``not_done`` the steps that an operator has declared so.
+    ``cut`` has the positions of the ``events`` that the retry keeps and drops. ``not_done`` has the steps that an
+    operator has declared not done.
     """
+    # This end has interrupted nothing. But pass on the termination from before an earlier retry, if there is one, since
+    # the run may not have reached those steps again.
     if not could_attempt(run) or reader.get(_key(run, _WAS_AT_REST)) is not None:
         return termination(reader, run)
     dropped = map(events.__getitem__, cut.dropped)
     ended = {each.path for each in dropped if isinstance(each, history.ActivityEnded)}
+    # The `spared` steps do not count as interrupted, since their outcome is known.
     return Termination(at=ended_at, length=len(cut.kept), spared=sorted({*ended, *not_done}))
 
 
 def mark_at_rest(txn: Transaction, run: Run) -> None:
-    """Record that a termination has cut nothing off, whichever steps the code of a retry has at that point."""
+    """Record that no attempt was in flight when a run was terminated, so that its retry holds no step for that."""
     txn.put(_key(run, _WAS_AT_REST), b"")
 
 
 def could_attempt(run: Run) -> bool:
     """Return whether a run was terminated at a time when it could have an attempt in flight."""
+    # The run was still waiting in its queue, or for its delayed start.
     has_waited = run.unadmitted or run.starts_at
     return run.status == runs.TERMINATED and bool(run.owner) and not has_waited
 
 
 def store(txn: Transaction, run: Run, end: Termination) -> None:
-    """Store the result of `for_retry` in the generation that the retry has started."""
+    """Store the result of `for_retry` for the history that the retry has started."""
     txn.put(_key(run, _TERMINATION), pack_record([*end]))
 
 

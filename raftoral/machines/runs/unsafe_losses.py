@@ -8,10 +8,11 @@ normally repeated under the same idempotency key. That is unsafe in two cases:
   recorded if the successor's digest differs.
 - An *unwitnessed* loss. A node has vanished while its peers were stopped. It may have been stopped in order too, with
   the charge's result in its data folder. Such a node knows which runs had attempts. So its return is *awaited* for five
-  minutes, and its record then frees all other runs.
+  minutes. If it comes back and names those runs, the loss no longer concerns any other run.
 
-`raftoral.machines.runs.owners` calls the functions that write. `raftoral.owner.losses` looks a step's losses up with
-`of_run`, and *holds* the step: makes it wait for an operator.
+Times are stored as *log time*, the timestamp of a log entry. `raftoral.machines.runs.owners` calls the functions that
+write. `raftoral.owner.losses` looks a step's losses up with `of_run`, and *holds* the step: makes it wait for an
+operator.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class _Loss(NamedTuple):
     node: int
     is_unwitnessed: bool
     edited: list[Any]
-    """``[successor, versions]`` for each successor that has other code."""
+    """``[successor, versions]`` for each successor that has other code, such as ``[2, ["order/3"]]``."""
     is_awaited: bool = False
     """The member may have stopped, and has not been back since."""
     interrupted: list[str] | None = None
@@ -65,7 +66,10 @@ class UnsafeLoss(NamedTuple):
 
 
 def of_run(reader: Reader, run: Run) -> dict[Millis, UnsafeLoss]:
-    """Return the losses that concern a run under its current owner, in the run's time."""
+    """Return the losses that concern a run under its current owner, by their time.
+
+    Subtracting `Run.clock_offset` converts a log time to the time that the run's history uses.
+    """
     code, found = f"{run.name}/{run.version}", {}
     for loss in _losses(reader):
         is_edit = code in dict(loss.edited).get(run.owner, ())
@@ -79,7 +83,11 @@ def of_run(reader: Reader, run: Run) -> dict[Millis, UnsafeLoss]:
 
 
 def publish_code(txn: Transaction, command: Publish, lost_at: int | None) -> None:
-    """Store a member's `Publish.code`. ``lost_at`` is the time at which its former process counts as lost, if any."""
+    """Store the digests of a member's code when it has started.
+
+    ``lost_at`` is the time at which its former process counts as lost, or None if that stopped in order. The member is
+    its own successor then, so the loss is recorded if its code has changed.
+    """
     node, code = command.node, command.code
     if lost_at is not None:
         edits = _edits(txn, node, {node: code})
@@ -122,19 +130,20 @@ def note_takeover(
 
 
 def _edits(reader: Reader, lost: NodeId, codes: dict[NodeId, list[str]]) -> list[Any]:
-    """Return `_Loss.edited`."""
+    """Return `_Loss.edited`: the versions in which each successor's code differs from that of the member ``lost``."""
     old = _read(reader, keyspace.code_key(lost))
     return [[node, edited] for node, new in codes.items() if (edited := _edited(old, new))]
 
 
 def _edited(old: list[str], new: list[str]) -> list[str]:
-    """Return the versions that both have, with different digests."""
+    """Return the versions of workflows that both lists have, with different digests."""
     # An entry is "NAME/VERSION DIGEST".
     names = {entry.rpartition(" ")[0] for entry in old}
     return sorted(names.intersection(entry.rpartition(" ")[0] for entry in {*new} - {*old}))
 
 
 def _add(txn: Transaction, loss: _Loss) -> None:
+    """Store a loss if it is unsafe. After any other, a step is simply repeated."""
     if loss.is_unwitnessed or loss.edited:
         _store(txn, [*_losses(txn), loss][-KEPT:])
 

@@ -8,8 +8,9 @@ A verdict must take effect once, and only on the state that the operator saw. So
 name the time since which the step is held. A result, or a verdict on a step that is not held, must first be checked by
 the owner, and the command says in which state that was.
 
-A step can also have *ended* in doubt, as when its run was cancelled during the attempt. It is listed too, but cannot be
-attempted again. A verdict then closes the entry (`_close`), and is remembered for a retry of the run.
+A step can also have *ended* while it was *in doubt*: it may have done its work, as when its run was cancelled during
+the attempt. It is listed too, but cannot be attempted again. A verdict then removes it from the list (`_close`), and is
+remembered for a retry of the run.
 """
 
 from __future__ import annotations
@@ -50,13 +51,16 @@ def resolve(context: CommandContext, command: ResolveStep) -> Result:
         deduplication.arguments_of(command),
         lambda: _resolve(context, run, command),
     )
-    if is_refused(result):  # Store nothing, so that the request can be repeated.
+    # Raising discards all writes, including the stored refusal. So the same request id can be tried again.
+    if is_refused(result):
         raise Refused(refusal_code(result), refusal_message(result))
     return result
 
 
 def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
+    """Check that a verdict fits the step's present state, and append its `StepResolved`."""
     step, hold = command.step, held_steps.find(context.txn, run, command.step)
+    # The operator has decided about the hold that began at `held_since`, and the step has left that hold.
     if command.held_since and (hold is None or hold.since != command.held_since or hold.has_ended):
         raise UsageError(
             f"step `{step:.200}` of run {run.id} has changed since you saw it; see `raftoral show`"
@@ -66,6 +70,7 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     lifecycle.check_live(run)
     if hold is None and not command.checked:
         raise _not_held(context, run, step)
+    # These are the two verdicts that the owner must have checked. The caller repeats that check if it is outdated.
     if (hold is None or command.verdict == "done") and not _is_as_checked(context, run, command):
         raise Refused("unavailable", f"step `{step}` of run {run.id} has just changed; try again")
     value = unpack_canonical(command.result, "a result") if command.result else None
@@ -74,16 +79,21 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     event = history.StepResolved(
         step, command.verdict, value, context.time_of(run), in_doubt, command.by, command.reason
     )
+    # While a run waits only for an operator, it gives up its place in its queue or schedule. It now requests that place
+    # again.
     resolved = run = held_runs.lift(context, run)
     if hold is not None:
         resolved = held_steps.remove(context.txn, run, hold)
+        # If the held step was a saga's check of another step's outcome, that other step counts as being checked again.
+        # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the
+        # effect that it had then, or replicas would differ.
         if command.verdict == "again" and context.supports("rechecked_steps"):
             resolved = held_steps.on_checked_again(context.txn, resolved, hold)
     # The step is not held: the run has stopped before it after a restore from a backup. The verdict ends that stop.
     elif restored_runs.is_parked(run):
         resolved = lifecycle.without_fault(context, run)
-    # The step may be held because its results of `remember` have filled the history. Another attempt then needs a
-    # higher limit.
+    # The step may be held because the results that it has saved with `remember` have filled the history. Another
+    # attempt then needs a higher `capacity`, the factor of the history's size limits.
     may_raise = command.verdict == "again" and context.supports("event:resolve.capacity")
     if may_raise and (capacity := capacity_for_parts(context.txn, run)) > run.capacity:
         event, resolved = event._replace(capacity=capacity), resolved._replace(capacity=capacity)
@@ -94,20 +104,25 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
 def _close(
     context: CommandContext, run: Run, hold: held_steps.Hold, command: ResolveStep
 ) -> Result:
-    """Remove the record of a step that has ended in doubt."""
+    """Apply a verdict on a step that has ended, and remove the step from the list."""
     if command.verdict == "again":
         raise UsageError(
             f"step `{hold.name(run)}` of run {run.id} has ended, and cannot be attempted again. Check the other "
             "system, and close the entry with `--result null` if the work was done, or else with `--fail`"
         )
+    # A retry of the run must know the verdict: either the work was done, and perhaps undone by hand, or it was not.
     if command.verdict != "fail":
         undone_by_hand.record(context, run, hold, command)
-    elif hold.in_doubt or hold.path.startswith(UNDO):  # Any other step has its result.
+    # A path that starts with `UNDO` is that of a failed compensation. Any other step that is not in doubt has its
+    # result, so it cannot count as not done.
+    elif hold.in_doubt or hold.path.startswith(UNDO):
         not_done.record(context, run, hold)
-    # `hold.keys` differs if the step is from before the run continued as new or started again.
+    # `hold.keys` numbers the history in which the step ran. It differs if the run has since continued as new or started
+    # again.
     is_current = run.live and hold.in_doubt and hold.keys == run.key_generation
     if is_current and runs.rules_of(context.txn, run).keeps_doubt:
-        # A fallback or a compensation may wait for this verdict.
+        # A fallback or a compensation may wait for this verdict, at a path like `charge#verdict`. In runs from before
+        # release 3.0, which lack the flag `keeps_doubt`, nothing waits there.
         run, at = held_runs.lift(context, run), context.time_of(run)
         event = history.StepResolved(
             hold.path + VERDICT,
@@ -122,18 +137,21 @@ def _close(
         return ok_result("closed")
     closed = held_steps.remove(context.txn, run, hold)
     runs.put(context.txn, closed, run)
-    context.events.append(Parked(closed))  # Its owner needs the new record.
+    # Despite its name, `Parked` here only tells the node that the run's record has changed.
+    context.events.append(Parked(closed))
     return ok_result("closed")
 
 
 def _is_as_checked(context: CommandContext, run: Run, command: ResolveStep) -> bool:
     """Return whether a step has had no event but failed attempts since the run's owner checked the command."""
-    # `checked` is the run's epoch, its generation, and the length of its history at that check.
+    # `checked` identifies the state at that check: the owner's fencing token, the number of the history, and its
+    # length.
     if len(command.checked) != 3:
         return False
     epoch, generation, length = command.checked
     if epoch != run.epoch or generation != run.generation:
         return False
+    # If the step is a saga's check, such as `undo/charge#outcome`, the events of `undo/charge` count too.
     paths = command.step, command.step.removesuffix(OUTCOME)
     later = map(history.decode, runs.history(context.txn, run.id, length))
     return not any(
@@ -143,10 +161,12 @@ def _is_as_checked(context: CommandContext, run: Run, command: ResolveStep) -> b
 
 
 def _not_held(context: CommandContext, run: Run, step: str) -> UsageError:
+    """Return the error for a verdict on a step that is not held. It names up to five steps that are."""
     names = [f"`{each.name(run)}`" for each in islice(held_steps.of_run(context.txn, run), 5)]
     advice = "`raftoral show` says what the run waits for"
     if names:
         advice = f"it has {', '.join(names)}"
+    # The run waits for a descendant with a held step. The first item of `run.held` is that descendant's id.
     elif run.held:
         advice = f"it waits for the held run {run.held[0]}, so resolve the step of that run"
     return UsageError(f"run {run.id} has no held step `{step:.200}`; {advice}")

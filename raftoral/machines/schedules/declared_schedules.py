@@ -2,13 +2,15 @@
 
 Three parties *put* (store) a schedule: a `raftoral.Schedule` in the application's registry, a call of ``put_schedule``,
 and an operator. Code repeats its put at every start. Suppose that an operator moves `nightly` from 03:00 to 05:00. A
-restart of the same code must not move it back, but a release that declares 04:00 must take effect.
-`raftoral.machines.declarations` decides that, as for a queue. The registry wins over calls, since a node of the
-previous release may still make its call at each start.
+restart of the same code must not move it back, but a release that declares 04:00 must take effect. So each schedule has
+a `Record` of the settings that code has put (``known``), and of whether an operator's edit is in force
+(``is_overridden``). `raftoral.machines.declarations` keeps it, as for a queue. The registry wins over calls, since a
+node of the previous release may still make its call at each start.
 
-During a rollout, the registries of the nodes differ. Raft group 0 decides which `raftoral.Schedule` is in force
-(`raftoral.machines.cluster.schedule_votes`), and the schedule's own group then gets a put or a drop. Each carries the
-time of its decision, so a late one cannot undo a newer one. `Standing` keeps that time, also after a drop.
+During a rollout, the registries of the nodes differ. Group 0, the Raft group that manages the cluster, decides which
+`raftoral.Schedule` is in force (`raftoral.machines.cluster.schedule_votes`), and the schedule's own group then gets a
+put or a drop. Each carries the time of its decision, so a late one cannot undo a newer one. `Standing` keeps that time,
+also after a drop.
 """
 
 from __future__ import annotations
@@ -30,10 +32,11 @@ _STANDING: Final = b"J/r/"
 
 
 class Standing(NamedTuple):
-    """The last decision of group 0 that has reached a schedule.
+    """The last decision of group 0 that has reached a schedule: when it was made, and whether code declares it.
 
-    After a removal, the other fields hold what a rollback restores: the reason of a pause, and the first time of the
-    ``calendar`` that has no run.
+    A release may drop a schedule from its registry, and then be rolled back. So the other fields keep what the schedule
+    needs to continue: the reason of its pause, a digest of its ``calendar``, its first time without a run
+    (``next_at``), and when it was removed.
     """
 
     decided_at: int = 0
@@ -61,7 +64,7 @@ def set_standing(txn: Transaction, schedule: str, new: Standing) -> None:
 
 
 def record_of(reader: Reader, schedule: str) -> Record:
-    """Return the record of a schedule's declarations. Its ``source`` is empty if no code has put it in format 10."""
+    """Return the record of a schedule's declarations. Its ``source`` is empty if no put by code has been recorded."""
     return declarations.find(reader, _DECLARATIONS + schedule.encode()) or Record(
         source="", is_overridden=False, known=[]
     )
@@ -81,9 +84,12 @@ def forget(txn: Transaction, schedule: str) -> None:
 
 
 def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> bool:
-    """Record a put with the settings ``new``, and return whether they replace the ``current`` ones, if any."""
+    """Record a put, and return whether its settings take effect.
+
+    ``new`` is the `digest` of those settings. ``current`` is that of the stored schedule, or empty if there is none.
+    """
     key, old = _DECLARATIONS + command.schedule.encode(), standing(txn, command.schedule)
-    # Most schedules without a record were put by code, before the upgrade.
+    # Puts were not recorded before release 3.0. Most schedules from then were put by code, so assume that.
     record = declarations.find(txn, key) or Record(
         source="", is_overridden=False, known=[current] if current else []
     )
@@ -101,15 +107,18 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> boo
         return declarations.accept(txn, key, record, REGISTRY, new)
     if command.source != CALLER:
         raise UsageError(f"{command.source!r:.60} is not a source of schedules")
-    # The first recorded call has omitted settings that the schedule keeps. ``stated`` is the digest without those.
+    # This is the first recorded call, and it omits some settings that the stored schedule has. An operator may have
+    # added those before the upgrade, so the caller's node has filled them in. `stated` is the digest without them.
     if command.stated and not record.source:
-        # The settings that it has omitted count as an edit from now on.
+        # Record `stated` as what the code declares, and the omitted settings as an operator's edit.
         edited = Record(CALLER, is_overridden=True, known=[*record.known, command.stated])
         declarations.store(txn, key, edited)
+        # A call that only repeats known settings does not undo an edit that has been recorded.
         return not (record.is_overridden and new in record.known)
     if not old.is_declared:
         return declarations.accept(txn, key, record, CALLER, new)
-    # The registry declares this schedule. A call with settings that it has had is ignored, and any other is a mistake.
+    # The registry declares this schedule. A call with settings that the schedule has had is ignored, since it may come
+    # from the previous release. Any other call is a mistake.
     if new not in (*record.known, current):
         raise UsageError(
             f"schedule {command.schedule} is declared by a `Schedule` in the application; change that. For an edit "

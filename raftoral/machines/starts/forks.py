@@ -7,7 +7,7 @@ carries the events themselves. `raftoral.runtime.control.retry.retry_and_fork` h
 A history can be larger than a log entry. `split` then sends its start ahead in `StageFork` commands, which the group
 stores under a digest. The final `Adopt` names that digest, and takes the staged events.
 
-A fork has no parent. Its generation, the number in its idempotency keys, is one above its source's.
+A fork has no parent. Its *generation*, the number of its history, is one above its source's.
 """
 
 from __future__ import annotations
@@ -62,8 +62,10 @@ EVENT_OVERHEAD_BYTES: Final = 14
 def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
     """Return commands of one log entry each that have the effect of ``command`` if they are applied in order."""
     events, times = command.events, command.times
+    # The position at which each command's share of the events starts.
     starts, size = [0], 0
     for position, data in enumerate(events):
+        # An event that is too large by itself still needs a command, so an empty share is never closed.
         if size and size + len(data) > FORK_BYTES_MAX:
             starts.append(position)
             size = 0
@@ -81,7 +83,7 @@ def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
 
 
 def stage(context: CommandContext, command: commands.StageFork) -> Result:
-    """Store a part of a large fork."""
+    """Store some events of a large fork, until its `Adopt` takes them or they expire."""
     _check_digest(command.digest)
     staged_forks.put(context.txn, command, retention.age(context))
     return ok_result()
@@ -93,7 +95,11 @@ def _check_digest(digest: bytes) -> None:
 
 
 def check_size(events: list[bytes], *, is_staged: bool) -> None:
-    """Raise `LimitExceeded` if a fork cannot copy ``events``."""
+    """Raise `LimitExceeded` if a fork cannot copy ``events``.
+
+    A fork that ``is_staged`` may be as large as any history. Any other must fit into one log entry.
+    """
+    # 1 is the normal limit, which no retry has multiplied.
     limit = history.bytes_max(1, is_large=_is_large(events)) if is_staged else FORK_BYTES_MAX
     if sum(map(history.counted_size if is_staged else len, events)) > limit:
         raise LimitExceeded(
@@ -103,7 +109,11 @@ def check_size(events: list[bytes], *, is_staged: bool) -> None:
 
 
 def _is_large(events: list[bytes]) -> bool:
-    """Return whether the events of a fork start with rules that have large values."""
+    """Return whether the source of these events may store large values, which runs of early releases may not.
+
+    The first event names the run's *rules*, the flags for the behaviour of the release that started it.
+    """
+    # The events have not been validated yet. `_decode_prefix` reports invalid ones.
     with suppress(*DECODE_ERRORS, CorruptionError, RecursionError):
         if events and is_known(number := history.rules_number(events[0])):
             return rules_of(number).large_values
@@ -114,6 +124,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     """Start a fork, or join the one that a duplicate of the command has started."""
     runs.check_run_id(command.run_id)
     runs.check_child_id(command.source_id)
+    # Refuse the fork if its id belongs to another Raft group.
     check_slot(context.txn, command.run_id, fenced=True)
     search.check_names(command.search)
     source = f"{command.source_id}@{command.position}"
@@ -128,6 +139,8 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
             raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
         return ok_result(*results.Started("joined", existing.version))
     check_capacity(context.txn)
+    # If an operator has set the source's group's clock back, the copied times are `ahead` of it by that much. The fork
+    # continues on the source's clock, so that its timers stay right.
     if context.now + command.ahead > history.DUE_MAX:
         raise UsageError("the time of a fork must be before the year 10000")
     events = _decode_prefix(command)
@@ -140,7 +153,8 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     if tombstone is not None:
         work = purged_runs.work_digest(command.name, input_hash)
         raise id_reserved_error(command.run_id, tombstone, same=tombstone.work == work)
-    # The ids of children contain their parent's id and generation, so the fork's children could collide with them.
+    # An earlier run with this id may still have descendants. The ids of children consist of their parent's id,
+    # generation and step, so the fork's children could collide with those.
     if generation_counters.is_kept(context.txn, command.run_id):
         raise Refused(
             "run_conflict",
@@ -178,19 +192,22 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         generation=run.generation,
     )
     now = context.time_of(run)
+    # The copied events keep their times, if the command has them, but none may be in the future.
     times = [Millis(min(at, now)) for at in command.times] or [now] * len(events)
     # The time limits of the steps that are open in the copy start again.
     if command.renews:
         generations.renew_limits(now, events, times)
-    # The fork itself is not paused. Without `Resumed`, its owner would assume that no attempt can have started.
+    # The copy may end in a pause of the source, but the fork is not paused. Without `Resumed`, the node that executes
+    # it would assume after a crash that the pause has kept every attempt from starting.
     if rules_of(started.rules).forks_lift_pauses and generations.ends_paused(events):
         events.append(history.Resumed())
         times.append(now)
-    # A fork that copies a cancellation only cleans up, so it needs no permit from the queue.
+    # A fork that copies a cancellation only cleans up, so it need not wait in the queue.
     if command.queue and not run.cancel_asked:
         run = enqueue(context, run, command.queue, command.key, command.priority)
         events.append(history.Paused(queued_runs.reason_of(run)))
         times.append(now)
+    # Suffixes for the idempotency keys whose work the source has compensated, so that the fork can do that work again.
     renewed_keys.store(context, run.id, command.renewed_keys)
     generations.rebuild(context, run, events)
     generations.store_history(
@@ -223,6 +240,8 @@ def _decode_prefix(command: commands.Adopt) -> list[Event]:
         )
     if events[0].name != command.name:
         raise UsageError(f"these events belong to workflow {events[0].name}, not {command.name}")
+    # The response to an open step would go to the source, so the fork would wait forever. That holds for a message to
+    # another run, and below for a child or a callback.
     for path, ask in open_messages(events).items():
         raise UsageError(
             f"the {ask.verb} of step `{path}` is in flight there, and it belongs to run {command.source_id}; "

@@ -3,8 +3,9 @@
 A new release of `order` calls the child `invoice`, whose code is deployed ten minutes later. If that call failed, the
 order would compensate its steps because of a mere mismatch between deploys. If the start waited in the parent's queue
 of outgoing messages, it would be invisible, and would block the purge of runs. So the child is created all the same, as
-a *parked* (blocked) run without code, owner or queue permit. It can be shown and cancelled, and collects messages like
-any run. The same happens if the child's workflow exists, but refuses the input.
+a *parked* (blocked) run that is ``unstarted``: it has no code, no node executes it, and it is in no queue. It can be
+shown and cancelled, and collects messages like any run. The same happens if the child's workflow exists, but refuses
+the input.
 
 The wait ends in one of three ways:
 
@@ -49,23 +50,26 @@ MESSAGE_LENGTH_MAX: Final = 1_800
 
 
 def refusal_of(error: InvalidInput | UnknownDefinition) -> list[str]:
-    """Return the `StartRun.refusal` for an error."""
+    """Return ``[name, message]`` of an error, as `StartRun.refusal` carries it."""
     kind = InvalidInput if isinstance(error, InvalidInput) else UnknownDefinition
     return [kind.__name__, failure_message(failure_of(error))[:MESSAGE_LENGTH_MAX]]
 
 
 def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.StartRun | None:
-    """Return the start that parks the run of ``begin``; None if other code would not help.
+    """Return the command that creates a parked start for the message ``begin``, which was refused with ``error``.
 
-    It is also None for an error that the parent has declared, and for a schedule whose workflow is gone.
+    Return None if the run should not wait, because other code would not help, or for the reasons in the comments.
+    ``rules`` are the flags for this release's behaviour, which every new run records.
     """
     if not isinstance(error, InvalidInput | UnknownDefinition):
         return None
-    # An id without a slash is that of a scheduled run.
+    # An id without a slash is that of a scheduled run, whose workflow is gone.
     if "/" not in begin.run_id and isinstance(error, UnknownDefinition):
         return None
     refusal = refusal_of(error)
     error_name, _message = refusal
+    # The parent's code may have declared that it expects this error (`raises`). And the policy `REVIVE` only retries an
+    # existing child, and never starts one.
     if error_name in begin.raises.split() or begin.policy == commands.REVIVE:
         return None
     return commands.StartRun(
@@ -78,6 +82,7 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
         policy=begin.policy,
         parent=begin.parent,
         rules=rules.number,
+        # Any other policy comes from a retried parent, whose start carries the flags of a retry.
         thorough=begin.policy != commands.JOIN,
         refusal=refusal,
         parameters=begin.parameters,
@@ -112,6 +117,7 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
         times = runs.event_times(context.txn, old.id)
         run = runs.put_history(context.txn, run, [first, *others], times)
         context.events.append(RunCreated(run, first))
+    # The child has been stopped. Its parent ignores the report for the old request, so send one for the new.
     elif isinstance(end := history.decode(others[-1]), history.RunEnded):
         run = children.report_end(context, run, end)
     runs.put(context.txn, run, old)
@@ -120,6 +126,7 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
 
 def _with_encryption(context: CommandContext, run: Run, given: Value) -> Run:
     """Return a parked start that takes the input ``given``. It has no code yet, so it can still become encrypted."""
+    # "Sealed" means encrypted.
     is_encrypted = history.sealed_in(given) is not None
     run = run._replace(**transitions.encryption_fields(context, run, encrypts=is_encrypted))
     check_sealed(run, given)
@@ -133,6 +140,7 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
         raise UsageError("a parked start is completed by a start")
     old = runs.find(context.txn, accepted.run_id)
     is_waiting = old is not None and old.live and old.unstarted and old.paused is None
+    # The run has been stopped, paused, started or replaced since the leader looked at it.
     if old is None or not is_waiting or old.generation != command.generation:
         return ok_result("dropped")
     if accepted.parent != old.parent and context.supports("corrected_calls"):
@@ -154,6 +162,7 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
         input_hash=starting.input_hash(accepted),
         catalog_index=accepted.catalog_index,
         search=tuple(accepted.search),
+        # A run with a generation above 0 may have earlier histories, which it must outlive.
         retention=max(accepted.retention, old.retention) if old.generation else accepted.retention,
         id_retention=accepted.id_retention,
         unstarted=False,
@@ -166,9 +175,11 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
         place = request.queue, request.key, request.priority
         run = starting.enqueue(context, run, *place, ordered=True)
         events.append(history.encode(history.Paused(queued_runs.reason_of(run))))
+    # The first event names the version and has the validated input, so the history is written afresh.
     runs.clear_history(context.txn, old)
     run = runs.put_history(context.txn, run, events, [context.time_of(run)] * len(events))
     runs.put(context.txn, run, old)
+    # The run has a time limit, or reports to a parent with one, so the group's leader must watch it.
     if run.alarm:
         context.events.append(AlarmSet())
     context.events.append(RunCreated(run, events[0]))

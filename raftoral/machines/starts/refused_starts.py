@@ -1,8 +1,9 @@
 """Records a start that was refused while no caller was waiting: that of a detached child, or of a schedule.
 
-An order starts a detached child `send_receipt`, and completes. The child's start is then refused for good. No code is
-left to get the error, so the receipt would be lost without a trace. Instead the refusal is stored as a run that has
-failed with `START_REFUSED`, and is shown, listed, counted and purged like any other.
+An order starts the child `send_receipt` *detached*, that is without awaiting it, and completes. The child's start is
+then refused for good. No code is left to get the error, so the receipt would be lost without a trace. Instead the
+refusal is stored as a run that has failed with `START_REFUSED`, and is shown, listed, counted and purged like any
+other.
 
 That record has no code and no owner, and it does not reserve its id: the next start with that id replaces it. If a
 child was refused because its id names another run, the record has that id with a suffix.
@@ -57,17 +58,18 @@ def command_for(
     """
     parent = children.parent_of(begin.parent)
     assert parent is not None, "only a run or a schedule posts a start"
-    # A parent without a `path` is a schedule.
+    # A parent with a `path` is the step of a run. One without is a schedule, which has no code to receive an error.
     is_awaited = parent.path and parent.awaited and _is_open(reader, parent)
     if is_awaited or begin.policy == commands.REVIVE:
         return None
-    # The child's id is taken, so make another from the log index of the request.
+    # The child's id is taken, so make another. `asked`, the log index of the request, makes it unique.
     if parent.path and isinstance(error, RunConflict):
         parent = replace(parent, path=f"{parent.path}~refused-{parent.asked}", awaited=False)
         begin = replace(begin, run_id=parent.child(shortens=False), parent=parent.encode())
     cause, message, _ = failure_of(error)
     if len(begin.run_id) > child_ids.LENGTH_MAX:
-        # Release 0.5 accepts a shortened id too, as that of a child of the top-level run.
+        # The id is too long, so use its shortened form, `top-level run/generation/digest`. Naming the top-level run as
+        # the parent makes that a valid id even for release 0.5, which shortens none. The message names the real step.
         top_level, generation, path = parent.child().split("/")
         link = children.Parent(top_level, int(generation), path, awaited=False, asked=parent.asked)
         begin = replace(begin, run_id=link.child(), parent=link.encode())
@@ -88,7 +90,10 @@ def command_for(
 def command_for_message(
     name: str, message: send_queue.Message, error: RaftoralError, keep: Millis
 ) -> commands.RefuseStart:
-    """Return the record of any refused message. ``name`` makes the record's id unique."""
+    """Return the command that records any refused message. ``name`` makes the record's id unique.
+
+    ``keep`` is the retention of the record.
+    """
     what = "start"
     if isinstance(message, send_queue.Say):
         command = commands.decode(message.command)
@@ -112,7 +117,7 @@ def command_for_message(
 
 
 def _is_open(reader: Reader, parent: children.Parent) -> bool:
-    """Return whether the parent still has its record of this child."""
+    """Return whether the parent still has its record of this child, and so can receive the error."""
     return children.find(reader, RunId(parent.id), parent.path) is not None
 
 
@@ -120,9 +125,11 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
     """Store a refused start as a failed run, unless its id is in use."""
     parent = children.parent_of(command.parent)
     starting.check_id(command.run_id, parent)
+    # Refuse the command if the id belongs to another Raft group.
     check_slot(context.txn, command.run_id, fenced=True)
     if runs.find(context.txn, command.run_id) or purged_runs.find(context.txn, command.run_id):
         return ok_result("known")
+    # Refuse it for now if the keys of an earlier run with this id are still being deleted.
     retention.check_cleared(context.txn, command.run_id)
     name, given = command.name[:TEXT_LENGTH_MAX], unpack_value(command.input)
     started = history.RunStarted(
@@ -133,6 +140,8 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         at=context.now,
         parent=parent.id if parent else "",
         generation=0,
+        # This normally names the behaviour of the starting release. Here it is fixed, since members of all releases
+        # must store the same bytes.
         rules=RELEASE_0_5.number,
     )
     failure: history.Failure = [
@@ -169,5 +178,6 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
     )
     run = runs.append(context.txn, run, events, context.now)
     runs.put(context.txn, run, old=None)
+    # Tell the node that events were appended, so that callers who wait for this id get the failure.
     context.events.append(Settled(run, Position(0), events))
     return ok_result("recorded")

@@ -4,8 +4,8 @@ An order charges a card under the key ``order-7``, fails, and refunds the charge
 and sends ``order-7`` once more. The provider recognizes the key, and returns the old charge without taking any money.
 
 So a key is *spent* when its work is compensated. A run that replaces or forks another stores how often each key was
-spent, and sends ``order-7/redo-1``. Its children inherit the numbers. Keys of work that stands are sent unchanged, so
-that the service still deduplicates it. A run records its forks, since they may spend the same keys again.
+spent, and sends ``order-7/redo-1``. Its children inherit the numbers. The key of work that was not compensated is sent
+unchanged, so that the service still deduplicates it. A run records its forks, since they may spend the same keys again.
 
 A command carries the numbers as *entries* of the form ``NUMBER DIGEST``, with the digest of a key and its activity.
 `raftoral.runtime.control.spent_keys` collects them from related runs. Within one run,
@@ -39,9 +39,10 @@ _ENTRY: Final = re.compile(r"([0-9]{1,9}) ([0-9a-f]{32})")
 
 
 def to_send(reader: Reader, run_id: RunId, key: str, forms: Iterable[bytes]) -> str:
-    """Return an explicit key with its number, if it has one.
+    """Return the ``key`` that a step's code has chosen, with the suffix for how often it was spent, if ever.
 
-    ``forms`` are as in `explicit_keys.identity`: plain and encrypted, since a key may have been spent as either.
+    ``forms`` has the activity's name and the key, packed as a history stores them. There may be a plain form and an
+    encrypted one, since the key may have been spent before and after the cluster began to encrypt.
     """
     digests = {*map(explicit_keys.digest, forms)}
     number = sum(int(reader.get(keyspace.renewed_key(run_id, each)) or 0) for each in digests)
@@ -54,10 +55,15 @@ def of_run(reader: Reader, run_id: str) -> list[str]:
 
 
 def after_run(reader: Reader, run_id: RunId) -> list[str]:
-    """Return the entries for a run that does the work of this one again."""
+    """Return the entries for a run that does this one's work again.
+
+    They are this run's own entries, with the number raised by one for each key that this run has spent.
+    """
     numbers, stored = _numbers(reader, run_id), runs.history(reader, run_id)
+    # The steps that an operator has compensated outside the run.
     by_hand = undone_by_hand.steps(reader, run_id)
-    if by_hand or any(UNDO.encode() in data for data in stored):  # Most need no decoding.
+    # The path of a compensation starts with `UNDO`. Most histories have none, and so need no decoding.
+    if by_hand or any(UNDO.encode() in data for data in stored):
         for digest in explicit_keys.spent([*map(history.decode, stored)], by_hand):
             numbers[digest] = numbers.get(digest, 0) + 1
     return _entries(numbers)
@@ -86,6 +92,7 @@ def relatives(reader: Reader, run_id: RunId) -> list[str]:
 def note_fork(context: CommandContext, command: NoteFork) -> Result:
     """Record a fork of a run, unless that run is gone."""
     fork_id = runs.check_run_id(command.fork_id)
+    # Refuse the command if the id belongs to another Raft group.
     check_slot(context.txn, runs.check_known_id(command.run_id))
     if runs.find(context.txn, command.run_id) is not None:
         context.txn.put(keyspace.fork_key(command.run_id, fork_id), b"")
@@ -104,6 +111,7 @@ def store(context: CommandContext, run_id: RunId, entries: Iterable[str]) -> Non
 
 
 def _numbers(reader: Reader, run_id: RunId) -> dict[str, int]:
+    """Return how often each key was spent before this run, by the key's digest."""
     prefix = keyspace.renewed_key(run_id, "")
     return {key[len(prefix) :].decode(): int(number) for key, number in reader.scan(prefix)}
 

@@ -3,9 +3,10 @@
 An order is terminated after its charge, and forked twice. Each fork has a copy of the charge in an open saga, so
 cancelling both would refund it twice.
 
-So a fork takes over the steps that it could compensate, and its source records that fork as their *holder*. The source
-is then neither retried, nor forked again with those steps. A holder that was terminated before it undid anything passes
-them on in the same way, so the records form a chain; `raftoral.runtime.control.retry.saga_holders` follows it.
+So a fork takes over the steps that it could compensate. The run that it was forked from, its *source*, records that
+fork as the *holder* of those steps. The source can then neither be retried, nor be forked again with those steps. If
+the holder is terminated before it has undone anything, a fork of the holder can take the steps over in the same way.
+`raftoral.runtime.control.retry.saga_holders` follows such records from one run to the next.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class Holder(NamedTuple):
-    """The run that has taken a step over, in that generation."""
+    """The run that has taken a step over, and the number of the history (``generation``) in which it did."""
 
     id: str
     generation: int
@@ -42,11 +43,16 @@ def of_run(reader: Reader, run_id: RunId) -> dict[str, Holder]:
 
 
 def pass_steps(context: CommandContext, command: PassSteps) -> Result:
-    """Change the holder of some steps of a run, unless another request has changed it or the run first."""
+    """Change the holder of some steps of a run, unless another request has changed it or the run first.
+
+    An empty ``command.holder`` gives the steps back to the run.
+    """
     run = get_run(context, command.run_id)
     holders = of_run(context.txn, run.id)
+    # A step may have no holder, the new one if this command is a duplicate, or the one that it is meant to replace.
     expected = ("", command.holder, command.former)
     is_taken = any(holders[each].id not in expected for each in command.steps if each in holders)
+    # The generation differs if the run has been retried meanwhile.
     if is_taken or run.generation != command.generation:
         raise Refused(
             "run_conflict",

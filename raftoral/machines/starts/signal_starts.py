@@ -5,21 +5,21 @@ cannot know whether the cart is live, so each signal carries a start. The hard c
 moment:
 
     entry 41    the signal enters the mailbox, and its sender gets an acknowledgement
-    entry 42    the run's owner, which had not seen it, records that the run has completed
+    entry 42    the run's *owner*, the node that executes it, has not seen it, and records that the run has completed
 
 The item would be lost. So entry 42 also *restarts* the run, with the start that the latest signal carried. The run gets
 a new history (its next *generation*), and keeps its mailboxes and the message ids that it has seen. No state is ever
 visible in which the run has completed and that signal is lost.
 
 Code that completes without reading its mailbox would then restart forever. So a run is restarted only if it has made
-*progress* since it last started: it has received a message, or one with start has arrived. Before cluster format 5,
-only signals are progress.
+*progress* since it last started: it has received a message, or one with start has arrived.
 
 An update with start follows the same rules. Two built-in kinds of run are restarted however they have ended:
 
-- A *hub*, the run for one key of a topic, gets its events and subscribers in this way. It is also restarted whenever it
-  completes while it has either.
-- The id of an alert's run stands for the alert's cause, which would otherwise never be paged again.
+- A *hub* keeps the events and the subscribers for one key of a topic, and gets both as messages with start. It is also
+  restarted whenever it completes while it still has an event or a subscriber.
+- An *alert's* run notifies operators, and its id stands for the alert's cause. If one failure of that run were final,
+  nobody would hear of that cause again.
 """
 
 from __future__ import annotations
@@ -65,8 +65,9 @@ _Message: TypeAlias = commands.SignalWithStart | commands.UpdateWithStart | comm
 class _NextStart(NamedTuple):
     """How to restart a run, from its latest message with start.
 
-    ``start`` is the encoded `StartRun`, and ``pinned`` says whether a restart keeps that start's version. ``marked_at``
-    is the log index at which an existing run became `Run.restartable`, or 0 if it always was.
+    ``start`` is the encoded `StartRun`. If it is ``pinned``, its sender has chosen the version, which a restart then
+    keeps. ``marked_at`` is the log index at which an existing run got its first message with start, and so became
+    `Run.restartable`. It is 0 if such a message has started the run.
     """
 
     start: bytes
@@ -75,11 +76,18 @@ class _NextStart(NamedTuple):
 
 
 def send(context: CommandContext, command: _Message) -> Result:
-    """Deliver a message with start. The result is a `results.SentWithStart`."""
+    """Deliver a message with start. The result is a `results.SentWithStart`.
+
+    This has three phases: get a live run, store the start for its next restart, and deliver the message.
+    """
     start, txn = _decode_start(command), context.txn
+    # Refuse the message if the id belongs to another Raft group.
     check_slot(txn, command.run_id)
+    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
+    # that it had then, or replicas would differ.
     is_hub = topic_ids.is_hub(start.run_id, start.name) and context.supports("topics")
     run = runs.find(txn, command.run_id)
+    # An `unstarted` run only stands for a start that was refused. A purged run does not reserve the id here.
     if run is None or run.unstarted:
         starting.start(context, start, reuses_id=True)
         outcome, marked_at, run = "started", Index(0), get_run(context, command.run_id)
@@ -96,6 +104,7 @@ def send(context: CommandContext, command: _Message) -> Result:
                 *results.SentWithStart("seen", 0 if stored is None else stored.marked_at)
             )
         marked_at = context.index if stored is None else stored.marked_at
+        # The format that introduced the command `AskRun` also introduced this.
         if start.restored and not run.restored and context.supports(commands.AskRun.tag):
             run = _mark_restored(context, run)
         if run.live:
@@ -104,9 +113,10 @@ def send(context: CommandContext, command: _Message) -> Result:
         else:
             outcome, run = "restarted", _restart_ended(context, run, start, command, is_hub=is_hub)
     given = unpack_value(start.input)
-    # A hub from before the encryption takes encrypted events, and keeps the start that it has.
+    # The start's input must be encrypted (*sealed*) exactly if the run is, with two exceptions for plain runs from
+    # before the cluster began to encrypt. A hub takes encrypted events, and keeps the start that it has.
     keeps_start = is_hub and not run.encrypted and history.sealed_in(given) is not None
-    # Any other plain run stores an encrypted start, which encrypts its next generation.
+    # Any other plain run stores the encrypted start, which encrypts its next generation.
     may_differ = not run.encrypted and context.supports("whole_encryption")
     if not (keeps_start or may_differ):
         check_sealed(run, given)
@@ -132,7 +142,9 @@ def send(context: CommandContext, command: _Message) -> Result:
 def _match_earlier_copy(context: CommandContext, command: _Message, *, is_hub: bool) -> _Message:
     """Return the command, adjusted for a copy of the same message that has arrived by another way.
 
-    A signal gets the id under which its run already knows it. At a hub, an undated copy of an event gets its date.
+    An application may send one signal both directly and through a table in its database, under two forms of its id. So
+    a signal gets the id under which its run already knows it. A hub may instead have a copy that lacks the time of the
+    event's first publication, which this command then supplies.
     """
     if not isinstance(command, commands.SignalWithStart):
         return command
@@ -143,15 +155,21 @@ def _match_earlier_copy(context: CommandContext, command: _Message, *, is_hub: b
 
 
 def _mark_restored(context: CommandContext, run: Run) -> Run:
-    """Mark a run like the message's sender: before a restore from a backup, it may have handled this message."""
+    """Mark a run as one that may have done more than its history shows, and so must not simply repeat steps.
+
+    The cluster was restored from a backup, and this message may be a repetition. The run may have handled it already in
+    the original cluster.
+    """
     marked = run._replace(restored=True)
     runs.put(context.txn, marked, run)
     if run.live:
-        context.events.append(Parked(marked))  # Its owner needs the new record.
+        # Despite its name, `Parked` here only tells the node that the run's record has changed.
+        context.events.append(Parked(marked))
     return marked
 
 
 def _is_duplicate(context: CommandContext, run: Run, command: _Message) -> bool:
+    # A subscription is deduplicated before it gets here, by the number of its message.
     if isinstance(command, commands.AddSubscriber):
         return False
     if isinstance(command, commands.SignalWithStart):
@@ -184,12 +202,13 @@ def note_progress(txn: Transaction, run: Run) -> None:
 
 
 def note_update_progress(context: CommandContext, run: Run) -> None:
-    """Record that a run has received an update."""
+    """Record that a run has received an update. In log entries from before updates with start, that is no progress."""
     if context.supports(commands.UpdateWithStart.tag):
         note_progress(context.txn, run)
 
 
 def _must_restart(reader: Reader, run: Run) -> bool:
+    """Return whether a run that has just completed has work left, and has made progress since it last started."""
     if topic_ids.is_hub_id(run.id) and hubs.find(reader, run.id).is_used:
         return True
     if reader.get(keyspace.progress_key(run.id)) is None:
@@ -200,7 +219,7 @@ def _must_restart(reader: Reader, run: Run) -> bool:
 def _restart_ended(
     context: CommandContext, run: Run, start: commands.StartRun, command: _Message, *, is_hub: bool
 ) -> Run:
-    """Restart a run that callers may have seen as ended. What its end has refused stays refused."""
+    """Restart a run that has ended in an earlier entry, so that callers may have seen its end."""
     is_alert = run.name.startswith(ALERTS_PREFIX) and context.supports("alerts")
     if run.status != runs.COMPLETED and not (is_hub or is_alert):
         is_signal = isinstance(command, commands.SignalWithStart)
@@ -211,14 +230,19 @@ def _restart_ended(
             f"retry the run or delete it, then send the {noun} again",
         )
     starting.check_capacity(context.txn)
+    # The senders of these messages were told that the run had ended, so the next generation must not receive them.
     mail.refuse_updates(context.txn, run.id, of_any_format=True)
     mail.refuse_late_signals(context, run)
+    # `restarted_at` becomes part of the keys under which steps leave rows in the application's database. If a step of
+    # another run has sent this message, a restored cluster may repeat it later. The keys must then be the same, so a
+    # digest of the message's id stands in for the time.
     by_ask = lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
     given = {"wants_newest": False, "restarted_at": by_ask or context.log_time}
     is_encrypted = history.sealed_in(unpack_value(start.input)) is not None
     given |= transitions.encryption_fields(context, run, encrypts=is_encrypted)
+    # If no unread message carries over, the run can become encrypted in any cluster format.
     if is_encrypted and not mail.describe_unread(context.txn, run, limit=1):
-        given["encrypted"] = True  # No plain message is carried over.
+        given["encrypted"] = True
     return _restart(context, run, start, **given)
 
 
@@ -242,6 +266,7 @@ def restart_if_signalled(
     restarted = _restart(
         context, run, replace(start, owner=run.owner), wants_newest=not stored.pinned, **encryption
     )
+    # The input has the defaults of the start's version for these parameters. See `provisional_defaults`.
     if start.defaults:
         txn.put(
             keyspace.restart_defaults_key(run.id),
@@ -253,21 +278,27 @@ def restart_if_signalled(
 
 
 def provisional_defaults(reader: Reader, run: Run) -> list[str]:
-    """Return `StartRun.defaults` of a restarted run whose owner has yet to choose its version; otherwise none."""
+    """Return the parameters that the sender of a restart did not pass, while the run's version is yet to be chosen.
+
+    Their values in the input are the defaults of an earlier version, which the owner replaces once it has chosen.
+    """
     data = reader.get(keyspace.restart_defaults_key(run.id)) if run.wants_newest else None
     if data is None:
         return []
-    # The `Run.key_generation` of the restart, and the names of the parameters that its sender did not pass.
+    # The record is from the restart with this `Run.key_generation`. If the run has continued as new since, it has
+    # another number, and an input of its own.
     key_generation, names = unpack_record(data)
     return [*names] if key_generation == run.key_generation else []
 
 
 def _restart(context: CommandContext, old: Run, start: commands.StartRun, **given: Any) -> Run:
     """Store the next generation of a completed run, with the settings of ``start`` and the fields ``given``."""
+    # The run starts from the beginning, without the subscriptions to topics that brought its unread events.
     if old.subscribes:
         mail.set_aside_events(context, old, forgets_read=False)
     transitions.clear_keys(context, Transition.RESTART, old)
     open_updates.reopen(context.txn, old.id, kept=())
+    # The report of the old end may still be on its way to the run's schedule.
     send_queue.drop(context.txn, old.end_message)
     run = transitions.next_record(
         Transition.RESTART,

@@ -9,8 +9,9 @@ the parent's group resends it until the old child has ended and can be replaced 
 The child's own group does the cancelling. A cancellation from the parent's group could be delivered twice, and hit the
 new child.
 
-The input can change if a retry of an earlier release has dropped the old request, or if another version of the child
-has other defaults.
+A retry normally keeps the parent's request for a child, and with it the input. The input can still change in two ways.
+A retry that an earlier release has made may have dropped that request. Or another version of the child may have other
+defaults for its parameters.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 
 def is_superseded(context: CommandContext, child: Run, start: commands.StartRun) -> bool:
-    """Return whether ``start`` must wait to replace a live child."""
+    """Return whether ``start`` replaces the live ``child``, which must therefore be cancelled first."""
     # Only a retried parent sends these policies.
     if start.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.RESTART):
         return False
@@ -39,13 +40,16 @@ def is_superseded(context: CommandContext, child: Run, start: commands.StartRun)
     old, new = children.parent_of(child.parent), children.parent_of(start.parent)
     # `asked` is the log index of a request. A late copy of an older request must not cancel the newer child.
     is_later = old is not None and new is not None and old.asked < new.asked
-    # With `must_exist` the parent's call is the same, and only the defaults of another version can differ.
+    # With `must_exist`, the parent's call is the same as before, and only the defaults of another version can differ.
+    # That is no reason to cancel the child. But if it is being cancelled anyway, the start must wait for its end.
     is_unwanted = child.cancel_asked or not start.must_exist
+    # The child may also belong to an earlier, purged run with the parent's id. This parent must not cancel that one.
     return is_later and is_unwanted and not starting.is_of_earlier_run(child, start)
 
 
 def cancel(context: CommandContext, child: Run) -> Result:
     """Cancel a superseded child once, and return the temporary refusal of the start that replaces it."""
+    # `CLOSED` is the reason with which a parent stops its child, as opposed to a user.
     if not child.cancel_asked:
         lifecycle.cancel(context, commands.Cancel(child.id, send_queue.CLOSED))
     return refused_result("unavailable", f"run {child.id} is still being cancelled")

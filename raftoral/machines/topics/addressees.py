@@ -5,8 +5,9 @@ A topic delivers events by a business key, and each key has a built-in run, its 
 minute later, that key keeps one event and has no subscriber. So does every healthy key whose run has received its event
 and completed. Only this record lets an operator tell them apart.
 
-It names the first few runs. Their own mailboxes know whether they have received the event, so the hub needs no message
-from them. An event from before cluster format 10 has no record.
+The record names the first few runs, and is stored under the event's number at its hub. Those runs' own mailboxes show
+whether they have received the event, so the hub needs no message from them. An event from before release 3.0 has no
+record.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ def _key(hub_id: str, number: int) -> bytes:
 
 
 def _pack(run_ids: Sequence[str]) -> bytes:
+    """Return the stored form of the `Addressees` for these runs."""
     return pack_record([[*run_ids[:NAMED_MAX]], len(run_ids) > NAMED_MAX])
 
 
@@ -54,11 +56,13 @@ def start(txn: Transaction, hub_id: str, number: int, run_ids: Sequence[str]) ->
 def add(txn: Transaction, hub_id: str, number: int, run_id: str) -> None:
     """Record that a kept event was posted to a later subscriber."""
     old = find(txn, hub_id, number)
-    # Without a record, its earlier addressees are unknown. With ``has_more``, the record is final.
+    # An old event without a record gets none, since its earlier addressees are unknown. With `has_more`, one more
+    # addressee changes nothing.
     if old is None or old.has_more:
         return
     if run_id in old.first:
-        # An earlier run with this id may have received the event, and its mailbox is gone.
+        # An earlier run with this id may have received the event, and its mailbox is gone. So that run counts as one
+        # of the others, about which nothing is known.
         has_more = True
         txn.put(_key(hub_id, number), pack_record([[*old.first], has_more]))
     else:

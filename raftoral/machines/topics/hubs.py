@@ -9,16 +9,16 @@ and not which order waits for it. It may even come before the order has subscrib
 
 To *post* is to store a message for the subscriber's Raft group, which the leader resends until it is handled
 (`raftoral.machines.send_queue`). The messages to one run keep their order, and no subscriber refuses one. So a hub
-needs no cursor for each subscriber, and an event may leave it as soon as it is posted. It stays for the topic's
-``keep`` only for later subscribers.
+needs no cursor for each subscriber, and an event may leave it as soon as it is posted. It is kept only for later
+subscribers, for a time that the topic declares as ``keep``.
 
-The hub's own workflow code only keeps the time, and has the expired events dropped. `raftoral.machines.topic_delivery`
-applies the commands, `subscriptions` is the subscriber's side, and `receipts` and `addressees` find events that reached
-no run.
+The hub's own workflow code does little: it sleeps until an event expires, and then takes a step that calls
+`drop_expired`. That step also tells the group the topic's settings. `raftoral.machines.topic_delivery` applies the
+commands, `subscriptions` is the subscriber's side, and `receipts` and `addressees` find events that reached no run.
 
-A subscriber may want only the events ``since`` some time. So an event that comes late has the time of its first
-publication: from an *outbox*, a table in the application's database, or from an operator who repeats it after a
-restore.
+A subscriber may want only the events ``since`` some time. So an event that comes late carries the time of its first
+publication. That happens if it is relayed from an *outbox*, a table in the application's database, or if an operator
+repeats it after a restore from a backup.
 """
 
 from __future__ import annotations
@@ -54,21 +54,26 @@ millisecond after the last one for every `BACKLOG_PER_MS` messages. Otherwise 15
 150,000 messages within a few entries, and the node would miss its heartbeats."""
 
 IDS_EXPIRED_AT_ONCE: Final = 500
+"""The most ids of events that one log entry forgets."""
 
 STATE, EVENTS, SUBSCRIBERS = b"E", b"E/", b"S/"
 ID_TIMES, SHARED, HAS_UNDATED = b"Ei/", b"Ep/", b"Eu"
-"""The sections of a hub's keys."""
+"""The keys and prefixes below a hub's own prefix.
+
+They have its `Hub`, its events by number, and its subscribers by id; then the ids of its events by time, the numbers of
+payloads that the send queue shares, and a flag that some event lacks its time of publication.
+"""
 
 
 class Hub(NamedTuple):
-    """The totals of a hub. Its kept events have the numbers from ``first`` to below ``end``."""
+    """The totals of a hub. Its kept events have the numbers from ``first`` to below ``end``, and ``size`` bytes."""
 
     first: int = 0
     end: int = 0
     size: int = 0
     subscribers: int = 0
     keep: int = 0
-    """The topic's ``keep`` in milliseconds, as the hub's code has last stated it."""
+    """The topic's ``keep`` in milliseconds, as the hub's code has last stated it; 0 before its first step."""
     dropped_at: int = 0
     """The time of the newest event that has left before it expired; 0 if there is none."""
 
@@ -86,9 +91,9 @@ class Hub(NamedTuple):
 class _Event(NamedTuple):
     """A kept event. ``at`` is when the hub got it, and ``delivered_id`` is its id in the subscribers' mailboxes.
 
-    ``written_at`` is the time of its first publication if it has come late, or else 0. That field and ``is_resent`` are
-    those of its `commands.SignalWithStart`. It ``is_undated`` if an operator has sent it again after a restore, without
-    that time.
+    ``written_at`` is the time of its first publication if it has come late, or else 0. It ``is_resent`` if that was
+    before a restore. It ``is_undated`` if it has come after a restore without that time, and so may be a repetition of
+    unknown age.
     """
 
     at: int
@@ -99,12 +104,16 @@ class _Event(NamedTuple):
     is_undated: bool = False
 
     def packed(self) -> bytes:
-        """Return its stored form. Before format 10, that lacks the last field."""
+        """Return its stored form. The last field is left out unless it is set, since earlier releases lack it."""
         return pack_record(self if self.is_undated else self[:-1])
 
 
 class Subscriber(NamedTuple):
-    """A hub's record of a run. ``token`` is that of its subscription, and ``last`` the number of its last message."""
+    """A hub's record of a subscribed run.
+
+    ``token`` is sent with each event, and tells this subscription from others of runs with the same id. ``encrypted``
+    says whether the run is. ``last`` is the number of the last message that was posted to it.
+    """
 
     token: int
     encrypted: bool
@@ -150,6 +159,8 @@ def add_event(
     txn, hub_id, payload = context.txn, command.run_id, command.payload
     hub, delivered_id = find(txn, hub_id), topic_ids.delivered_id(hub_id, command.signal_id)
     event = _Event(context.now, delivered_id, payload, command.written_at, command.is_resent)
+    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
+    # that it had then, or replicas would differ.
     if lost is not None and not command.written_at and context.supports("bounded_topics"):
         _check_needs_no_date(context, hub_id, lost)
         event = event._replace(is_undated=True)
@@ -162,16 +173,18 @@ def add_event(
     ]
     if receivers:
         send_queue.check_capacity(txn)
+        # The messages to all subscribers refer to one stored copy of the payload.
         shared = send_queue.share_payload(txn, payload, len(receivers))
         _forward(context, hub_id, event, shared, receivers)
     txn.put(_event_key(hub_id, hub.end), event.packed())
     if context.supports("traced_events"):
         addressees.start(txn, hub_id, hub.end, [run_id for run_id, _ in receivers])
+    # The topic wants an operator to hear of any event that expires before a run has read it.
     if receipts.must_read(txn, hub_id):
         receipts.mark(txn, hub_id, delivered_id)
     hub = hub._replace(end=hub.end + 1, size=hub.size + len(payload))
-    # The subscribers have been sent these events. ``dropped_at`` lets `_check_room` refuse a later one that would miss
-    # them.
+    # Drop the oldest events if the hub is over its limits. The present subscribers have been sent them. `dropped_at`
+    # lets `_check_room` refuse a later subscriber that would miss them.
     while hub.events > 1 and (hub.events > KEPT_EVENTS_MAX or hub.size > KEPT_BYTES_MAX):
         oldest = _event(txn, hub_id, hub.first)
         hub = _drop_oldest(txn, hub_id, hub, oldest)._replace(dropped_at=oldest.at)
@@ -190,7 +203,7 @@ def _check_needs_no_date(context: CommandContext, hub_id: str, lost: range) -> N
 
 
 def date_event(context: CommandContext, command: commands.SignalWithStart) -> None:
-    """Give a kept, undated event the first time that its duplicate has."""
+    """Give a kept, undated event its time of publication, if ``command`` is a duplicate of it that has that time."""
     txn, hub_id = context.txn, command.run_id
     if not command.is_resent or txn.get(keyspace.run_prefix(hub_id) + HAS_UNDATED) is None:
         return
@@ -213,12 +226,14 @@ def _forward(
     shared: int,
     receivers: list[tuple[RunId, Subscriber]],
 ) -> None:
-    """Post an event, whose payload the send queue has as number ``shared``."""
+    """Post an event to some subscribers. The send queue has its payload under the number ``shared``."""
     sent_at = event.written_at if event.is_resent else 0
-    # Until the hub's code has stated ``keep``, it is unknown whether the topic has ``must_read``.
+    # With `must_read`, a subscriber reports when it has read an event. Until the hub's code has stated `keep`, it is
+    # unknown whether the topic has that setting, so ask for the report in any case.
     wants_receipt = context.supports("alerts") and (
         receipts.must_read(context.txn, hub_id) or not find(context.txn, hub_id).keep
     )
+    # `published_at` orders the event among the subscriber's other messages. A resent one has `sent_at` instead.
     is_dated = context.supports("ordered_inlets") and not event.is_resent
     published_at = (event.written_at or event.at) if is_dated else 0
     messages = []
@@ -243,6 +258,7 @@ def _forward(
             )
         )
     numbers = send_queue.post_all(context, messages)
+    # Update each `Subscriber.last`, for `undelivered`.
     prefix = _subscriber_key(hub_id, "")
     for (run_id, each), last in zip(receivers, numbers, strict=True):
         record = pack_record([each.token, each.encrypted, last, each.since])
@@ -254,7 +270,10 @@ def _shared_key(hub_id: str, number: int) -> bytes:
 
 
 def _share_kept(context: CommandContext, hub_id: str, number: int, event: _Event) -> int:
-    """Return the `Forward.shared` of a kept event. Subscribers that come together share one copy of its payload."""
+    """Return the number under which the send queue has a kept event's payload, for one more message.
+
+    Subscribers that come together share one copy, for as long as any of their messages is pending.
+    """
     txn, key = context.txn, _shared_key(hub_id, number)
     if (earlier := keyspace.number_of(txn.get(key))) and send_queue.share_again(txn, earlier):
         return earlier
@@ -265,6 +284,7 @@ def _share_kept(context: CommandContext, hub_id: str, number: int, event: _Event
 
 
 def _drop_oldest(txn: Transaction, hub_id: str, hub: Hub, oldest: _Event) -> Hub:
+    """Delete the oldest event with all that is stored about it, and return the new totals."""
     txn.delete(_event_key(hub_id, hub.first))
     receipts.on_dropped(txn, hub_id, oldest.delivered_id)
     addressees.remove(txn, hub_id, hub.first)
@@ -274,14 +294,18 @@ def _drop_oldest(txn: Transaction, hub_id: str, hub: Hub, oldest: _Event) -> Hub
 
 
 def set_must_read(txn: Transaction, hub_id: str, *, must_read: bool) -> None:
-    """Take the topic's ``must_read`` from a step of the hub's code, before `drop_expired` takes its ``keep``."""
+    """Store whether the topic wants each event read by a run, as a step of the hub's code states it.
+
+    Call this before `drop_expired`. That stores ``keep``, whose absence shows here that this is the code's first step.
+    """
     if must_read == receipts.must_read(txn, hub_id):
         return
     if not must_read:
         receipts.stop(txn, hub_id)
         return
     hub = find(txn, hub_id)
-    # Only the events from before the code's first step have asked for receipts.
+    # Only the events from before the code's first step were sent with a request for a receipt (see `_forward`). For any
+    # others, no receipt would come.
     asked = () if hub.keep else range(hub.first, hub.end)
     receipts.start(txn, hub_id, [_event(txn, hub_id, each).delivered_id for each in asked])
 
@@ -292,6 +316,7 @@ def drop_expired(context: CommandContext, hub_id: str, keep: int) -> None:
     hub = find(txn, hub_id)._replace(keep=keep)
     while hub.events and (oldest := _event(txn, hub_id, hub.first)).at <= until:
         hub = _drop_oldest(txn, hub_id, hub, oldest)
+    # Once the events that were dropped early would have expired anyway, no subscriber misses anything.
     _put(txn, hub_id, hub._replace(dropped_at=0) if hub.dropped_at <= until else hub)
 
 
@@ -306,7 +331,8 @@ def note_id(context: CommandContext, hub_id: str, event_id: str) -> None:
 def take_expired_ids(context: CommandContext, hub: Run) -> list[str]:
     """Return some ids of events that the hub need no longer recognize as duplicates, and forget their times.
 
-    Those are older than ``keep``, the delay of `next_expiry`, and the hub's retention together.
+    A hub that falls out of use is purged with its ids, after ``keep``, the delay of `next_expiry`, and its retention.
+    One that stays in use remembers an id for just as long.
     """
     keep, prefix = find(context.txn, hub.id).keep, keyspace.run_prefix(hub.id) + ID_TIMES
     until = context.log_time - keep - keep // 8 - hub.retention
@@ -314,6 +340,7 @@ def take_expired_ids(context: CommandContext, hub: Run) -> list[str]:
         return []
     end = prefix + keyspace.u64(until)
     keys = (key for key, _ in islice(context.txn.scan(prefix), IDS_EXPIRED_AT_ONCE))
+    # The keys are sorted by time, so take those below `end`.
     expired = [*takewhile(end.__gt__, keys)]
     for key in expired:
         context.txn.delete(key)
@@ -326,7 +353,7 @@ def next_expiry(reader: Reader, hub_id: str, hub: Hub) -> int:
 
 
 def is_needed(context: CommandContext, hub_id: str) -> bool:
-    """Return whether a hub that was stopped still has a subscriber, or an event that has not expired."""
+    """Return whether an ended hub must not be purged: it has a subscriber, or an event that has not expired."""
     hub = find(context.txn, hub_id)
     if hub.subscribers or not hub.events:
         return bool(hub.subscribers)
@@ -360,11 +387,12 @@ def add_subscriber(
 ) -> None:
     """Store a subscriber in place of any with its id, and post it the kept events.
 
-    ``lost`` has the dates that a restore has lost.
+    ``token`` is as in `Subscriber`. ``lost`` has the dates between the last backup and the restore from it, if any.
     """
     txn, hub_id, run_id = context.txn, command.run_id, command.subscriber
     hub = find(txn, hub_id)
     if _subscriber(txn, hub_id, run_id) is None:
+        # A renewal repeats a subscription after a recovery. No step waits for it, so nobody would learn of a refusal.
         if not command.is_renewal:
             _check_room(hub, hub_id, command.since)
         _put(txn, hub_id, hub._replace(subscribers=hub.subscribers + 1))
@@ -372,6 +400,7 @@ def add_subscriber(
     txn.put(_subscriber_key(hub_id, run_id), pack_record(subscriber))
     if hub.events > FEW_EVENTS and context.supports("bounded_topics"):
         _throttle_subscription(context, hub_id)
+    # An undated event was first published at some time in `lost`. If `since` is in there too, their order is unknown.
     needs_dates = not command.is_renewal and command.since in lost
     for number in range(hub.first, hub.end):
         event = _event(txn, hub_id, number)
@@ -418,6 +447,7 @@ def remove_subscriber(txn: Transaction, command: commands.RemoveSubscriber) -> N
     """Delete a subscriber, unless it has subscribed again since."""
     hub_id = command.run_id
     stored = _subscriber(txn, hub_id, command.subscriber)
+    # The token 0 matches any subscription.
     if stored is not None and command.token in (0, stored.token):
         txn.delete(_subscriber_key(hub_id, command.subscriber))
         hub = find(txn, hub_id)

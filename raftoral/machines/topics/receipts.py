@@ -1,15 +1,15 @@
-"""Finds the events of a topic with ``must_read`` that no run has received.
+"""Finds the events that no run has received, for a topic that is declared with ``must_read``.
 
-A payment arrives after its order has expired, or during the order's last step. Its publisher gets a success, the event
-expires, and the buyer is never refunded.
+A *topic* delivers events to runs by a business key. The event for a payment arrives after its order has expired, or
+during the order's last step. Its publisher gets a success, the event expires, and the buyer is never refunded.
 
 Each key of a topic has a built-in run, its *hub*, which keeps the events and forwards them to the subscribers
 (`raftoral.machines.topics.hubs`). That it has forwarded an event proves nothing, so a subscriber sends a *receipt* when
 its code receives one. The hub *marks* each event until then. If a marked event leaves the hub, `raftoral attention`
 lists the hub for an operator, until the receipts come or the hub is deleted.
 
-A hub learns of ``must_read`` only from the first step of its own code. The events that it forwards before that ask for
-a receipt too, which may even arrive before that step.
+A hub learns of ``must_read`` only from the first step of its own code, but forwards events before that step. So it asks
+for a receipt for each of those in any case. Such a receipt may even arrive before that step.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
 
 SECTION: Final = b"Y/"
-"""The section of a hub's keys: its marks by event id. The empty id is set if the topic has ``must_read``."""
+"""Precedes an event's id in the key of its mark. A key without an id exists if the topic has ``must_read``."""
 
 _KEPT, _EXPIRED, _READ_EARLY = b"k", b"x", b"r"
-"""The marks: the event awaits its receipt; it has left the hub without one; its receipt came before that first step."""
+"""The marks. `_KEPT`: the event awaits its receipt. `_EXPIRED`: it has left the hub without one. `_READ_EARLY`: its
+receipt has come before the hub's first step."""
 
 
 def _key(hub_id: str, event_id: str = "") -> bytes:
@@ -42,7 +43,7 @@ def must_read(reader: Reader, hub_id: str) -> bool:
 
 
 def start(txn: Transaction, hub_id: str, event_ids: Iterable[str]) -> None:
-    """Start to mark a hub's events, with those that have asked for receipts so far."""
+    """Record that a hub's topic has ``must_read``, and mark the unread ones among the events forwarded so far."""
     txn.put(_key(hub_id), _KEPT)
     for each in event_ids:
         if txn.get(_key(hub_id, each)) == _READ_EARLY:
@@ -70,7 +71,7 @@ def on_dropped(txn: Transaction, hub_id: str, event_id: str) -> None:
 
 
 def on_read(txn: Transaction, hub_id: str, event_id: str, *, is_early: bool) -> None:
-    """Take a receipt. It ``is_early`` if the hub's code has not taken its first step."""
+    """Apply the receipt for an event. It ``is_early`` if the hub's code has not taken its first step."""
     key = _key(hub_id, event_id)
     if is_early:
         txn.put(key, _READ_EARLY)

@@ -1,15 +1,16 @@
-"""A run's own records of the keys of topics that it subscribes to. Only a run with `Run.subscribes` has any.
+"""A run's own records of its subscriptions to topics. Only a run with `Run.subscribes` has any.
 
-order-7 subscribes to the payment ``pay_2007``. That key has a built-in run, its *hub*, which from then on sends its
-events to the id order-7 (`raftoral.machines.topics.hubs`). Suppose that the order is replaced by a new run with the
-same id while an event is on its way. The new run has never subscribed, and must not get it.
+A *topic* delivers events to runs by a business key. order-7 subscribes to the payment ``pay_2007``. That key has a
+built-in run, its *hub*, which from then on sends its events to the id order-7 (`raftoral.machines.topics.hubs`).
+Suppose that the order is replaced by a new run with the same id while an event is on its way. The new run has never
+subscribed, and must not get it.
 
 So a subscription has a *token*: the number of the message that has requested it. The hub sends the token with each
 event, and the run's Raft group accepts only an event whose token it finds here.
 
 A subscription lasts until the run unsubscribes, completes, or is replaced or purged. A run that has failed keeps it,
-since it may be retried. One that `Unsubscribe` has ended is remembered for the rest of the run's current history,
-because its events may be on their way.
+since it may be retried. A subscription that `Unsubscribe` has ended is remembered for the rest of the run's current
+history. Events that were published before may still be on their way, and the run must get them.
 """
 
 from __future__ import annotations
@@ -27,14 +28,18 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
 
 OPEN, ENDED = b"T/", b"X/"
-"""The sections of a subscriber's keys."""
+"""Precede a hub's id in the keys of a run's current subscriptions, and of those that it has ended."""
 
 RENEWAL_PATH: Final = ""
-"""The step's path in the request of `request_again`, for which no step waits."""
+"""Stands in for the path of the requesting step in `request_again`, where no step waits for the reply."""
 
 
 class Subscription(NamedTuple):
-    """``request`` is the encoded `RunAsked` of its `Subscribe`. It is *confirmed* once the hub has accepted that."""
+    """A run's record of one subscription.
+
+    ``request`` is the encoded event of its `Subscribe` step, with which it can be renewed. It ``is_confirmed`` once the
+    hub has accepted that request.
+    """
 
     token: int
     request: bytes
@@ -112,9 +117,11 @@ def tell_hub(context: CommandContext, command: commands.RemoveSubscriber) -> Non
 
 
 def request_again(context: CommandContext, run: Run) -> None:
-    """Renew the confirmed subscriptions after a recovery, which may have lost them or their events.
+    """Renew the confirmed subscriptions after the cluster was recovered from old disks.
 
-    The mailbox ignores the kept events that it has had.
+    A hub's state may then be older than this run's, and lack the subscription. The hub sends its kept events again, and
+    the run's mailbox ignores those that it has had. Unconfirmed subscriptions are still open steps, which the caller
+    sends again.
     """
     for hub_id, each in of_run(context.txn, run.id).items():
         if each.is_confirmed:
