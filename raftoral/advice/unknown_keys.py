@@ -27,7 +27,6 @@ def describe_key(problem: str, key: object, omitted: tuple[str, ...]) -> Unknown
 
 @lru_cache(maxsize=1024)  # Each item of a long list has the same keys.
 def _closest(key: str, names: tuple[str, ...]) -> str:
-
     by_letters = {_letters(name): name for name in names}
     close = similar_names(_letters(key), by_letters, SIMILARITY_MIN)
     return by_letters[close[0]] if close else ""

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 Apply: TypeAlias = "Callable[[CommandContext, bytes], Result]"
 """Applies a nested command atomically, and returns its result or its refusal."""
 
-_NONE: Final = pack(None)
+_PACKED_NONE: Final = pack(None)
 _TEMPORARY: Final = ("unavailable", "codec_failed")
 """The codes of refusals after which the same message may still succeed."""
 _ERROR_NAMES: Final = {kind.code: name for name, kind in DELIVERY_ERRORS.items()}
@@ -68,11 +68,15 @@ def command_for(
     if request.verb == "signal":
         if start is None:
             return commands.Signal(*message, ordered=True).encode()
-        return commands.SignalWithStart(*message, start.encode(), bool(request.version)).encode()
+        return commands.SignalWithStart(
+            *message, start.encode(), pinned=bool(request.version)
+        ).encode()
     sent = request.id.encode()  # A duplicate matches by this, whatever its payload.
     if start is None:
         return commands.Update(*message, sent).encode()
-    return commands.UpdateWithStart(*message, start.encode(), bool(request.version), sent).encode()
+    return commands.UpdateWithStart(
+        *message, start.encode(), pinned=bool(request.version), sent=sent
+    ).encode()
 
 
 def subscription_command(
@@ -112,7 +116,13 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
     if not send_queue.record_receipt(context.txn, group, number):
         return ok_result("seen")
     waiter = Waiter(
-        ask.run_id, ask.verb, ask.id, ask.sender, ask.path, ask.encrypted, ask.withdraws or number
+        ask.run_id,
+        ask.verb,
+        ask.id,
+        ask.sender,
+        ask.path,
+        ask.encrypted,
+        number=ask.withdraws or number,
     )
     if ask.withdraws:
         _withdraw(context, waiter, group, apply, awaits=ask.awaits)
@@ -120,7 +130,9 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
         pass  # The same step has sent this ask before, under another number.
     elif ask.failure:  # The sender's leader has found the payload invalid.
         unpack_value(ask.failure)
-        waiters.reply(context, waiter, False, ask.failure, AttemptOutcome.NOT_STARTED)
+        waiters.reply(
+            context, waiter, ok=False, value=ask.failure, outcome=AttemptOutcome.NOT_STARTED
+        )
     elif ask.verb == "result":
         _await_end(context, waiter)
     elif isinstance(command := commands.decode(ask.command), _COMMANDS[ask.verb]):
@@ -140,12 +152,14 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
 def _follow_earlier(context: CommandContext, waiter: Waiter, apply: Apply) -> bool:
     """If the target has a message with this ask's id, give the ask the outcome of that one, and return True."""
     if waiter.verb == "signal" and mail.SIGNAL.find(context.txn, waiter.target, waiter.id):
-        waiters.reply(context, waiter, True, _NONE)
+        waiters.reply(context, waiter, ok=True, value=_PACKED_NONE)
         return True
     if waiter.verb == "update" and (
         seen := mail.UPDATE.find(context.txn, waiter.target, waiter.id)
     ):
-        duplicate = commands.Update(waiter.target, seen.name, waiter.id, _NONE, waiter.id.encode())
+        duplicate = commands.Update(
+            waiter.target, seen.name, waiter.id, payload=_PACKED_NONE, sent=waiter.id.encode()
+        )
         _conclude(context, waiter, apply(context, duplicate.encode()))
         return True
     return False
@@ -162,7 +176,7 @@ def _conclude(context: CommandContext, waiter: Waiter, result: Result) -> None:
         # A timer of the target has just fired, so the target may never receive this signal.
         if mail.is_after_timer(result):
             mail.acknowledge_signal(context.txn, waiter.target, waiter.id)
-        waiters.reply(context, waiter, True, _NONE)
+        waiters.reply(context, waiter, ok=True, value=_PACKED_NONE)
     else:
         waiters.add(context.txn, waiter)
         mail.reply_to_waiter(context, waiter.target, waiter.id)
@@ -190,11 +204,11 @@ def _withdraw(
     """
     stored = waiters.find(context.txn, waiter.target, waiter.id)
     # A full mailbox may have delayed the ask itself. With a receipt it is never delivered.
-    has_overtaken = send_queue.record_receipt(context.txn, group, waiter.number)
+    has_overtaken_ask = send_queue.record_receipt(context.txn, group, waiter.number)
     if stored is not None and stored.number > waiter.number:
         return  # The sender was retried, and has asked again.
-    is_unknown = has_overtaken and not _follow_earlier(context, waiter, apply)
-    is_withdrawn = is_unknown or mail.withdraw_update(context, waiter.target, waiter.id)
+    never_arrived = has_overtaken_ask and not _follow_earlier(context, waiter, apply)
+    is_withdrawn = never_arrived or mail.withdraw_update(context, waiter.target, waiter.id)
     if not awaits:
         waiters.remove(context.txn, waiter)
     elif is_withdrawn:

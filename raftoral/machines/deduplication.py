@@ -98,9 +98,8 @@ def apply_once(
     for seen_digest, seen_result, *seen_content in results:
         if seen_digest == digest:
             earlier: Result = seen_result
-            if seen_content == [content] or (
-                not seen_content and _is_possible_result(command, earlier)
-            ):
+            may_be_same = not seen_content and _is_possible_result(command, earlier)
+            if seen_content == [content] or may_be_same:
                 return earlier
             raise Refused("run_conflict", reused_id_message(request))
     try:
@@ -168,8 +167,8 @@ def reused_id_message(request: str) -> str:
 def start_digest(options: Sequence[Value], given: bytes) -> str:
     """Return `StartRun.sent`: a digest of the caller's ``options``, then one of the packed input ``given``."""
     size = START_DIGEST_LENGTH // 4
-    parts = pack_record(options), normalize_packed(given)
-    return "".join([blake2b(each, digest_size=size).hexdigest() for each in parts])
+    halves = pack_record(options), normalize_packed(given)
+    return "".join([blake2b(each, digest_size=size).hexdigest() for each in halves])
 
 
 def input_digest(sent: str) -> str:

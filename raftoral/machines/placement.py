@@ -45,8 +45,8 @@ def chains(counts: tuple[int, ...]) -> tuple[tuple[GroupId, ...], ...]:
         for slot in sorted(range(SLOTS), key=lambda each: -len(chain[each])):
             owned[chain[slot][-1]].append(slot)  # Short chains come last, and are given away first.
         given = [slot for group, slots in owned.items() for slot in slots[share[group] :]]
-        takers = [group for group in range(before + 1, count + 1) for _ in range(share[group])]
-        for slot, group in zip(given, takers, strict=True):
+        receivers = [group for group in range(before + 1, count + 1) for _ in range(share[group])]
+        for slot, group in zip(given, receivers, strict=True):
             chain[slot].append(GroupId(group))
     return tuple(map(tuple, chain))
 

@@ -51,8 +51,8 @@ def keep_latest(counts: tuple[int, ...], states: Mapping[GroupId, Transaction]) 
     by_slot, reused = chains(counts), set[ReusedId]()
     for run_id in chain.from_iterable(map(_named_ids, states.values())):
         if len(groups := by_slot[slot_of(run_id)]) > 1:
-            holders = [group for group in groups if heirs.holds(states[group], run_id)]
-            reused.update(ReusedId(run_id, group, holders[-1]) for group in holders[:-1])
+            with_id = [group for group in groups if heirs.holds(states[group], run_id)]
+            reused.update(ReusedId(run_id, group, kept=with_id[-1]) for group in with_id[:-1])
     outdated = defaultdict[GroupId, set[RunId]](set)
     for each in reused:
         outdated[each.dropped].add(each.id)
@@ -65,9 +65,9 @@ def keep_latest(counts: tuple[int, ...], states: Mapping[GroupId, Transaction]) 
 
 def _named_ids(reader: Reader) -> Iterator[RunId]:
     """Yield the ids of a group's runs and generation counters."""
-    listed = keyspace.list_key(keyspace.EVERYTHING, 0, "")
+    before_id = keyspace.list_key(keyspace.EVERYTHING, started_at=0, run_id="")
     for key, _ in reader.scan(keyspace.LISTS + keyspace.EVERYTHING):
-        yield RunId(key[len(listed) :].decode())
+        yield RunId(key[len(before_id) :].decode())
     for key, _ in reader.scan(keyspace.GENERATION_COUNTERS):
         yield RunId(key.removeprefix(keyspace.GENERATION_COUNTERS).decode())
 
@@ -82,12 +82,15 @@ def _drop(txn: Transaction, run_ids: Collection[RunId]) -> None:
         if (tombstone := purged_runs.find(txn, run_id)) is not None:
             purged_runs.release(txn, run_id, tombstone)
         generation_counters.drop(txn, run_id)
-    # Each is (when it expires, generation, run id).
-    for history in [each for each in runs.expiring_histories(txn) if each[2] in run_ids]:
-        txn.delete(keyspace.removable_key(*history))
-    for number in [
-        number for number, each in send_queue.messages(txn) if _is_outdated(each, run_ids)
-    ]:
+    expiry_keys = [
+        keyspace.removable_key(due, generation, run_id)
+        for due, generation, run_id in runs.expiring_histories(txn)
+        if run_id in run_ids
+    ]
+    for key in expiry_keys:
+        txn.delete(key)
+    outdated = [number for number, each in send_queue.messages(txn) if _is_outdated(each, run_ids)]
+    for number in outdated:
         send_queue.drop(txn, number)
 
 

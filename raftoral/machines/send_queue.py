@@ -155,17 +155,19 @@ def encode(message: Message) -> bytes:
             # Each release has added fields at the end. Write only as many as the message uses, so that the earlier
             # releases can read it.
             fields = ["begin", run_id, parent, name, version, run_input, then, policy]
-            place = message.queue, message.key, message.priority, message.limits
+            queue_options = message.queue, message.key, message.priority, message.limits
             if message.raises:
                 return pack_record(["begin", *astuple(message)])
             if message.cancel_after or message.reports_waits or message.parameters:
-                times = message.cancel_after, message.reports_waits
+                limit_fields = message.cancel_after, message.reports_waits
                 names = [message.parameters] if message.parameters else []
-                return pack_record([*fields, restored, *place, message.labels, *times, *names])
+                return pack_record(
+                    [*fields, restored, *queue_options, message.labels, *limit_fields, *names]
+                )
             if message.labels:
-                return pack_record([*fields, restored, *place, message.labels])
+                return pack_record([*fields, restored, *queue_options, message.labels])
             if message.queue:
-                return pack_record([*fields, restored, *place])
+                return pack_record([*fields, restored, *queue_options])
             # Release 0.3 lacks the last.
             return pack_record([*fields, restored] if restored else fields)
         case Ask(to, command, about, event):
@@ -235,7 +237,7 @@ def share_payload(txn: Transaction, payload: bytes, users: int) -> int:
 
 def share_again(txn: Transaction, number: int) -> bool:
     """Let one more message use a shared payload. Return False if that is gone."""
-    count_key = _shared_keys(number)[1]
+    _, count_key = _shared_keys(number)
     if users := keyspace.number_of(txn.get(count_key)):
         txn.put(count_key, keyspace.u64(users + 1))
     return bool(users)
@@ -243,7 +245,8 @@ def share_again(txn: Transaction, number: int) -> bool:
 
 def shared_payload(reader: Reader, message: Forward) -> bytes | None:
     """Return the payload of a message; None if all messages that share it have been removed."""
-    return reader.get(_shared_keys(message.shared)[0])
+    payload_key, _ = _shared_keys(message.shared)
+    return reader.get(payload_key)
 
 
 def _release_payload(txn: Transaction, number: int) -> None:
@@ -315,11 +318,11 @@ def find(reader: Reader, number: int) -> Message | None:
 
 def _is_requested_again(reader: Reader, parent: bytes, run_id: RunId) -> bool:
     """Return whether a run's parent closed it, was retried, and has requested it again."""
-    parent_id, _, path, *_ = unpack_record(parent)
+    parent_id, _generation, path, *_ = unpack_record(parent)
     child = reader.get(keyspace.child_key(parent_id, path))
     if child is None:
         return False
-    child_id, _, _, _, _, *closed = unpack_record(child)
+    child_id, _close, _awaited, _asked, _begin, *closed = unpack_record(child)
     return child_id == run_id and not closed
 
 
@@ -378,10 +381,10 @@ def accept(context: CommandContext, group: int, number: int, low: int) -> bool:
 
 def record_receipt(txn: Transaction, group: int, number: int) -> bool:
     """Record that a message from ``group`` is handled, until the watermark passes it. Return False if it was before."""
-    key = keyspace.started_by_key(group, number, "")
-    if txn.get(key) is not None or number < keyspace.number_of(
-        txn.get(keyspace.watermark_key(group))
-    ):
+    key = keyspace.started_by_key(group, number, run_id="")
+    if txn.get(key) is not None:
+        return False
+    if number < keyspace.number_of(txn.get(keyspace.watermark_key(group))):
         return False
     txn.put(key, b"")
     return True
@@ -389,7 +392,7 @@ def record_receipt(txn: Transaction, group: int, number: int) -> bool:
 
 def has_receipt(reader: Reader, group: int, number: int) -> bool:
     """Return whether the receipt of a message from ``group`` is stored."""
-    return reader.get(keyspace.started_by_key(group, number, "")) is not None
+    return reader.get(keyspace.started_by_key(group, number, run_id="")) is not None
 
 
 def advance_watermark(context: CommandContext, command: commands.Passed) -> list[Any]:
@@ -415,7 +418,7 @@ def release_runs(context: CommandContext) -> None:
 def _release_runs_of(context: CommandContext, group: int) -> None:
     """Clear the ``origin`` of a batch of runs whose start messages are below the watermark of ``group``."""
     watermark = keyspace.number_of(context.txn.get(keyspace.watermark_key(group)))
-    end = keyspace.started_by_key(group, watermark, "")
+    end = keyspace.started_by_key(group, watermark, run_id="")
     started = islice(context.txn.scan(keyspace.started_by_prefix(group)), RELEASED_AT_ONCE)
     for key, _ in [*takewhile(lambda pair: pair[0] < end, started)]:
         context.txn.delete(key)

@@ -49,8 +49,10 @@ def receive(
         if context.origin is None:
             raise UsageError("a subscription comes from a send queue")
         runs.check_known_id(command.subscriber)
-        # ``origin`` is (sending group, message number), and that number becomes the token.
-        hubs.add_subscriber(context, command, context.origin[1], restored_runs.lost_dates(context))
+        _sending_group, message_number = context.origin
+        hubs.add_subscriber(
+            context, command, token=message_number, lost=restored_runs.lost_dates(context)
+        )
         return
     if not isinstance(command, commands.SignalWithStart) or command.name != topic_ids.EVENT:
         raise mail.hub_error(hub.id)

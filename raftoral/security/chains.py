@@ -35,12 +35,11 @@ def issuers_of(
         raise UsageError(f"{path} holds a damaged certificate") from None
     trusted = []
     for data in bundle:
-        with suppress(
-            ValueError, x509.InvalidVersion
-        ):  # OpenSSL reads more than the standard allows.
-            if (
-                certificate := x509.load_der_x509_certificate(data)
-            ).subject:  # It is parsed lazily.
+        # OpenSSL reads more than the standard allows. Skip what `cryptography` cannot parse.
+        with suppress(ValueError, x509.InvalidVersion):
+            certificate = x509.load_der_x509_certificate(data)
+            # The subject is parsed lazily. Read it here, where an error is harmless.
+            if certificate.subject:
                 trusted.append(certificate)
     chain = []
     while issuer := _best_issuer(current, trusted, now) or _best_issuer(current, untrusted, now):

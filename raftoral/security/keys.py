@@ -65,7 +65,7 @@ class KeyRing:
         _aes_gcm()  # Import it now, and not on the loop of a running node.
         self._path = Path(working_folder(), path)
         self._file_stamp: tuple[int, ...] = ()
-        self._keyed: dict[bytes, hmac.HMAC] = {}
+        self._hmacs: dict[bytes, hmac.HMAC] = {}
         """An initialized HMAC for each key, to copy for each use."""
         self._salts: dict[bytes, Iterator[bytes]] = {}
         """For each key, an iterator that yields its id and current salt as often as the salt may still be used."""
@@ -92,12 +92,12 @@ class KeyRing:
 
     def encrypt(self, key: bytes, data: bytes) -> bytes:
         """Return ``data`` encrypted with the key whose id is ``key``, which `ids` must just have returned."""
-        while (salted := next(self._salts.get(key) or iter(()), None)) is None:
+        while (id_and_salt := next(self._salts.get(key) or iter(()), None)) is None:
             self._salts[key] = repeat(key + os.urandom(NONCE_BYTES), VALUES_PER_SALT)
         # The nonce is random, not a counter: a forked process has the same salt.
         nonce = os.urandom(NONCE_BYTES)
-        head = salted + nonce
-        return head + self._cipher(salted).encrypt(nonce, data, head)
+        head = id_and_salt + nonce
+        return head + self._cipher(id_and_salt).encrypt(nonce, data, head)
 
     async def decode(self, data: bytes) -> bytes:
         """Return ``data`` decrypted. Raises `CodecFailed` if its key is missing or the data was modified."""
@@ -121,21 +121,21 @@ class KeyRing:
         """Return the HMAC-SHA256 of ``data``, using a key that rotation does not change."""
         return self._hmac(self._digest_key, data)
 
-    def _cipher(self, salted: bytes) -> AESGCM:
+    def _cipher(self, id_and_salt: bytes) -> AESGCM:
         """Return the cached cipher for a key id and salt. Creating one costs more than encrypting a small value."""
-        cipher = self._ciphers.get(salted)
+        cipher = self._ciphers.get(id_and_salt)
         if cipher is None:
             if len(self._ciphers) >= _CIPHERS_MAX:
                 self._ciphers.clear()
-            derived = self._hmac(self._keys[salted[:ID_BYTES]], salted)
-            cipher = self._ciphers[salted] = _aes_gcm()(derived)
+            derived = self._hmac(self._keys[id_and_salt[:ID_BYTES]], id_and_salt)
+            cipher = self._ciphers[id_and_salt] = _aes_gcm()(derived)
         return cipher
 
     def _hmac(self, key: bytes, data: bytes) -> bytes:
         # `hmac.digest` would set up the key again and release the GIL, which costs more than hashing a small value.
-        if key not in self._keyed:
-            self._keyed[key] = hmac.new(key, digestmod="sha256")
-        mac = self._keyed[key].copy()
+        if key not in self._hmacs:
+            self._hmacs[key] = hmac.new(key, digestmod="sha256")
+        mac = self._hmacs[key].copy()
         mac.update(data)
         return mac.digest()
 
@@ -211,9 +211,9 @@ def merge_rings(path: Path, other: Path) -> list[str]:
 def _locked(path: Path) -> Iterator[Path]:
     """Lock the key file's folder, so that concurrent changes lose no key. Yield its path, following symlinks."""
     real = path.resolve() if path.is_symlink() else path
-    with ExitStack() as held:
+    with ExitStack() as stack:
         try:
-            held.enter_context(lock_folder(real.parent))
+            stack.enter_context(lock_folder(real.parent))
         except OSError as error:
             raise UsageError(f"cannot read the keys in {path}: {error.strerror}") from None
         yield real

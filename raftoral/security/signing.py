@@ -43,7 +43,7 @@ def create_keys(folder: Path, *, force: bool = False) -> tuple[Path, Path]:
 def sign(path: Path, definitions: Iterable[bytes]) -> bytes:
     """Sign ``definitions`` with the private key in a file. Raises `UsageError` if the file has no such key."""
     try:
-        key = serialization.load_pem_private_key(read(path), None)
+        key = serialization.load_pem_private_key(read(path), password=None)
     except ValueError, TypeError:
         key = None
     if not isinstance(key, Ed25519PrivateKey):

@@ -10,6 +10,6 @@ def asset(folder: str) -> Path:
 
     An installed wheel has a copy inside the package. In a checkout, the folder is next to the package.
     """
-    here = Path(__file__).parents[1]
-    packaged = here / "_assets" / folder
-    return packaged if packaged.is_dir() else here.parent / folder
+    package = Path(__file__).parents[1]
+    packaged = package / "_assets" / folder
+    return packaged if packaged.is_dir() else package.parent / folder

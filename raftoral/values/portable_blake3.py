@@ -30,7 +30,7 @@ _MASK: Final = 0xFFFFFFFF
 
 def digest(data: bytes | memoryview) -> bytes:
     """Return the 32 bytes of BLAKE3."""
-    return Struct("<8I").pack(*_subtree(memoryview(data), 0, _ROOT))
+    return Struct("<8I").pack(*_subtree(memoryview(data), first_chunk=0, root=_ROOT))
 
 
 def _subtree(data: memoryview, first_chunk: int, root: int) -> Sequence[int]:
@@ -38,9 +38,9 @@ def _subtree(data: memoryview, first_chunk: int, root: int) -> Sequence[int]:
         return _chunk(data, first_chunk, root)
     # The left subtree has the largest power of two of chunks that leaves at least one byte for the right.
     chunks = 1 << ((len(data) - 1) // _CHUNK_BYTES).bit_length() - 1
-    left = _subtree(data[: chunks * _CHUNK_BYTES], first_chunk, 0)
-    right = _subtree(data[chunks * _CHUNK_BYTES :], first_chunk + chunks, 0)
-    return _compress(_IV, [*left, *right], 0, _BLOCK.size, _PARENT | root)
+    left = _subtree(data[: chunks * _CHUNK_BYTES], first_chunk, root=0)
+    right = _subtree(data[chunks * _CHUNK_BYTES :], first_chunk + chunks, root=0)
+    return _compress(_IV, [*left, *right], counter=0, length=_BLOCK.size, flags=_PARENT | root)
 
 
 def _chunk(data: memoryview, number: int, root: int) -> Sequence[int]:

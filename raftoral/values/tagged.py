@@ -237,7 +237,7 @@ def unescape(value: Any) -> Any:
     Other tags stay, and a value that needs no change is returned itself.
     """
     if type(value) is TaggedText:
-        tag = value.tag.rpartition(NESTED)[2]
+        _, _, tag = value.tag.rpartition(NESTED)
         return TEXT_PARSERS[tag](value) if tag in ("$text", "$int") else value
     if isinstance(value, list):
         items = [*map(unescape, value)]

@@ -81,7 +81,7 @@ def requested_again(
     for event in (*reopened, *(events[at] for at in cut.dropped)):
         if isinstance(event, ChildRequested) and child_ids.is_own(event, run_id, generation):
             match ends.get(event.path):
-                case ChildEnded(_, False, [name, *_]) if (
+                case ChildEnded(ok=False, value=[name, *_]) if (
                     name in START_ERRORS and not marks_refusals
                 ):
                     pass
@@ -110,10 +110,8 @@ def _repeated(
 def store(context: CommandContext, run: Run, events: Sequence[Event], cut: truncation.Cut) -> None:
     """Record the children that the retry of ``run``, whose history is ``events``, may request again."""
     for event, continues in _repeated(context.txn, run, events, cut):
-        key, request = (
-            keyspace.earlier_child_key(run.id, event.path),
-            outcomes.request_digest(event),
-        )
+        key = keyspace.earlier_child_key(run.id, event.path)
+        request = outcomes.request_digest(event)
         record = stored = _decode(context.txn.get(key))
         if not continues:
             context.txn.delete(key)
@@ -140,9 +138,7 @@ def never_started(reader: Reader, run: Run) -> list[str]:
 def did_nothing(reader: Reader, run: Run, request: ChildRequested, *, is_retried: bool) -> bool:
     """Return whether a request has started no child. ``is_retried`` means that a retry has already dropped it."""
     data = reader.get(keyspace.earlier_child_key(run.id, request.path))
-    if (
-        data is None and is_retried
-    ):  # That retry has recorded every child of the run that did start.
+    if data is None and is_retried:
         is_own = child_ids.is_own(request, run.id, run.key_generation)
         return is_own and runs.rules_of(reader, run).retries_undo_end
     return data == _NEVER_STARTED
@@ -168,14 +164,14 @@ def requests_of(reader: Reader, run: Run) -> list[bytes]:
 
 def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut) -> list[str]:
     """Return the children that must still exist for a retry to continue: the awaited ones whose end does not stay."""
-    trial = Overlay(reader)  # It is never committed.
+    scratch = Overlay(reader)  # It is never committed.
     if runs.rules_of(reader, run).retries_keep_outcomes:
-        outcomes.record(trial, run, events, runs.event_times(reader, run.id), cut)
+        outcomes.record(scratch, run, events, runs.event_times(reader, run.id), cut)
     return [
         event.id
         for event, continues in _repeated(reader, run, events, cut)
         if continues
-        and not (event.detached or outcomes.find(trial, run, event.path, outcomes.CHILD))
+        and not (event.detached or outcomes.find(scratch, run, event.path, outcomes.CHILD))
     ]
 
 
@@ -220,7 +216,9 @@ def has_one_call(reader: Reader, begin: Begin) -> bool:
 
 def _as_request(begin: Begin, path: str) -> ChildRequested:
     """Return a request with the workflow and the input of ``begin``."""
-    return ChildRequested(path, "", begin.name, 0, unpack(begin.input), "", detached=False)
+    return ChildRequested(
+        path, id="", name=begin.name, version=0, input=unpack(begin.input), close="", detached=False
+    )
 
 
 def is_changed(reader: Reader, run_id: RunId, request: ChildRequested) -> bool:

@@ -63,7 +63,7 @@ def split_request(request: str) -> tuple[str, bool]:
 
 def of_run(run: Run) -> str:
     """Return the lineage of a run. Stored rows depend on this formula."""
-    request = runs.split_start(run.request)[0]
+    request, _digest = runs.split_start(run.request)
     first = request.removeprefix(_PREFIX) if request.startswith(_PREFIX) else str(run.started_at)
     # After a restore, a signal may start other work under a generation's number than in the lost cluster.
     return f"{first}@{run.restarted_at}" if run.restarted_at else first
@@ -111,7 +111,7 @@ def of_start(reader: Reader, start: StartRun) -> str:
     parent = parent_of(start.parent)
     assert parent is not None, "only parents and schedules send starts"
     if not parent.path:
-        return f"schedule {_age_of_time(reader, parent.id, start)}"
+        return f"schedule {_since_scheduled_time(reader, parent.id, start)}"
     run = runs.find(reader, RunId(parent.id))
     if run is None:
         return ""
@@ -125,11 +125,12 @@ def of_start(reader: Reader, start: StartRun) -> str:
     return f"{of_run(run)}+{retried_as}"
 
 
-def _age_of_time(reader: Reader, schedule: str, start: StartRun) -> int:
+def _since_scheduled_time(reader: Reader, schedule: str, start: StartRun) -> int:
     """Return the milliseconds since the time of a backfilled or triggered run; 0 for a firing."""
     if reader.get(keyspace.scheduled_key(schedule, start.run_id)) is None:
         return 0
-    due = millis_since_epoch(datetime.fromisoformat(start.run_id.rpartition("@")[2]))
+    _schedule, _, scheduled_time = start.run_id.rpartition("@")
+    due = millis_since_epoch(datetime.fromisoformat(scheduled_time))
     return max(0, group_time.now(reader) - due)
 
 
@@ -145,7 +146,8 @@ def of_scheduled(txn: Transaction, start: StartRun) -> str:
     if scheduled is None or "/" in start.run_id:
         return start.lineage
     period = _shorten_period(txn, start.run_id, max(start.retention, start.id_retention))
-    return f"schedule {int(scheduled[1]) // period}"
+    since_scheduled_ms = int(scheduled[1])
+    return f"schedule {since_scheduled_ms // period}"
 
 
 def note_purge(txn: Transaction, run: Run) -> None:

@@ -115,9 +115,8 @@ def deploy_all(
     )
     if refusal:
         return refused_result("definition_refused", refusal), ()
-    return ok_result(*results.Deployment([[each.name, each.version] for each in added], index)), [
-        *map(Deployed, added)
-    ]
+    versions = [[each.name, each.version] for each in added]
+    return ok_result(*results.Deployment(versions, index)), [*map(Deployed, added)]
 
 
 def set_standing(

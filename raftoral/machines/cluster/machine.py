@@ -91,7 +91,7 @@ class Management:
                         catalog.set_back(txn, to, by)
                     return ok_result(by), ()
                 case commands.AdvanceClock() as advance:
-                    dev_clock.advance(txn, advance, len([*management.nodes(txn)]))
+                    dev_clock.advance(txn, advance, nodes=len([*management.nodes(txn)]))
                     return ok_result(), (ClockAdvanced(),)
                 case commands.SetTokenSecret() as secret:
                     token_secret.store(txn, secret, group_time.log_time(txn))
@@ -117,10 +117,8 @@ class Management:
                 case commands.SetZone(node_id, zone):
                     return membership.set_zone(txn, node_id, zone)
                 case commands.SetAbsent(absent):
-                    txn.put(
-                        ABSENT,
-                        pack_record(sorted({*absent}.intersection(management.may_vote(txn)))),
-                    )
+                    absent_voters = {*absent}.intersection(management.may_vote(txn))
+                    txn.put(ABSENT, pack_record(sorted(absent_voters)))
                     return ok_result(), (TopologyChanged(),)
                 case commands.ForgetNode(node_id):
                     return membership.forget_node(txn, node_id)
@@ -212,7 +210,8 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
     if formed is not None:
         # A node with ``--groups`` proposes this at every start, to check that option. It may predate a growth.
         if count in management.group_counts(txn):
-            return ok_result(formed[0]), ()
+            cluster_id, _ = formed
+            return ok_result(cluster_id), ()
         raise UsageError(
             f"this cluster has {len(management.groups(txn))} execution groups, and --groups cannot change that to "
             f"{count}; omit it. `raftoral groups --grow-to N` adds groups"

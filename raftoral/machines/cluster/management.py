@@ -153,7 +153,10 @@ def _decode_cluster(data: bytes) -> tuple[str, int]:
 def group_counts(reader: Reader) -> tuple[int, ...]:
     """Return the numbers of execution groups that the cluster has had, oldest first; none before it is formed."""
     formed = cluster(reader)
-    return () if formed is None else (formed[1], *added_groups.read(reader).counts)
+    if formed is None:
+        return ()
+    _, founding_groups = formed
+    return (founding_groups, *added_groups.read(reader).counts)
 
 
 CODEC: Final = b"K"
@@ -196,7 +199,8 @@ def nodes(reader: Reader) -> Iterator[Node]:
 
 
 def _node_of(pair: tuple[bytes, bytes]) -> Node:
-    return Node(NodeId(int.from_bytes(pair[0][2:], "big")), *unpack_record(pair[1]))
+    key, record = pair
+    return Node(NodeId(int.from_bytes(key[2:], "big")), *unpack_record(record))
 
 
 def node(reader: Reader, node_id: NodeId) -> Node | None:
@@ -458,7 +462,8 @@ def group_of_slot(reader: Reader, slot: int) -> GroupId:
     formed = cluster(reader)
     if formed is None:
         raise CorruptionError("group 0 has not formed a cluster")
-    return GroupId(1 + slot % formed[1])
+    _, founding_groups = formed
+    return GroupId(1 + slot % founding_groups)
 
 
 def check_growth(reader: Reader, count: int) -> None:

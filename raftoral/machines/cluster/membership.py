@@ -260,18 +260,17 @@ def set_zone(txn: Transaction, node_id: NodeId, zone: str) -> tuple[Result, Sequ
 def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Sequence[Event]]:
     """Change a group's target voters. The group must be stable, unless this move reverts an earlier one."""
     members = management.members_of(txn, b"g/", move.group)
-    free = (
+    is_eligible = (
         move.into in management.may_vote(txn)
         and move.into not in members
         and management.may_enter(txn, move.group, move.into)
     )
     # A move to a node that was just moved out reverts that move, so it need not wait for the group.
-    is_changing = move.group not in management.stable_groups(
-        txn
-    ) and move.into not in management.moved_out_nodes(txn, move.group)
+    is_stable = move.group in management.stable_groups(txn)
+    is_changing = not is_stable and move.into not in management.moved_out_nodes(txn, move.group)
     # A move without ``out`` grows the group, and one without ``into`` shrinks it.
     may_leave = move.out in members if move.out else management.may_grow(txn, members)
-    may_join = free if move.into else management.may_shrink(txn, members)
+    may_join = is_eligible if move.into else management.may_shrink(txn, members)
     if not may_leave or not may_join or is_changing:
         return refused_result("stale", f"group {move.group} has changed, or is changing"), ()
     after = [each for each in (*members, move.into) if each not in (move.out, NO_NODE)]

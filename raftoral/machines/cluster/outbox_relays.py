@@ -47,7 +47,8 @@ def named(names: Iterable[str], name: str) -> list[str]:
 
 def replaced_by(names: Iterable[str], name: str) -> set[str]:
     """Return the outboxes that had the table and the address of ``name``, on another server."""
-    table, address = name.partition("@")[0], name.partition("/")[2]
+    table, _, _ = name.partition("@")
+    _, _, address = name.partition("/")
     same = (each for each in named(names, table) if each.endswith(f"/{address}"))
     return {*map(outbox_of, same)} - {outbox_of(name)}
 

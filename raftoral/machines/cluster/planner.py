@@ -223,9 +223,9 @@ class _MoveFinder:
         self._zones = management.zones_of(reader)
         size = management.replicas(reader)
         is_possible = zones.capacity(self._zones_of(load), size) >= size
-        self._size = size if is_possible and management.follows_zone_rule(reader) else 0
+        self._zone_rule_size = size if is_possible and management.follows_zone_rule(reader) else 0
         """The size that limits a group's voters in each zone; 0 if no limit would let it survive each zone."""
-        self._ranked = sorted(load, key=lambda node: (load[node], node))
+        self._emptiest_first = sorted(load, key=lambda node: (load[node], node))
         self._seats = {*management.seats(reader)}
 
     def resize(self) -> Plan | None:
@@ -263,17 +263,17 @@ class _MoveFinder:
 
     def spread_zones(self) -> Plan | None:
         """Return a move that spreads a group over one more zone, or takes a voter from a zone with too many."""
-        count = len({self._zones[node] for node in self._ranked})
+        zone_count = len({self._zones[node] for node in self._emptiest_first})
         for group, members in self._groups.items():
             used = self._zones_of(members)
-            if len({*used}) < min(count, len(members)):
+            if len({*used}) < min(zone_count, len(members)):
                 why = f"group {group} spans {len({*used})} zones and could span more"
-            elif self._size and zones.critical(used):
+            elif self._zone_rule_size and zones.critical(used):
                 why = f"group {group} would lose its majority with one zone"
             else:
                 continue
             for into in self._candidates(group):
-                for out in [node for node in reversed(self._ranked) if node in members]:
+                for out in [node for node in reversed(self._emptiest_first) if node in members]:
                     if self._zone_gain(group, out, into) > 0:
                         return Plan(MoveMember(group, out, into), why)
         return None
@@ -292,9 +292,9 @@ class _MoveFinder:
             key=lambda each: (-load[each[0]], -crowding[each[1]], -each[0]),
         )
         most = max(load.values(), default=0)
-        for into in (node for node in self._ranked if most - load[node] >= 2):
+        for into in (node for node in self._emptiest_first if most - load[node] >= 2):
             # A move within the group of the node's seat needs no snapshot.
-            in_seat = [each for each in replicas if (each[1], into) in self._seats]
+            in_seat = [(out, group) for out, group in replicas if (group, into) in self._seats]
             for out, group in [*in_seat, *replicas]:
                 if load[out] - load[into] >= 2 and self._can_move(group, out, into):
                     why = f"node {out} has {load[out]} replicas, node {into} has {load[into]}"
@@ -323,7 +323,7 @@ class _MoveFinder:
             MoveMember(group, out, into)
             for group, members in targets.items()
             for out in ({worst}.intersection(members) if is_busy else members)
-            for into in (self._ranked if is_busy else [worst])
+            for into in (self._emptiest_first if is_busy else [worst])
             if load[out] - load[into] == 1 and self._can_move(group, out, into)
         ]
         best = min(moves, key=lambda move: _unevenness(_after(targets, move)), default=None)
@@ -339,7 +339,7 @@ class _MoveFinder:
     def _candidates(self, group: GroupId) -> list[NodeId]:
         """Return the nodes that may join a group: fewest replicas first, then those with a seat in it."""
         return sorted(
-            (node for node in self._ranked if self._can_add(group, node)),
+            (node for node in self._emptiest_first if self._can_add(group, node)),
             key=lambda node: (self._load[node], (group, node) not in self._seats),
         )
 
@@ -358,7 +358,7 @@ class _MoveFinder:
         return self._spread(after) - self._spread(members)
 
     def _spread(self, members: Collection[NodeId]) -> int:
-        return zones.spread(self._zones_of(members), self._size)
+        return zones.spread(self._zones_of(members), self._zone_rule_size)
 
     def _zones_of(self, nodes: Collection[NodeId]) -> list[str]:
         return [self._zones[node] for node in nodes if node in self._zones]
@@ -405,9 +405,9 @@ class _SeatFinder:
             if group not in self._stable:
                 continue
             if node not in self._load:
-                return Plan(Seat(group, node, False), "it has not responded for a long time")
+                return Plan(Seat(group, node, takes=False), "it has not responded for a long time")
             if self._load[node] or counts[node] > 1:
-                return Plan(Seat(group, node, False), "it is in another group")
+                return Plan(Seat(group, node, takes=False), "it is in another group")
         return None
 
     def _add(self, waiting: list[NodeId]) -> Plan | None:
@@ -416,7 +416,8 @@ class _SeatFinder:
         waits = f"{reason}, and {'waits' if len(waiting) == 1 else 'wait'}"
         # Once the changing groups are stable, a node with several replicas can give one away.
         may_get_replica = len(self._stable) < len(sizes) and max(self._load.values()) > 1
-        if may_get_replica or not 0 < len(sizes) < len(self._load):
+        has_more_nodes_than_groups = 0 < len(sizes) < len(self._load)
+        if may_get_replica or not has_more_nodes_than_groups:
             return Plan(None, f"{waits} for a replica")
         if not supports(management.cluster_format(self._reader), Seat.tag):
             return Plan(None, f"{reason} until the upgrade is finished; see `raftoral upgrade`")
@@ -425,7 +426,7 @@ class _SeatFinder:
             moved_out = management.moved_out_nodes(self._reader, group)
             free = [node for node in waiting if node not in moved_out]
             if free and group in self._stable:
-                return Plan(Seat(group, free[0], True), "it is in no group")
+                return Plan(Seat(group, free[0], takes=True), "it is in no group")
             # No waiting node can enter that group yet. Count one for it, and see whether the next may go elsewhere.
             sizes[group] += 1
         return Plan(None, f"{waits} for a group that is changing")
@@ -436,7 +437,7 @@ class _SeatFinder:
         for group, node in self._seats:
             if group in self._stable and (size := self._sizes[group]) > smallest + 1:
                 why = f"that group has {size} members, and another has {smallest}"
-                return Plan(Seat(group, node, False), why)
+                return Plan(Seat(group, node, takes=False), why)
         return None
 
 

@@ -100,7 +100,7 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
                 )
         case commands.MessagesDone(numbers):
             for number in numbers:
-                _send_queue_done(context, number)
+                _acknowledge(context, number)
         case commands.Fired():
             _fire(context, command)
         case _ if type(command) in handlers:
@@ -121,9 +121,8 @@ def _settle(context: CommandContext, command: commands.Settle, handlers: Handler
     if command.chain != history.extend_chain(b"", old):
         return
     events = [*map(legacy.upgrade_event, command.events)]
-    if _is_too_long([*old, *command.events]) and not history.is_kind(
-        events[-1], history.ContinuedAsNew
-    ):
+    is_too_long = _is_too_long([*old, *command.events])
+    if is_too_long and not history.is_kind(events[-1], history.ContinuedAsNew):
         end_run(context, run, _termination_event())
     else:
         handlers[commands.Settle](context, replace(command, chain=run.chain, events=events))
@@ -159,7 +158,7 @@ def _start(context: CommandContext, command: commands.StartRun, handlers: Handle
         starting.join(context, existing, command, parent)
 
 
-def _send_queue_done(context: CommandContext, number: int) -> None:
+def _acknowledge(context: CommandContext, number: int) -> None:
     """Remove a handled message. Release 0.1.0 closed the child even if its parent had requested it again."""
     message = send_queue.find(context.txn, number)
     if isinstance(message, send_queue.Begin) and message.then:

@@ -27,6 +27,9 @@ KEEPS_OWNERS: Final = keyspace.count_key("owners")
 ENTRIES_MAX: Final = 32
 """How many of the most recent owners, and of the most recent actions, are kept per run."""
 
+_POSITION, _NODE = 0, 1
+"""The items of an entry ``[position, node, time]`` in the list of owners."""
+
 
 def keep_owners(context: CommandContext, _command: object) -> Result:
     """Start recording the owners of runs."""
@@ -50,14 +53,13 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
     entries = (
         []
         if is_new_history
-        else [each for each in owner_history(txn, old) if each[0] <= new.length]
+        else [each for each in owner_history(txn, old) if each[_POSITION] <= new.length]
     )
-    # An entry is [position, node, time].
-    if not entries or entries[-1][1] != new.owner:
+    if not entries or entries[-1][_NODE] != new.owner:
         entries.append([new.length, new.owner, group_time.now(txn)])
     key = keyspace.run_prefix(new.id) + b"o"
     # Without a key, `owner_history` reports the current owner from position 0 on.
-    if len(entries) > 1 or (entries[0][0] and not is_new_history):
+    if len(entries) > 1 or (entries[0][_POSITION] and not is_new_history):
         txn.put(key, pack_record(entries[-ENTRIES_MAX:]))
     else:
         txn.delete(key)

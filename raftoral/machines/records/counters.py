@@ -94,9 +94,9 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
 
 def _cause_of_status(reader: Reader, run: Run) -> Cause:
     if run.status == "cancelled":
-        return Cause(OVERDUE, run.name, run.version, "", "")
+        return Cause(OVERDUE, run.name, run.version, step="", detail="")
     if run.status == "paused" and run.starts_at and not run.user_paused:
-        return Cause(DELAYED, run.name, run.version, "", "")
+        return Cause(DELAYED, run.name, run.version, step="", detail="")
     step, detail = "", sealed_texts.comparable(run.reason)[:200]
     if not run.live:
         detail, event = find_failure(reader, run)
@@ -136,7 +136,7 @@ def has_unread(reader: Reader, hub_id: str) -> bool:
 def add_unread(txn: Transaction, hub: Run) -> None:
     """Count a hub as having lost an unread event, unless it is counted."""
     if not has_unread(txn, hub.id):
-        _add_cause(txn, hub, Cause(UNREAD, hub.name, hub.version, "", ""), _OF_UNREAD)
+        _add_cause(txn, hub, Cause(UNREAD, hub.name, hub.version, step="", detail=""), _OF_UNREAD)
 
 
 def remove_unread(txn: Transaction, hub_id: str) -> None:

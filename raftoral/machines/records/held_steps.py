@@ -116,15 +116,14 @@ def summarized(reader: Reader, run: Run) -> Run:
 
 def add(txn: Transaction, run: Run, event: AttemptFailed, now: int) -> Run:
     """Record a hold. If a saga was asking for the outcome of a step, the hold replaces that step's record."""
-    txn.delete(_ended_key(run, run.key_generation, _subject(event.path)))
+    txn.delete(_ended_key(run, run.key_generation, _checked_step(event.path)))
     name, _, details, *_ = event.error
     in_doubt = isinstance(details, dict) and details.get("outcome") == AttemptOutcome.UNKNOWN
     # A verdict names its hold by this time, so the step's next hold needs a later one, even if the clock stands still.
     since = max(now, _last_resolved(txn, run) + 1)
+    activity, error = event.held, str(name)
     _put(
-        txn,
-        run,
-        Hold(event.path, run.key_generation, event.held, str(name), since, in_doubt, event.once),
+        txn, run, Hold(event.path, run.key_generation, activity, error, since, in_doubt, event.once)
     )
     return summarized(txn, run)
 
@@ -143,7 +142,7 @@ def _last_resolved(reader: Reader, run: Run) -> int:
 
 def on_attempt_failed(txn: Transaction, run: Run, path: str) -> Run:
     """Stop listing a step if the attempt, which will be retried, was to find out that step's outcome."""
-    hold = find(txn, run, _subject(path)) if path.endswith(OUTCOME) else None
+    hold = find(txn, run, _checked_step(path)) if path.endswith(OUTCOME) else None
     if hold is None or hold.is_checked:
         return run
     _put(txn, run, hold._replace(is_checked=True))
@@ -157,13 +156,13 @@ def on_checked_again(txn: Transaction, run: Run, hold: Hold) -> Run:
     """
     if not (hold.in_doubt and hold.path.endswith(OUTCOME)):
         return run
-    _put(txn, run, hold._replace(path=_subject(hold.path), has_ended=True, is_checked=True))
+    _put(txn, run, hold._replace(path=_checked_step(hold.path), has_ended=True, is_checked=True))
     return summarized(txn, run)
 
 
 def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded, *, matters: bool) -> Run:
     """Remove the record of a step, or keep it as ended if its outcome is unknown and ``matters``."""
-    for path in dict.fromkeys((event.path, _subject(event.path))):
+    for path in dict.fromkeys((event.path, _checked_step(event.path))):
         if (hold := find(txn, run, path)) is not None:
             _end(txn, run, hold, in_doubt=matters and event.outcome == AttemptOutcome.UNKNOWN)
             run = summarized(txn, run)
@@ -186,7 +185,16 @@ def add_ended(
         _put(
             txn,
             run,
-            Hold(path, run.key_generation, activity, error, since, in_doubt, False, has_ended=True),
+            Hold(
+                path,
+                run.key_generation,
+                activity,
+                error,
+                since,
+                in_doubt,
+                once=False,
+                has_ended=True,
+            ),
         )
     return summarized(txn, run)
 
@@ -228,7 +236,7 @@ def rebuild(txn: Transaction, run: Run, events: Iterable[Event], now: int) -> Ru
     return summarized(txn, run) if run.first_hold else run
 
 
-def _subject(path: str) -> str:
+def _checked_step(path: str) -> str:
     """Return ``charge`` for ``undo/charge#outcome``, the step that finds out its outcome. Other paths stay."""
     return path.removeprefix(UNDO).removesuffix(OUTCOME) if path.endswith(OUTCOME) else path
 

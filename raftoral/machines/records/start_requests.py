@@ -27,6 +27,7 @@ def park(txn: Transaction, run: Run, request: commands.StartRun) -> Run:
     """Store a refused request, and return its run as parked for that refusal."""
     if len(request.refusal) != 2:
         raise UsageError("a refusal is the name of an error, and its message")
+    _error_name, message = request.refusal
     txn.put(keyspace.start_request_key(run.id), replace(request, input=b"").encode())
     return run._replace(
         version=Version(0),
@@ -34,7 +35,7 @@ def park(txn: Transaction, run: Run, request: commands.StartRun) -> Run:
         owner=NO_NODE,
         epoch=Epoch(0),
         status=runs.PARKED,
-        reason=f"it cannot start: {request.refusal[1]}",
+        reason=f"it cannot start: {message}",
         refusal_kind=Kind.REFUSED_START,
     )
 

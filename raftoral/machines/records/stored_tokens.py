@@ -23,7 +23,7 @@ from raftoral.replay import sealed_texts
 if TYPE_CHECKING:
     from raftoral.codec import Sealed
 
-_HIDDEN: Final = re.compile(r"(rcb9[a-z2-79]+)\.([0-9a-f]{64})")
+_HIDDEN: Final = re.compile(r"(?P<without_secret>rcb9[a-z2-79]+)\.(?P<sha256>[0-9a-f]{64})")
 
 
 def hide(token: str, without_secret: str) -> str:
@@ -34,13 +34,13 @@ def hide(token: str, without_secret: str) -> str:
 def digest(stored: str) -> bytes:
     """Return the SHA-256 of a token, given any of its forms."""
     found = _HIDDEN.match(stored)
-    return bytes.fromhex(found[2]) if found else sha256(stored.encode()).digest()
+    return bytes.fromhex(found["sha256"]) if found else sha256(stored.encode()).digest()
 
 
 def readable_part(stored: str) -> str:
     """Return a token that names the same step, and has a zero secret unless ``stored`` is plain."""
     found = _HIDDEN.match(stored)
-    return found[1] if found else stored
+    return found["without_secret"] if found else stored
 
 
 def ciphertext(stored: str) -> Sealed | None:
