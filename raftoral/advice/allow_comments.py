@@ -1,4 +1,8 @@
-"""Read `# raftoral: allow RPY10 because REASON` comments, for the lint and for warnings at run time."""
+"""Read `# raftoral: allow RPY10 because REASON` comments, for the lint and for warnings at run time.
+
+Each of Raftoral's checks of workflow code has a code such as ``RPY10``. A user who knows that a flagged line is correct
+writes such a comment on it, and must give a reason.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,7 @@ def comments_in(text: str) -> Iterator[Comment]:
     """Yield the allow comments of valid Python source. One on a line by itself applies to the next line of code."""
     if "raftoral:" not in text:
         return
+    # The comments on lines of their own, which wait for the next line of code.
     pending: list[Comment] = []
     for token in tokenize.generate_tokens(io.StringIO(text).readline):
         line, column = token.start
@@ -43,6 +48,7 @@ def comments_in(text: str) -> Iterator[Comment]:
                 yield Comment(token, line, problem="gives no reason")
             else:
                 parsed = Comment(token, line, frozenset(re.findall(r"RPY\d{2}", allow["codes"])))
+                # Code precedes the comment, so it applies to this line.
                 if token.line[:column].strip():
                     yield parsed
                 else:
@@ -70,6 +76,9 @@ def allowed_lines(text: str, code: str) -> set[int]:
     lines = set(targets)
     for node in nodes:
         if isinstance(node, ast.stmt | ast.ExceptHandler):
+            # A comment on any line from ``first`` to ``last`` allows the lines from ``first`` to ``end``. That is the
+            # header of a compound statement, but the whole of a function. A `match` has no body, so its header is found
+            # here.
             first, last = header_lines(node)
             end = last
             if isinstance(node, ast.Match):

@@ -1,4 +1,9 @@
-"""Recognize the statements whose text only people read. Showing a handle there changes no result."""
+"""Recognize the statements whose text only people read: log lines, and the messages of errors.
+
+Some objects in workflow code only hold a value, such as a checkpoint ``paid``, whose value is ``paid.value``.
+Formatting ``f"{paid}"`` is then a mistake, and Raftoral refuses it. But in ``log.info(f"{paid}")`` that mistake changes
+no result, so it is allowed in the statements that this module finds.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +24,14 @@ def is_message(statement: ast.AST) -> bool:
         case ast.Expr(ast.Call(callee)):
             return _name_of(callee) in _WRITERS
         case ast.Expr(ast.Yield(ast.Call(callee)) | ast.YieldFrom(ast.Call(callee))):
-            return _name_of(callee) == "Log"  # A helper may send its text anywhere.
+            # Only the effect `Log` counts. A yielded helper named ``info`` may send its text anywhere.
+            return _name_of(callee) == "Log"
         case _:
             return False
 
 
 def _name_of(callee: ast.expr) -> str:
+    """Return ``info`` for both ``log.info`` and ``info``; empty for any other expression."""
     return getattr(callee, "attr", getattr(callee, "id", ""))
 
 

@@ -1,4 +1,8 @@
-"""Warns of a schedule that ignores a Django project's time zone. It never imports Django."""
+"""Warns of a schedule that ignores a Django project's time zone. It never imports Django.
+
+A project has ``TIME_ZONE = "Europe/Berlin"``, and a schedule for 09:00 without a ``zone``. That schedule fires at 09:00
+UTC, which is probably not what its author means.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,8 @@ from typing import Final
 
 
 class _Default(str):
+    """A string whose identity tells an omitted zone from an explicit "UTC"."""
+
     __slots__ = ()
 
 
@@ -15,10 +21,12 @@ DEFAULT_ZONE: Final[str] = _Default("UTC")
 
 
 def zone_advice(when: str, zone: str) -> str:
-    """Say that a schedule does not follow the project's ``TIME_ZONE``; empty if that makes no difference."""
+    """Return the warning for a schedule with the times ``when``; empty if it needs none."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    # The author has chosen a zone, or this is no Django project.
     if zone is not DEFAULT_ZONE or settings is None or not settings.configured:
         return ""
+    # The project is in UTC too, or the schedule is an interval such as "every 5m", which no zone changes.
     if settings.TIME_ZONE in (None, "UTC", "Etc/UTC") or when.lstrip().lower().startswith("every"):
         return ""
     return (

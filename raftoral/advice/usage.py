@@ -1,7 +1,8 @@
 """Add to Python's errors for an unknown keyword or attribute what the object does offer.
 
-``@activity(retries=3)`` and ``send.delay()`` are habits from other libraries. No table of such names is kept, and none
-is guessed at: every unknown name gets the same text.
+``@activity(retries=3)`` and ``send.delay()`` are habits from other libraries. Python's error says only that the name is
+unknown, so these helpers add the real parameters, or a sentence on how the object is used (``usage``). No table of
+foreign names is kept, and none is guessed at: every unknown name gets the same text.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def parameters_of(function: Callable[..., Any]) -> str:
 
 def with_usage(error: TypeError, function: Callable[..., Any], usage: str = "") -> TypeError:
     """Return the error of a call that does not fit, with the function's parameters; any other error as it is."""
-    # Without a further frame, the function has not begun.
+    # A further frame in the traceback means that the function has begun, and has raised this error itself.
     if error.__traceback__ is None or error.__traceback__.tb_next is not None:
         return error
     return TypeError(" ".join(filter(None, [f"{error}.", parameters_of(function), usage])))
@@ -46,6 +47,7 @@ def explains_arguments[F: Callable[..., Any]](usage: str = "") -> Callable[[F], 
                     raise
                 raise explained from None
 
+        # ``call`` only passes a coroutine on, so mark it for code that asks whether it is a coroutine function.
         return cast("F", markcoroutinefunction(call) if iscoroutinefunction(function) else call)
 
     return decorate
@@ -55,18 +57,22 @@ def explains_attributes(usage: str) -> Callable[[object, str], Any]:
     """Return a ``__getattr__`` that adds ``usage`` to the error. Hide it from type checkers, which would trust it."""
 
     def missing(self: object, name: str) -> Any:
+        # Private names get Python's plain error. So does a name that the class has: its property has raised
+        # `AttributeError`, and the normal lookup raises that again.
         if name[:1] == "_" or any(name in vars(kind) for kind in type(self).__mro__):
-            return object.__getattribute__(self, name)  # A descriptor has an error of its own.
+            return object.__getattribute__(self, name)
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}. {usage}")
 
     return missing
 
 
 def check_not_imported(caller: FrameType | None, name: str) -> None:
-    """Raise an `ImportError` that names the main effects, if ``caller`` is at ``from raftoral import name``.
+    """Raise an `ImportError` that says what a workflow can do, if ``caller`` is at ``from raftoral import name``.
 
-    That statement discards the text of an `AttributeError`, which any other lookup must get.
+    The package's ``__getattr__`` calls this for an unknown name. An import statement would discard the text of an
+    `AttributeError`. Any other lookup, such as `hasattr`, must still get that error.
     """
+    # Look at the instruction that the caller is executing.
     if caller is None or caller.f_code.co_code[caller.f_lasti] != opmap["IMPORT_FROM"]:
         return
     package = sys.modules["raftoral"]

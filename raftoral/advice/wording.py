@@ -31,5 +31,9 @@ def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6, quote: st
 
 
 def error_text(name: str) -> str:
-    """Return an error's name for a sentence. One that looks like no class, such as "negative", would read as a word."""
+    """Return an error's name for use in a sentence.
+
+    ``Timeout`` stays as it is. A name that looks like no class would read as an ordinary word, so it is quoted: ``the
+    error "negative"``.
+    """
     return name if name.isidentifier() and not name.islower() else f'the error "{name}"'

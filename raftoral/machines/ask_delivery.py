@@ -52,18 +52,25 @@ _PACKED_NONE: Final = pack(None)
 _TEMPORARY: Final = ("unavailable", "codec_failed")
 """The codes of refusals after which the same message may still succeed."""
 _ERROR_NAMES: Final = {kind.code: name for name, kind in DELIVERY_ERRORS.items()}
+"""For the code of a refusal, the name of the error with which the sender's step fails."""
+# The commands that an ask may wrap, by its verb. The verb "result" wraps none.
 _COMMANDS: Final = {
     "signal": (commands.Signal, commands.SignalWithStart),
     "update": (commands.Update, commands.UpdateWithStart),
     "cancel": (commands.Cancel,),
 }
 _OF_TOPICS: Final = (commands.AddSubscriber, commands.RemoveSubscriber)
+"""A subscription to a topic travels as an ask too. Its target is the built-in run that keeps the topic's events."""
 
 
 def command_for(
     request: history.RunAsked, payload: bytes, start: commands.StartRun | None
 ) -> bytes:
-    """Return the command that delivers a signal or an update, given its validated payload and start."""
+    """Return the command that delivers a signal or an update, given its validated ``payload``.
+
+    The leader of the sender's group calls this before it sends the ask. With ``start``, the command first starts a
+    target that is absent. That start is ``pinned`` if the sender's code has chosen a version.
+    """
     message = runs.check_known_id(request.target), request.name, request.id, payload
     if request.verb == "signal":
         if start is None:
@@ -71,7 +78,9 @@ def command_for(
         return commands.SignalWithStart(
             *message, start.encode(), pinned=bool(request.version)
         ).encode()
-    sent = request.id.encode()  # A duplicate matches by this, whatever its payload.
+    # ``sent`` is usually a digest of the payload. With the id in its place, a repeated ask counts as the same update
+    # even if its payload differs.
+    sent = request.id.encode()
     if start is None:
         return commands.Update(*message, sent).encode()
     return commands.UpdateWithStart(
@@ -82,9 +91,14 @@ def command_for(
 def subscription_command(
     ask: commands.AskRun, since: object, start: commands.StartRun | None
 ) -> bytes:
-    """Return the command of a `Subscribe`, given its decrypted payload, or that of an `Unsubscribe` without a start."""
+    """Return the command that subscribes the sender to a topic, or that unsubscribes it if ``start`` is None.
+
+    ``start`` starts the topic's run if that is absent. ``since`` is the ask's decrypted payload: the time from which on
+    the subscriber wants events.
+    """
     if start is None:
         return commands.RemoveSubscriber(ask.run_id, ask.sender).encode()
+    # A renewal requests an existing subscription again. No step waits for it, so it has no step's path.
     is_renewal = ask.path == subscriptions.RENEWAL_PATH
     since_ms = max(0, since) if type(since) is int else 0
     return commands.AddSubscriber(
@@ -105,14 +119,18 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
     """
     if context.origin is None or ask.verb not in history.ASK_VERBS:
         raise UsageError("an ask comes from an outbox, and has a verb")
+    # The sending group, and the number of this message in that group's send queue. A withdrawal is a message of its
+    # own, and ``ask.withdraws`` is then the number of the ask that it takes back.
     group, number = context.origin
     try:
         check_slot(context.txn, ask.run_id, fenced=True)
     except Refused:
-        # The target's id belongs to another group, to which this refusal would redirect the message. An ask that was
-        # handled here must not take effect there too, and its withdrawal must stay with it.
+        # The target's id belongs to another group now, and this refusal would make the sender deliver the message
+        # there. But if the ask was already handled here, it must not take effect there too, and its withdrawal must
+        # find it here. So such a message is not refused.
         if not send_queue.has_receipt(context.txn, group, ask.withdraws or number):
             raise
+    # A copy of a message that was handled before.
     if not send_queue.record_receipt(context.txn, group, number):
         return ok_result("seen")
     waiter = Waiter(
@@ -140,8 +158,8 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
     elif isinstance(command, _OF_TOPICS) and ask.verb == "signal":
         result = apply(context, ask.command)
         if is_refused(result) and refusal_code(result) not in _TEMPORARY:
-            # A topic has refused a subscription. Only `InvalidInput` parks (blocks) the subscriber. Any other code
-            # would fail the run, and compensate its steps.
+            # A topic has refused a subscription. With `InvalidInput` the subscriber stops until an operator acts. Any
+            # other code would fail the run, and undo its earlier steps.
             result = refused_result(InvalidInput.code, refusal_message(result))
         _conclude(context, waiter, result)
     else:
@@ -150,13 +168,15 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
 
 
 def _follow_earlier(context: CommandContext, waiter: Waiter, apply: Apply) -> bool:
-    """If the target has a message with this ask's id, give the ask the outcome of that one, and return True."""
+    """If the target already has a signal or update with this ask's id, reply with its outcome and return True."""
     if waiter.verb == "signal" and mail.SIGNAL.find(context.txn, waiter.target, waiter.id):
         waiters.reply(context, waiter, ok=True, value=_PACKED_NONE)
         return True
     if waiter.verb == "update" and (
         seen := mail.UPDATE.find(context.txn, waiter.target, waiter.id)
     ):
+        # A duplicate of an update changes nothing, so it needs no payload. `_conclude` then replies with the stored
+        # response, or leaves a waiter if there is none yet.
         duplicate = commands.Update(
             waiter.target, seen.name, waiter.id, payload=_PACKED_NONE, sent=waiter.id.encode()
         )
@@ -173,16 +193,19 @@ def _conclude(context: CommandContext, waiter: Waiter, result: Result) -> None:
             raise Refused("unavailable", message)
         waiters.fail(context, waiter, _ERROR_NAMES.get(code, "InvalidInput"), message)
     elif waiter.verb != "update":
-        # A timer of the target has just fired, so the target may never receive this signal.
+        # A signal that arrives just after a timer has fired may be reported as too late, if the run then completes
+        # without reading it. This sender is about to be told of a success, so clear that mark.
         if mail.is_after_timer(result):
             mail.acknowledge_signal(context.txn, waiter.target, waiter.id)
         waiters.reply(context, waiter, ok=True, value=_PACKED_NONE)
     else:
+        # An update. It may already have its response, if this ask is a duplicate.
         waiters.add(context.txn, waiter)
         mail.reply_to_waiter(context, waiter.target, waiter.id)
 
 
 def _await_end(context: CommandContext, waiter: Waiter) -> None:
+    """Reply with the target's result if it has ended, or with an error if it is missing. Otherwise store a waiter."""
     run = runs.find(context.txn, waiter.target)
     if run is None:
         code, message = purged_runs.missing_run_error(context.txn, waiter.target)
@@ -200,13 +223,16 @@ def _withdraw(
 ) -> None:
     """Take back an update that its target has not read yet, or stop waiting for a result.
 
-    With ``awaits``, the sender still needs a reply: the response if the update was read, and otherwise `Cancelled`.
+    The sender's step was cancelled. ``waiter.number`` is the message of the original ask. With ``awaits``, the sender
+    still needs a reply: the response if the update was read, and otherwise `Cancelled`.
     """
     stored = waiters.find(context.txn, waiter.target, waiter.id)
-    # A full mailbox may have delayed the ask itself. With a receipt it is never delivered.
+    # The withdrawal can arrive before its ask, which a full mailbox may have delayed. Storing the ask's receipt now
+    # makes the group ignore that ask when it comes.
     has_overtaken_ask = send_queue.record_receipt(context.txn, group, waiter.number)
     if stored is not None and stored.number > waiter.number:
         return  # The sender was retried, and has asked again.
+    # Even so, the same step may have delivered its update earlier, under another message number.
     never_arrived = has_overtaken_ask and not _follow_earlier(context, waiter, apply)
     is_withdrawn = never_arrived or mail.withdraw_update(context, waiter.target, waiter.id)
     if not awaits:

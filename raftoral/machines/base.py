@@ -47,7 +47,7 @@ def is_refused(result: Result) -> bool:
 
 
 def value_of(result: Result) -> Any:
-    """Return the first value of an accepted command. That of `Many` is the list of its commands' results."""
+    """Return the first value of an accepted command. For a batch (`Many`), that is the list of its results."""
     return result[1]
 
 
@@ -62,7 +62,11 @@ def refusal_message(result: Result) -> str:
 
 
 STAGED: Final = ok_result("staged")
-"""The result of one chunk of a large command. The last chunk deletes its writes, so they are best left in memory."""
+"""The result of a command that only stores one chunk of a larger command.
+
+The last chunk deletes the stored ones again. So the host, the code that drives the Raft groups, delays writing them to
+disk when it sees this result.
+"""
 
 Event: TypeAlias = Any
 """A notification that `apply` emits, as a frozen dataclass. The group's host interprets only `Unreadable`."""

@@ -3,8 +3,9 @@
 During an incident an operator lowers a queue's limit, or moves a schedule. Then a node restarts, and its unchanged code
 declares the old settings again. That must not undo the edit, but a release with other settings must.
 
-Every process repeats its declarations, in any order. So a declaration that differs from the last one need not be a
-change of code, and each queue and schedule keeps a record of those that it has accepted. Settings are compared as text.
+Every process repeats its declarations, in any order. If two workflows declare the limits 5 and 10 for one queue, each
+declaration differs from the one before, although no code has changed. So each queue and schedule remembers the settings
+that it has accepted, as text, and only unknown settings count as a change.
 """
 
 from __future__ import annotations
@@ -18,17 +19,24 @@ if TYPE_CHECKING:
 
 REGISTRY: Final = "registry"
 CALLER: Final = "caller"
-"""The sources of a declaration other than a workflow's ``name@version``."""
+"""Two sources of a declaration: the registry in which an application lists its code, and a call of the API.
+
+The third kind of source is a workflow, written as ``name@version``.
+"""
 OPERATOR: Final = "operator"
 """The source of an edit of a schedule."""
 
 KNOWN_MAX: Final = 64
+"""How many accepted settings a record remembers."""
 
 
 class Record(NamedTuple):
-    """``source`` made the last accepted declaration. With ``is_overridden``, an operator's settings are in force.
+    """What has been declared for one queue or schedule.
 
-    ``known`` are the settings that were accepted, newest last, and ``registered`` those that a registry last declared.
+    - ``source``: who made the last accepted declaration.
+    - ``is_overridden``: an operator's edit is in force, and not that declaration.
+    - ``known``: the settings that were accepted, newest last.
+    - ``registered``: the settings that a `REGISTRY` has declared last.
     """
 
     source: str
@@ -52,7 +60,7 @@ def accept(txn: Transaction, key: bytes, record: Record, source: str, settings: 
 
 
 def find(reader: Reader, key: bytes) -> Record | None:
-    """Return a record. A queue has none before format 4, and a schedule none before format 10."""
+    """Return a record, or None. What an older release has declared may lack one."""
     data = reader.get(key)
     return None if data is None else Record(*unpack_record(data))
 

@@ -53,7 +53,7 @@ _RESULTS: Final = {
 
 
 class Request(Protocol):
-    """A command that is deduplicated by `apply_once`."""
+    """A command that `apply_once` deduplicates. ``tag`` is the name of its kind, such as ``pause``."""
 
     tag: ClassVar[str]
 
@@ -64,7 +64,7 @@ class Request(Protocol):
 
     @property
     def compared(self) -> bool:
-        """Whether to store a digest of the request."""
+        """Whether to store a digest of the operation and its arguments. Commands of old releases lack this flag."""
         ...
 
 
@@ -98,6 +98,7 @@ def apply_once(
     for seen_digest, seen_result, *seen_content in results:
         if seen_digest == digest:
             earlier: Result = seen_result
+            # ``seen_content`` is empty in an old record, and then only the kind of result can be compared.
             may_be_same = not seen_content and _is_possible_result(command, earlier)
             if seen_content == [content] or may_be_same:
                 return earlier
@@ -112,7 +113,8 @@ def apply_once(
 
 
 def arguments_of(command: Request) -> list[Value]:
-    """Return what the caller has chosen in a request that may have a reason."""
+    """Return the ``arguments`` for `apply_once`: the fields that the caller chose, such as a step and a reason."""
+    # An encrypted reason has other bytes each time. `comparable` gives a form that two copies share.
     reason = sealed_texts.comparable(getattr(command, "reason", ""))
     match command:
         case commands.ResolveStep():
@@ -129,7 +131,7 @@ def content_of(command: Request) -> bytes:
 
 
 def result_of(reader: Reader, key: bytes, request: str, content: bytes) -> Result | None:
-    """Return the stored result of the request with this id and this `content_of`, or None."""
+    """Return the stored result of the request with this id and this `content_of`, or None. It changes nothing."""
     wanted = [_digest_of(request), content]
     records = _records(reader, key)
     return next((result for seen, result, *rest in records if [seen, *rest] == wanted), None)
@@ -140,6 +142,7 @@ def _digest_of(request: str) -> bytes:
 
 
 def _content(command: Request, arguments: Sequence[Value]) -> bytes:
+    """Return the digest of an operation and its arguments."""
     return blake2b(pack_record([command.tag, *arguments]), digest_size=8).digest()
 
 
@@ -150,6 +153,7 @@ def _records(reader: Reader, key: bytes) -> list[Any]:
 
 def _is_possible_result(command: Request, result: Result) -> bool:
     """Return whether a stored result can be that of this kind of command."""
+    # Any command can be refused, and nothing is known of a kind that is not listed.
     if is_refused(result) or command.tag not in _RESULTS:
         return True
     return value_of(result) in _RESULTS[command.tag]
@@ -164,8 +168,10 @@ def reused_id_message(request: str) -> str:
 
 
 # ------------------------------------------------------------------ starts
+# A start is not deduplicated by `apply_once`. Its id and this digest are stored in the record of the run itself.
 def start_digest(options: Sequence[Value], given: bytes) -> str:
     """Return `StartRun.sent`: a digest of the caller's ``options``, then one of the packed input ``given``."""
+    # The result has two halves, and each byte takes two hexadecimal digits.
     size = START_DIGEST_LENGTH // 4
     halves = pack_record(options), normalize_packed(given)
     return "".join([blake2b(each, digest_size=size).hexdigest() for each in halves])
@@ -182,6 +188,7 @@ def is_same_start(stored: str, sent: str, *, same_input: bool) -> bool:
     The input may match as sent or as validated: validation can add a random default, and two clients can spell one
     value differently.
     """
+    # A start of an older release has no digest.
     if not (stored and sent):
         return same_input
     half = START_DIGEST_LENGTH // 2

@@ -11,9 +11,9 @@ So from format 5 on, the proposing node puts the number before the command::
 
 Handlers ask `CommandContext.supports`, and need no flag in the command.
 
-An entry's format is at least that for which its command was built. It says what every node can read, not which fields
-the command has: a command may have waited for delivery to this group since before an upgrade. An entry may also follow
-one of a newer format, if its proposer had not yet learned of the upgrade.
+The number says what every node can read, and not which fields the command has. A command that has waited for delivery
+since before an upgrade is proposed under the new number, but lacks the new fields. The numbers in a log can also go
+down: an entry of format 9 follows one of format 10 if its proposer has not yet learned of the upgrade.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ def header(cluster_format: int) -> bytes:
 
 def split(entry: bytes) -> tuple[int, bytes]:
     """Return the format that an entry states, or `UNSTATED`, and its command."""
+    # A mark without a number after it is no header. It is left for the decoder of commands to refuse.
     if entry[:1] == _MARK and entry != _MARK:
         return entry[1], entry[2:]
     return UNSTATED, entry
@@ -48,7 +49,8 @@ def split(entry: bytes) -> tuple[int, bytes]:
 def infer(command: Command) -> int:
     """Return the format by which a command without a header is applied.
 
-    Release 0.5 recognized format 4 by these fields, and its logs must give the same state here. Never change this.
+    Format 4 had no header yet, so release 0.5 recognized it by fields that only its commands set. Its logs must give
+    the same state here, so never change this.
     """
     match command:
         case commands.StartRun():

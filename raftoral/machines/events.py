@@ -35,12 +35,15 @@ class Settled:
     base: Position
     events: list[bytes]
     before: Run | None = field(default=None, repr=False, compare=False)
-    """The earlier record, if the group has appended them. It says why the run was parked, which its end clears."""
+    """The run's record before the events, if the group has appended them and not the owner.
+
+    If the events end a run that was blocked, only this record still says why it was.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Regenerated:
-    """A run's history or code was replaced (continue as new, retry, fork or migration); reload it from the state."""
+    """A run's history or code was replaced (continue as new, retry, fork or migration), so reload the run."""
 
     run: Run
 
@@ -58,14 +61,14 @@ class OwnerChanged:
 
 @dataclass(frozen=True, slots=True)
 class Parked:
-    """A run was parked (stopped because of a bug that its owner reported), or unparked."""
+    """A run was *parked* (blocked, as by a bug that its owner has reported), or is no longer parked."""
 
     run: Run
 
 
 @dataclass(frozen=True, slots=True)
 class Signalled:
-    """A signal or an update reached the run's mailbox ``name``."""
+    """A signal or an update has reached the run's mailbox ``name``. ``is_large`` describes its payload."""
 
     run_id: RunId
     name: str
@@ -74,7 +77,11 @@ class Signalled:
 
 @dataclass(frozen=True, slots=True)
 class CallbackMarked:
-    """A callback was marked as abandoned, or the mark was removed, or it has an unread result, which ``is_large``."""
+    """The state of a *callback* has changed: the step at ``path``, which waits for a result from outside.
+
+    The run's code has stopped waiting for it, or waits for it again, or a result has arrived that the run has yet to
+    read. ``is_large`` describes that result.
+    """
 
     run_id: RunId
     path: str
@@ -83,7 +90,7 @@ class CallbackMarked:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """An update was accepted or has an outcome, or its response is no longer withheld."""
+    """An update was accepted or has an outcome, or its response may now be returned to the waiting caller."""
 
     run_id: RunId
     update_id: str
@@ -91,7 +98,7 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class Emitted:
-    """Items were appended to a run's stream."""
+    """Items were appended to a run's stream, the output that its activities emit while they work."""
 
     run_id: RunId
 
@@ -102,7 +109,7 @@ class Forgotten:
 
     run_id: RunId
     history: tuple[bytes, ...] = field(default=(), repr=False)
-    """The events of a terminated run that was deleted. A member may still need them, as for `BarPending`."""
+    """The events of a terminated run that was deleted. A member may still need them to act on a `BarPending`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,9 +133,10 @@ class ScheduleChanged:
 
 @dataclass(frozen=True, slots=True)
 class Permitted:
-    """A queue granted a permit to call ``number`` of ``session``, the requests of one node process.
+    """A queue has let a call start, by granting it a *permit*.
 
-    With ``awaits_start``, the queue has a rate, and the session must report when the call has started.
+    ``session`` names the node process that has asked, and ``number`` is that process's number for the call. With
+    ``awaits_start``, the queue has a rate limit, so the process must report when the call has started.
     """
 
     session: str
@@ -143,9 +151,9 @@ class QueuesUsed:
 
 @dataclass(frozen=True, slots=True)
 class BarPending:
-    """A transactional step needs a *bar*: a row in the application's database that keeps it from committing late.
+    """A step that writes to the application's database needs a *bar* there.
 
-    See `raftoral.machines.runs.pending_bars`.
+    A bar is a row that keeps a late attempt of the step from committing (`raftoral.machines.runs.pending_bars`).
     """
 
 
@@ -156,6 +164,7 @@ class Warned:
     run_id: RunId
     text: str
     is_about_length: bool = False
+    """Whether it says that the run's history is getting long."""
     is_error: bool = field(default=False, kw_only=True)
     detail: str = ""
     """The part that may quote a value, which ``text`` must not."""

@@ -32,6 +32,8 @@ AHEAD_MAX_MS: Final = 60_000
 
 def advance(txn: Transaction, at: Millis) -> tuple[Millis, int]:
     """Store the log time of an entry with the timestamp ``at``; return the group's time and its offset."""
+    # ``stored[:8]`` is the last log time, and ``stored[8:]`` the offset. This runs for every entry, so it does not call
+    # the functions below.
     stored = txn.get(CLOCK) or b""
     at = max(at, int.from_bytes(stored[:8], "big"))  # type: ignore[assignment]
     txn.put(CLOCK, at.to_bytes(8, "big") + stored[8:])

@@ -42,9 +42,11 @@ def chains(counts: tuple[int, ...]) -> tuple[tuple[GroupId, ...], ...]:
         # How many slots each group must have after this growth. Older groups give away what exceeds that.
         share = {group: len(range(group - 1, SLOTS, count)) for group in range(1, count + 1)}
         owned: dict[int, list[int]] = {group: [] for group in range(1, before + 1)}
+        # List each older group's slots with the short chains last, so that those are given away first.
         for slot in sorted(range(SLOTS), key=lambda each: -len(chain[each])):
-            owned[chain[slot][-1]].append(slot)  # Short chains come last, and are given away first.
+            owned[chain[slot][-1]].append(slot)
         given = [slot for group, slots in owned.items() for slot in slots[share[group] :]]
+        # Each new group, once for every slot that it must get.
         receivers = [group for group in range(before + 1, count + 1) for _ in range(share[group])]
         for slot, group in zip(given, receivers, strict=True):
             chain[slot].append(GroupId(group))
@@ -52,12 +54,12 @@ def chains(counts: tuple[int, ...]) -> tuple[tuple[GroupId, ...], ...]:
 
 
 def owned_slots(counts: tuple[int, ...], group: GroupId) -> bytes:
-    """Return the bitmap of the slots that a group started with."""
+    """Return the bitmap of the slots that a group started with, including those that it has passed on."""
     return _bitmap(group in chain for chain in chains(counts))
 
 
 def sealed_slots(counts: tuple[int, ...], group: GroupId) -> bytes:
-    """Return the bitmap of the slots whose new ids a group leaves to later ones."""
+    """Return the bitmap of the slots that a group has passed on. It creates no new ids in those."""
     return _bitmap(group in chain[:-1] for chain in chains(counts))
 
 

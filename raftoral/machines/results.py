@@ -50,12 +50,12 @@ class Signaled(NamedTuple):
 
 
 class SentWithStart(NamedTuple):
-    """The result of a signal, an update or a subscription with start."""
+    """The result of a signal, an update or a subscription that also starts its run if necessary."""
 
     outcome: str
     """``started``, ``restarted``, ``delivered``, or ``seen`` for a duplicate."""
     marked_at: int
-    """The log index at which an existing run was first sent a message with start; 0 if that message started it."""
+    """The log index of the first such message to a run that existed already; 0 if such a message started it."""
 
 
 class Updated(NamedTuple):
@@ -88,17 +88,17 @@ class Rung(NamedTuple):
 
 
 class Permits(NamedTuple):
-    """The result of `AskPermits`, with which a node requests permits of queues for its calls.
+    """The result of `AskPermits`, by which a node asks queues for *permits*: leave to start its calls.
 
-    A *session* is all such requests of one process, and numbers its calls.
+    A *session* is all such requests of one process. It gives each call a number, and the lists here hold those numbers.
     """
 
     granted: list[int]
-    """The calls that hold a permit: among those requested, or among all of the session's if none was."""
+    """The requested calls that have a permit. If the command requested none, all of the session's that have one."""
     other_sessions: list[str]
-    """The node's other sessions, in response to a session's first request."""
+    """The sessions of the node's earlier processes, in response to a session's first request."""
     unstarted: Sequence[int] = ()
-    """Those of ``granted`` whose start must be reported."""
+    """Those of ``granted`` whose start the node must report, because their queue has a rate limit."""
 
 
 class Retried(NamedTuple):
@@ -106,18 +106,20 @@ class Retried(NamedTuple):
 
     outcome: str
     generation: int
+    """The number of the run's history. Each retry starts a new one."""
 
 
 class ScheduleStored(NamedTuple):
     """The result of storing a schedule."""
 
     outcome: str
-    """``stored``; ``known`` if it had these settings; ``kept`` if it keeps others, which have precedence."""
+    """``stored``; ``known`` if it had these settings; ``kept`` if others have precedence, such as an operator's."""
     revision: int
+    """Identifies the stored settings, so that a later change can say which ones it replaces."""
 
 
 class Deployment(NamedTuple):
-    """The result of a deploy or an amendment."""
+    """The result of a deploy, or of an amendment, which replaces the code of a deployed version."""
 
     changed: bool | list[list[Any]]
     """Whether the catalog has changed. For `DeployAll`, the name and version of each added definition."""
@@ -127,16 +129,17 @@ class Deployment(NamedTuple):
 class Stale(NamedTuple):
     """The details of a refused `Settle`, the command by which a run's owner appends events to its history.
 
-    They are the run's current epoch and the length of its history. Both are 0 if it has ended or has no owner.
+    The *owner* is the node that executes the run, and the *epoch* is a number that grows with each new owner. The
+    details are the current epoch and the length of the history. Both are 0 if the run has ended or has no owner.
     """
 
     epoch: int | None = None
-    """None if the settlement was refused for another reason."""
+    """None if the command was refused for another reason."""
     length: int = 0
 
 
 class PeerFailure(NamedTuple):
-    """The details of a failed peer method, inside its encrypted response."""
+    """The details of a failed call from one node to another, inside its encrypted response."""
 
     error_fields: Any
     """The error, as `raftoral.errors.to_fields` encodes it."""

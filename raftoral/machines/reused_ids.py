@@ -41,13 +41,15 @@ class ReusedId(NamedTuple):
 
 
 def keep_latest(counts: tuple[int, ...], states: Mapping[GroupId, Transaction]) -> list[ReusedId]:
-    """Drop each id from all but the last group that holds it. ``counts`` is from `management.group_counts`.
+    """Drop each id from all but the last group that has it, and return the dropped ids.
 
-    Return those ids, except the ones that are only reserved in each group, since a tombstone does not name its id.
+    ``counts`` are the numbers of groups that the cluster has had, such as ``(2, 4)``. An id that is a tombstone in each
+    group is dropped too, but cannot be returned, since a tombstone holds only a digest of it.
     """
     # The cluster has never added groups.
     if len(counts) < 2:
         return []
+    # An id hashes to a slot. ``by_slot`` has the groups that each slot has belonged to, oldest first: ``(1, 3)``.
     by_slot, reused = chains(counts), set[ReusedId]()
     for run_id in chain.from_iterable(map(_named_ids, states.values())):
         if len(groups := by_slot[slot_of(run_id)]) > 1:
@@ -58,6 +60,7 @@ def keep_latest(counts: tuple[int, ...], states: Mapping[GroupId, Transaction]) 
         outdated[each.dropped].add(each.id)
     for group, run_ids in outdated.items():
         _drop(states[group], run_ids)
+    # The ids that only tombstones hold: compare each pair of groups that have shared a slot.
     for earlier, later in {pair for groups in by_slot for pair in combinations(groups, 2)}:
         purged_runs.release_shared(states[earlier], states[later])
     return sorted(reused)
@@ -65,6 +68,7 @@ def keep_latest(counts: tuple[int, ...], states: Mapping[GroupId, Transaction]) 
 
 def _named_ids(reader: Reader) -> Iterator[RunId]:
     """Yield the ids of a group's runs and generation counters."""
+    # Every run has a key in the list index: a fixed prefix, its start time, and its id.
     before_id = keyspace.list_key(keyspace.EVERYTHING, started_at=0, run_id="")
     for key, _ in reader.scan(keyspace.LISTS + keyspace.EVERYTHING):
         yield RunId(key[len(before_id) :].decode())
@@ -73,7 +77,10 @@ def _named_ids(reader: Reader) -> Iterator[RunId]:
 
 
 def _drop(txn: Transaction, run_ids: Collection[RunId]) -> None:
-    """Remove all that a group has of these ids. No child is closed, since those of the later run have the same ids."""
+    """Remove all that a group has of these ids.
+
+    The children of a dropped run are not cancelled, since those of the later run have the same ids.
+    """
     for run_id in run_ids:
         if (run := runs.find(txn, run_id)) is not None:
             search.clear(txn, run)
@@ -95,10 +102,12 @@ def _drop(txn: Transaction, run_ids: Collection[RunId]) -> None:
 
 
 def _is_outdated(message: send_queue.Message, run_ids: Collection[RunId]) -> bool:
-    """Return whether a message starts a child of one of these runs, or closes one of them or of their descendants."""
+    """Return whether an unsent message starts a child of one of these runs, or stops them or a descendant."""
     if isinstance(message, send_queue.Begin):
         parent = parent_of(message.parent)
+        # A parent without a step's path is a schedule, whose name may equal a run's id.
         return parent is not None and bool(parent.path) and parent.id in run_ids
+    # The id of a descendant starts with that of its top-level run, and a slash.
     if message.to not in run_ids and message.to.partition("/")[0] not in run_ids:
         return False
     return isinstance(commands.decode(message.command), commands.Cancel | commands.Terminate)

@@ -56,6 +56,8 @@ READ_BY_KEY_MAX: Final = 64
 
 # The ways to `close` a run: to stop a child or a scheduled run that is no longer wanted.
 CANCEL, TERMINATE = "cancel", "terminate"
+# With these two, the parent still waits for the cancelled child's end. With the second, an ancestor then undoes work of
+# its own.
 CANCEL_AWAITED, CANCEL_IN_SAGA = "cancel awaited", "cancel in saga"
 CLOSED: Final = "its parent ended, or waits for it no longer"
 """The reason with which `close` cancels or terminates a run."""
@@ -63,12 +65,16 @@ CLOSED: Final = "its parent ended, or waits for it no longer"
 
 @dataclass(frozen=True, slots=True)
 class Begin:
-    """A message that starts a run. The leader completes it from the definition and sends it as a `StartRun`.
+    """A message that starts a child or a scheduled run. The leader looks the workflow up, and sends a `StartRun`.
 
-    ``version`` 0 means the newest. ``input`` is a packed list (positional) or map (by name). A start that is
-    rejected permanently is reported to ``parent`` (`children.start_rejected`). ``then`` is what to do once the run is
-    known to have started: nothing, or how to close it. ``queue``, ``key``, ``priority`` and ``limits`` are as in
-    `history.ChildRequested`, and the other fields as in `StartRun`.
+    - ``parent``: the encoded step or schedule that wants the run. It is told if the start is rejected permanently.
+    - ``name``, ``version``: the workflow. Version 0 means the newest.
+    - ``input``: a packed list (positional) or map (by name).
+    - ``then``: how to `close` the run once it is known to have started, or empty.
+    - ``policy``: what to do if the id is in use, such as joining that run.
+    - ``queue``, ``key``, ``priority``, ``limits``: where the run waits before it starts, and that queue's limits.
+
+    ``restored``, ``labels``, ``cancel_after`` and ``reports_waits`` are copied to the `StartRun`.
     """
 
     run_id: RunId
@@ -87,9 +93,9 @@ class Begin:
     cancel_after: int = 0
     reports_waits: bool = False
     parameters: str = ""
-    """As in a schedule's `Spec`."""
+    """The names for a positional ``input``, as a schedule has stored them."""
     raises: str = ""
-    """As in `history.ChildRequested`."""
+    """The names of the refusals that the parent's step raises, instead of waiting for code that accepts the start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,9 +113,11 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class Ask(Say):
-    """A message of a step on another run, whose command the leader completes (`runtime.control.delivery.asks`).
+    """A message of an *ask*: a step that signals, updates, cancels or awaits another run.
 
-    It is an `AskRun` with the step's encoded ``event``, or a `ReplyToAsk` whose value must be decrypted.
+    `apply` has neither the workflows' code nor the encryption keys, so the leader must complete this command before it
+    sends it (`runtime.control.delivery.asks`). It is an `AskRun` with the step's encoded ``event``, or a `ReplyToAsk`
+    whose value must be decrypted.
     """
 
     event: bytes = b""
@@ -168,7 +176,7 @@ def encode(message: Message) -> bytes:
                 return pack_record([*fields, restored, *queue_options, message.labels])
             if message.queue:
                 return pack_record([*fields, restored, *queue_options])
-            # Release 0.3 lacks the last.
+            # Release 0.3 does not know ``restored``.
             return pack_record([*fields, restored] if restored else fields)
         case Ask(to, command, about, event):
             return pack_record(["ask", to, command, about, event])
@@ -195,7 +203,7 @@ def post(context: CommandContext, message: Message) -> int:
 
 
 def post_all(context: CommandContext, messages: Sequence[Message]) -> range:
-    """Like `post` for each of some messages, but with one update of the counters. Return their numbers."""
+    """Like `post` for one or more messages, but with one update of the counters. Return their numbers."""
     first = last_number(context.txn) + 1
     numbers = range(first, first + len(messages))
     for number, message in zip(numbers, messages, strict=True):
@@ -228,6 +236,7 @@ def _shared_keys(number: int) -> tuple[bytes, bytes]:
 
 def share_payload(txn: Transaction, payload: bytes, users: int) -> int:
     """Store a payload once for the next ``users`` messages, and return their `Forward.shared`."""
+    # The payload is stored under the number of the first message that will use it.
     number = last_number(txn) + 1
     payload_key, count_key = _shared_keys(number)
     txn.put(payload_key, payload)
@@ -250,6 +259,7 @@ def shared_payload(reader: Reader, message: Forward) -> bytes | None:
 
 
 def _release_payload(txn: Transaction, number: int) -> None:
+    """Count one message less that uses a shared payload, and delete the payload with the last."""
     payload_key, count_key = _shared_keys(number)
     if (users := keyspace.number_of(txn.get(count_key))) > 1:
         txn.put(count_key, keyspace.u64(users - 1))
@@ -297,6 +307,7 @@ def acknowledge(context: CommandContext, command: commands.MessagesDone) -> list
             case None:
                 continue
             case Begin(run_id, parent, then=then) if then:
+                # The stop is outdated if the parent was retried meanwhile, and wants the child again.
                 if not _is_requested_again(context.txn, parent, run_id):
                     _post_close(context, run_id, then)
             case Say(about=about) if about:
@@ -317,12 +328,14 @@ def find(reader: Reader, number: int) -> Message | None:
 
 
 def _is_requested_again(reader: Reader, parent: bytes, run_id: RunId) -> bool:
-    """Return whether a run's parent closed it, was retried, and has requested it again."""
+    """Return whether the parent has a child with this id open, and has not cancelled it."""
+    # These are the stored fields of `children.Parent` and `children.Child`. That module imports this one.
     parent_id, _generation, path, *_ = unpack_record(parent)
     child = reader.get(keyspace.child_key(parent_id, path))
     if child is None:
         return False
     child_id, _close, _awaited, _asked, _begin, *closed = unpack_record(child)
+    # ``closed`` is stored only for a child that its parent has cancelled.
     return child_id == run_id and not closed
 
 
@@ -381,9 +394,11 @@ def accept(context: CommandContext, group: int, number: int, low: int) -> bool:
 
 def record_receipt(txn: Transaction, group: int, number: int) -> bool:
     """Record that a message from ``group`` is handled, until the watermark passes it. Return False if it was before."""
+    # A receipt is stored like a run that the message has started, with an empty id, and is removed with those.
     key = keyspace.started_by_key(group, number, run_id="")
     if txn.get(key) is not None:
         return False
+    # Receipts below the watermark are deleted, but all those messages were handled.
     if number < keyspace.number_of(txn.get(keyspace.watermark_key(group))):
         return False
     txn.put(key, b"")
@@ -416,7 +431,7 @@ def release_runs(context: CommandContext) -> None:
 
 
 def _release_runs_of(context: CommandContext, group: int) -> None:
-    """Clear the ``origin`` of a batch of runs whose start messages are below the watermark of ``group``."""
+    """Release a batch of the runs that messages below the watermark of ``group`` have started; drop such receipts."""
     watermark = keyspace.number_of(context.txn.get(keyspace.watermark_key(group)))
     end = keyspace.started_by_key(group, watermark, run_id="")
     started = islice(context.txn.scan(keyspace.started_by_prefix(group)), RELEASED_AT_ONCE)
@@ -424,12 +439,18 @@ def _release_runs_of(context: CommandContext, group: int) -> None:
         context.txn.delete(key)
         # The key is a prefix (2 bytes), the group (8), the message number (8) and the run id.
         run = runs.find(context.txn, RunId(key[18:].decode()))
+        # A receipt has no run. And a run that a later message has joined must wait for that message instead.
         if run is not None and run.start_message == (group, keyspace.number_of(key[10:18])):
             runs.put(context.txn, run._replace(start_message=()), run)
 
 
 def with_origin(context: CommandContext, run: Run) -> Run:
-    """Return the run with its start message as ``origin``, which prevents a purge while duplicates may arrive."""
+    """Return the run with the current message as its ``start_message``, which prevents its purge until its release.
+
+    Call this when a command starts or joins a run. ``context.origin`` is ``(group, number)``, or None if the command
+    did not come from a send queue.
+    """
+    # Of two messages, keep the later one, which the watermark passes last.
     if context.origin is None or run.start_message >= context.origin:
         return run
     if run.start_message:

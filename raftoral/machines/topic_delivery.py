@@ -40,25 +40,29 @@ def receive(
     *,
     is_repeated: bool,
 ) -> None:
-    """Give a live hub a new event or a subscriber.
+    """Give a live hub a new event or a subscriber. A publication arrives as a signal with start.
 
-    An event ``is_repeated`` if the cluster was restored and is not reopened yet. It may then have been published
-    before.
+    ``is_repeated`` is set from a restore of a backup until an operator reopens the cluster. Publishers then send their
+    events again, so an event may be older than it seems.
     """
     if isinstance(command, commands.AddSubscriber):
         if context.origin is None:
             raise UsageError("a subscription comes from a send queue")
         runs.check_known_id(command.subscriber)
+        # ``lost`` are the dates between a restored backup and its restore. It is usually empty.
         _sending_group, message_number = context.origin
         hubs.add_subscriber(
             context, command, token=message_number, lost=restored_runs.lost_dates(context)
         )
         return
+    # A hub takes no other signal, and no update.
     if not isinstance(command, commands.SignalWithStart) or command.name != topic_ids.EVENT:
         raise mail.hub_error(hub.id)
+    # A long payload stays as bytes, which spares every member its decoding.
     packed = kept_packed(context, command.payload)
     payload = packed or unpack_canonical(command.payload, "the payload of an event")
-    # A hub from before the encryption may never end. It takes encrypted events, since its code reads none.
+    # An encrypted hub refuses a plain event. A plain hub takes both kinds: it may date from before the cluster had keys
+    # and never end, and its code reads no payload.
     if hub.encrypted:
         check_sealed(hub, payload)
     mail.record_event_id(context.txn, hub.id, command.signal_id)
@@ -68,8 +72,10 @@ def receive(
         for expired in hubs.take_expired_ids(context, hub):
             context.txn.delete(mail.SIGNAL.seen_key(hub.id, expired))
         hubs.note_id(context, hub.id, command.signal_id)
+    # The dates at which such an event may first have been published.
     lost = restored_runs.lost_dates(context) if is_repeated else None
-    # The hub's code waits while it has no event. From the first one on, it sleeps until the next expiry.
+    # While a hub has no event, its code waits to be woken. Wake it for the first event, so that it sets a timer for
+    # that event's expiry.
     if hubs.add_event(context, command, lost).events == 1:
         asks.wake_hub(context, hub)
 
@@ -90,6 +96,7 @@ def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Re
     if run is None or not subscriptions.has_token(txn, run_id, hub_id, command.token):
         subscriptions.tell_hub(context, commands.RemoveSubscriber(hub_id, run_id, command.token))
         return ok_result("unsubscribed")
+    # A duplicate. In the subscriber's mailbox, an event is a signal with the event's id.
     if mail.SIGNAL.find(txn, run_id, command.event_id) is not None:
         return ok_result("seen")
     mail.deliver_event(context, run, command)
@@ -100,6 +107,7 @@ def on_event_read(context: CommandContext, command: commands.EventRead) -> Resul
     """Record that a subscriber's code has received an event, unless the event's hub is gone."""
     txn, hub_id = context.txn, command.run_id
     if topic_ids.is_delivered_id(command.event_id) and runs.find(txn, hub_id) is not None:
-        # ``keep`` is 0 until the hub's code has taken its first step.
+        # ``keep`` is how long the hub keeps events. It is 0 until the hub's code has taken its first step, and until
+        # then the hub does not know whether it must track who has read them.
         receipts.on_read(txn, hub_id, command.event_id, is_early=not hubs.find(txn, hub_id).keep)
     return ok_result("told")

@@ -1,4 +1,8 @@
-"""The certificate that a node's HTTPS and gRPC servers present, reloaded when its files change."""
+"""The certificate that a node's HTTPS and gRPC servers present, reloaded when its files change.
+
+A certificate is renewed on disk while the node runs, and new connections get the new one. If the new files are damaged,
+expired or not valid yet, the servers keep the old certificate, and say why.
+"""
 
 from __future__ import annotations
 
@@ -46,10 +50,15 @@ class ApiCertificate:
         of_node: bool,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        """Load the files, or raise `UsageError`. With ``of_node``, they are the node's own, and get its checks."""
+        """Load the files, or raise `UsageError`.
+
+        With ``of_node``, the node uses the same files towards its peers. They must then pass the checks for that too,
+        such as naming exactly one node.
+        """
         self.files, self.of_node, self.refusal = files, of_node, ""
         self._now, self._lock = now, threading.Lock()
         self._node_chain: NodeChain | None = None
+        """With ``of_node``, the last certificate that passed those checks, with which its replacement is compared."""
         self._watched = FileWatcher(files.ca, files.cert, files.key)
         self._loaded = self._load()
 
@@ -66,6 +75,7 @@ class ApiCertificate:
             return self._loaded
 
     def _load_replacement(self) -> Loaded:
+        """Like `_load`, but also refuse a certificate that is not valid now."""
         loaded = self._load()
         if (info := loaded.info) is not None:
             check_started(self.files.cert, info.since, self._now())
@@ -83,6 +93,7 @@ class ApiCertificate:
         context = https_context(files)
         try:
             info = inspect(files.cert)
+        # OpenSSL has accepted the file above, so use it even if `cryptography` cannot parse it.
         except UsageError, ValueError:
             info = None
             log.warning("the expiry of %s cannot be read, so it is not monitored", files.cert)

@@ -1,8 +1,9 @@
 """Find the chain of CAs that a certificate depends on, to know when it expires.
 
-Only OpenSSL decides whether a chain is trusted, but `ssl` shows a chain only for a connection, and none that has
-expired. So this follows its rules: trusted issuers come first, issuers match by name and key, and
-one that is valid now is preferred.
+A node's certificate is valid for a year, but the intermediate CA that issued it expires next week. The node must be
+able to say so. Only OpenSSL decides whether a chain is trusted, but `ssl` shows a chain only for a connection, and none
+that has expired. So this module builds the chain as OpenSSL would: trusted issuers come first, issuers match by name
+and key, and one that is valid now is preferred.
 """
 
 from __future__ import annotations
@@ -43,10 +44,13 @@ def issuers_of(
                 trusted.append(certificate)
     chain = []
     while issuer := _best_issuer(current, trusted, now) or _best_issuer(current, untrusted, now):
+        # Like OpenSSL, use only trusted certificates from the first trusted one on.
         if is_trusted := issuer in trusted:
             untrusted.clear()
+        # Use each certificate once, or two that have signed each other would make an endless loop.
         (trusted if is_trusted else untrusted).remove(issuer)
         chain.append((summarize(issuer), is_trusted))
+        # It has signed itself, so it is the root.
         if _may_have_issued(issuer, issuer):
             break
         current = issuer
@@ -56,6 +60,7 @@ def issuers_of(
 def _best_issuer(
     certificate: x509.Certificate, candidates: Sequence[x509.Certificate], now: datetime
 ) -> x509.Certificate | None:
+    """Return a candidate that may have issued a certificate: one that is valid now, then the last to expire."""
     return max(
         (each for each in candidates if _may_have_issued(each, certificate)),
         key=lambda each: (
@@ -79,4 +84,5 @@ def _may_have_issued(issuer: x509.Certificate, certificate: x509.Certificate) ->
 
 
 def _canonical(name: x509.Name) -> list[str]:
+    """Return a name in a form that ignores case and the amount of white space."""
     return name.rfc4514_string().lower().split()

@@ -1,7 +1,10 @@
 """The `Codec` protocol and its built-in implementation: AES-256-GCM with a key ring in a file.
 
-A *key ring* is a JSON file with encryption keys, oldest first, each under a random id. It also holds one *digest
-key* for HMACs, which never changes and so identifies the ring.
+A *key ring* is a JSON file with encryption keys, oldest first, each under a random id. It also holds one *digest key*
+for HMACs, which never changes and so identifies the ring.
+
+An encrypted value is the id of its key (4 bytes), a salt (12), a nonce (12) and the ciphertext. The AES key is the HMAC
+of the id and the salt under the ring's key, so a new salt gives a new AES key.
 """
 
 from __future__ import annotations
@@ -33,7 +36,10 @@ HEAD_BYTES: Final = ID_BYTES + 2 * NONCE_BYTES
 """The header of each encrypted value: its key id, a salt and a nonce."""
 
 VALUES_PER_SALT: Final = 2**16
-"""Each salt derives an AES key. With random nonces one key may encrypt only 2**32 values (NIST SP 800-38D, 8.3)."""
+"""How many values are encrypted before a new salt is drawn.
+
+With random nonces, one AES key may encrypt only 2**32 values (NIST SP 800-38D, 8.3).
+"""
 
 _CIPHERS_MAX: Final = 64
 
@@ -65,11 +71,13 @@ class KeyRing:
         _aes_gcm()  # Import it now, and not on the loop of a running node.
         self._path = Path(working_folder(), path)
         self._file_stamp: tuple[int, ...] = ()
+        """The inode, modification time and size of the file when `_refresh` last read it."""
         self._hmacs: dict[bytes, hmac.HMAC] = {}
         """An initialized HMAC for each key, to copy for each use."""
         self._salts: dict[bytes, Iterator[bytes]] = {}
         """For each key, an iterator that yields its id and current salt as often as the salt may still be used."""
         self._ciphers: dict[bytes, AESGCM] = {}
+        """The recently used ciphers, by key id and salt."""
         self._digest_key, self._keys = _read(self._path)
 
     async def encode(self, data: bytes) -> bytes:
@@ -92,6 +100,7 @@ class KeyRing:
 
     def encrypt(self, key: bytes, data: bytes) -> bytes:
         """Return ``data`` encrypted with the key whose id is ``key``, which `ids` must just have returned."""
+        # Take the next use of this key's salt. If it has none yet, or that is used up, draw a new one.
         while (id_and_salt := next(self._salts.get(key) or iter(()), None)) is None:
             self._salts[key] = repeat(key + os.urandom(NONCE_BYTES), VALUES_PER_SALT)
         # The nonce is random, not a counter: a forked process has the same salt.
@@ -173,6 +182,7 @@ def rotate_ring(path: Path) -> str:
     """Append a new key and return its id. The existing keys are kept."""
     with _locked(path) as real:
         digest_key, keys = _read(real)
+        # Draw until the id is unused.
         while (key_id := os.urandom(ID_BYTES)) in keys:
             pass
         _replace(real, digest_key, {**keys, key_id: os.urandom(KEY_BYTES)})
@@ -194,6 +204,8 @@ def merge_rings(path: Path, other: Path) -> list[str]:
             raise UsageError(
                 f"key {conflicts[0].hex()} differs in {path} and {other}; one of them is damaged"
             )
+        # Go through the other file from its newest key. ``before`` is where the last key that both files have stands in
+        # ``order``. Merging A B C into A C gives A B C, and not A C B.
         order, before = [*keys], len(keys)
         for key_id in reversed(theirs):
             if key_id in keys:
@@ -240,8 +252,10 @@ def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
         keys = {bytes.fromhex(key_id): bytes.fromhex(key) for key_id, key in ring["keys"]}
     except OSError as error:
         raise UsageError(f"cannot read the keys in {path}: {error.strerror}") from None
+    # The file is malformed, which the check below reports.
     except ValueError, KeyError, TypeError, RecursionError:
         digest_key, keys = b"", {}
+    # There is at least one key, and all ids and keys have the right lengths.
     if {*map(len, keys)} != {ID_BYTES} or {*map(len, (digest_key, *keys.values()))} != {KEY_BYTES}:
         raise UsageError(f"{path} is not a key file from `raftoral keys create`")
     return digest_key, keys

@@ -84,4 +84,5 @@ class Verifier:
 
 
 def _signed_bytes(definitions: Iterable[bytes]) -> bytes:
+    # The digests are sorted, so the order of the definitions does not matter.
     return PURPOSE + b"".join(sorted(sha256(each).digest() for each in definitions))

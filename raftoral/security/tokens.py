@@ -25,15 +25,17 @@ def digest_of(token: str) -> str:
 
 
 def unit_of(grant: str) -> str:
-    """Return the organizational unit by which a certificate has a grant.
+    """Return the organizational unit (OU) that gives the holder of a client certificate a *grant*.
 
-    That of an operation has a colon, since another issuer's unit may be a team that is called ``deploy`` or ``backup``.
+    A grant is a scope (``read``), one operation (``deploy``), or an operation with its target
+    (``publish_event:payments``). A bare operation becomes ``deploy:``. Without the colon, a certificate from a
+    company's own CA would give that right to a team that happens to be called ``deploy``.
     """
     return grant if grant in SCOPES or ":" in grant else f"{grant}:"
 
 
 def grants_in(units: Iterable[str]) -> tuple[str, ...]:
-    """Reverse `unit_of`. Other units grant nothing."""
+    """Return the grants in a certificate's organizational units; the reverse of `unit_of`. Others grant nothing."""
     known = (each for each in units if each in SCOPES or ":" in each)
     return tuple(each.removesuffix(":") if each.count(":") == 1 else each for each in known)
 

@@ -26,10 +26,12 @@ def _device_and_inode(file: int) -> tuple[int, int]:
 
 
 def _close() -> None:
+    """In a forked child, detach the registered descriptors from their files and sockets."""
     if not _registered:
         return
     devnull = os.open(os.devnull, os.O_RDWR)
     for file, identity in _registered.items():
+        # The descriptor may have been closed since it was registered.
         with suppress(OSError):
             if _device_and_inode(file) == identity:
                 # Redirect instead of closing, because the object that owns the descriptor will close it again. Do

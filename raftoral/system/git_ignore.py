@@ -29,7 +29,10 @@ def is_in_repository(folder: Path) -> bool:
 
 
 def ignore_in_repository(folder: Path, *patterns: str) -> bool:
-    """Like `ignore`, but only inside a working tree; return whether it is. An error is left to the file's own write."""
+    """Like `ignore`, but only inside a Git working tree. Return whether the patterns are now listed.
+
+    An error is swallowed: if the folder cannot be written, the caller's own write reports that.
+    """
     with suppress(OSError, ValueError):
         if is_in_repository(folder):
             ignore(folder, *patterns)
@@ -40,6 +43,8 @@ def ignore_in_repository(folder: Path, *patterns: str) -> bool:
 def ignore_file(file: str | os.PathLike[str]) -> str:
     """Keep one file out of Git. Return a note for the user, which is empty outside a working tree."""
     path = Path(file)
+    # Match only this file in this folder, so escape Git's wildcards. A pattern cannot hold a line break, so ``?``
+    # stands for one.
     pattern = "/" + re.sub(r"([][*?\\ ])", r"\\\1", path.name).replace("\n", "?")
     if not (path.is_file() and ignore_in_repository(path.parent, pattern)):
         return ""

@@ -1,7 +1,8 @@
 """Which files belong to one project.
 
-In ``site-packages`` an application lies among its libraries. Its code is its own package, and the files that the
-``RECORD`` of the same distribution lists. Anywhere else, all code that lies with the application is its own.
+The check of a workflow's code follows its imports into the application, but not into libraries. In ``site-packages`` an
+application lies among its libraries. Its code is its own package, and the files that the ``RECORD`` of the same
+distribution lists. Anywhere else, all code that lies with the application is its own.
 """
 
 from __future__ import annotations
@@ -44,8 +45,10 @@ def is_same_distribution(home: str | PurePath, file: str | PurePath) -> bool:
 
 @lru_cache(1024)
 def _files_installed_with(home: Path) -> frozenset[PurePath]:
+    """Return the Python files of the distribution that has installed ``home``; none if it is not installed."""
     site = next((folder for folder in home.parents if folder.name in SITE_FOLDERS), None)
     if site is not None:
+        # Several distributions can share a top folder, as with a namespace package.
         for record in _records_of(site, home.relative_to(site).parts[0]):
             if home in record:
                 return record
@@ -57,8 +60,10 @@ def _records_of(site: Path, top: str) -> list[frozenset[PurePath]]:
     """Return the Python files of each distribution that has installed the file or folder ``top``."""
     records: list[frozenset[PurePath]] = []
     for path in sorted(site.glob("*.dist-info/RECORD")):
+        # A distribution whose ``RECORD`` cannot be read is skipped.
         with suppress(OSError, csv.Error):
             text = "\n" + path.read_text("utf-8", "replace")
+            # Each line is ``path,hash,size``. Parse the file only if some path starts with ``top``.
             if any(f"\n{top}{end}" in text for end in "/\\,"):
                 rows = filter(None, csv.reader(text.splitlines()))
                 records.append(frozenset(site / row[0] for row in rows if row[0].endswith(".py")))

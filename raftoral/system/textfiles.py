@@ -25,6 +25,7 @@ def decode(data: bytes) -> str:
     try:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
+        # Count the lines up to and including the first bad byte.
         line = len(error.object[: error.start + 1].splitlines())
         raise NotText(
             f"is not UTF-8 text: {error.reason} in line {line}; save it as UTF-8"

@@ -78,7 +78,8 @@ def instant_of(millis: int) -> datetime:
 
 def millis_since_epoch(at: datetime) -> int:
     """Convert a timezone-aware datetime to milliseconds since 1970."""
-    span = at - EPOCH  # Dividing it would take twice as long.
+    # Dividing the span by a millisecond would take twice as long.
+    span = at - EPOCH
     return span.days * 86_400_000 + span.seconds * 1000 + span.microseconds // 1000
 
 
@@ -141,15 +142,19 @@ def format_span(span: timedelta) -> str:
 
 
 VECTOR_MIN: Final = 32
-"""The shortest vector. The walks of every step compare with it first, to save a call for each short list."""
+"""The shortest list that counts as a vector. Hot code checks this itself, to save a call of `is_vector`."""
 
 
 def is_vector(value: Any) -> bool:
-    """Return whether a value is a long list of finite floats, which a walk may take whole."""
+    """Return whether a value is a *vector*: a long list of finite floats, such as an embedding.
+
+    Code that converts or compares values can copy such a list whole, instead of visiting each item.
+    """
     return (
         type(value) is list
         and len(value) >= VECTOR_MIN
         and type(value[0]) is float
         and countOf(map(type, value), float) == len(value)
+        # The sum is not finite if any item is an infinity or NaN.
         and isfinite(sum(value))
     )

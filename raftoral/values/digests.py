@@ -11,7 +11,7 @@ import sys
 from typing import Final
 
 LARGE_BYTES: Final = 64 * 1024
-"""A longer event is hashed with BLAKE3, if its run has `Rules.hashes_with_blake3`. Stored digests depend on this."""
+"""A longer event is hashed with BLAKE3, unless an older release started its run. Stored digests depend on this."""
 
 
 def blake3_digest(data: bytes | memoryview) -> bytes:

@@ -4,8 +4,9 @@ A value may take 8 MiB. Above `VALUE_BYTES_MAX`, 256 KiB, it is called *large*. 
 has started may have no large values. Suppose that the code of such a run has passed 1 MB to a step, caught the error,
 and gone on another way. Its replay must get that error again.
 
-So the limit depends on the run (`raftoral.replay.rules.Rules.large_values`). Converters do not know the run, and find
-it in the context variable `allows_large`. They read that only for a value that exceeds the usual limit.
+So the limit depends on the run's *rules*: the behaviour of the release that started it (`raftoral.replay.rules`). The
+functions that convert values do not know the run, so the context variable `allows_large` tells them which limit
+applies. They read it only for a value that exceeds the usual limit.
 """
 
 from __future__ import annotations
@@ -24,19 +25,22 @@ VALUE_BYTES_MAX: Final = 256 * 1024
 SPARE_BYTES: Final = 4096
 """The space for what surrounds a value in an event."""
 LARGE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The limit of a large value. Runs record no number, so changing it needs new rules."""
+"""The limit of a large value. A run does not record it, so a change would alter replays, and needs new rules."""
 
 LARGE_ITEMS_MAX: Final = 120_000
 ARGUMENT_ITEMS_MAX: Final = 250_000
 """The most items in a large value, and in large arguments of a step. A conversion's time follows items, not bytes."""
 ENCODED_ITEMS_MAX: Final = 40_000
 ENCODED_ARGUMENT_ITEMS_MAX: Final = 100_000
-"""The same for runs of release 0.8, where the lists that encode type tags count too (`Rules.counts_tags`)."""
+"""The same for runs of release 0.8, which also count the lists that record the Python types of values."""
 FLOATS_PER_ITEM: Final = 10
 """So many floats in a list count as one item."""
 
 allows_large: Final = ContextVar("allows_large", default=True)
-"""Set only in the context of workflow code, or by `without_large`. A task or a callback would inherit it."""
+"""Whether the current code may handle large values.
+
+It is set only in the context of workflow code, or by `without_large`. Elsewhere a task or a callback would inherit it.
+"""
 
 conversion_hooks: Final[list[Callable[[], None]]] = []
 """What `after_conversion` calls, in whichever thread converts. A hook must not raise."""
@@ -53,7 +57,12 @@ def after_conversion() -> None:
 
 
 def limit_of(usual: int) -> int:
-    """Return the limit of something that holds one value, and may take ``usual`` bytes if that value is not large."""
+    """Return the limit of something that holds one value, and may take ``usual`` bytes if that value is not large.
+
+    For example, an event may take `VALUE_BYTES_MAX` and `SPARE_BYTES`. Where large values are allowed, that becomes
+    `LARGE_BYTES_MAX` and `SPARE_BYTES`.
+    """
+    # A smaller limit is not that of a whole value, and a larger one needs no raise.
     is_raised = VALUE_BYTES_MAX <= usual < LARGE_BYTES_MAX and allows_large.get()
     return usual + LARGE_BYTES_MAX - VALUE_BYTES_MAX if is_raised else usual
 

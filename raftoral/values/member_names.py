@@ -1,9 +1,9 @@
 """Keeps the names of enum members from counting towards the limit of a packed value.
 
 Since release 0.8, a member with an integer value is stored with its name, so that a reader notices if the number has
-come to mean another member (`raftoral.convert.names`). Unpacked, ``Plan.PRO`` is ``[MARK, "#Plan", 2, "PRO"]``, where
-``#Plan`` is the *tag* that names its class. A list of many members that release 0.7 could store might exceed the limit
-only because of those names.
+come to mean another member (`raftoral.convert.names`). A value is *packed* as MessagePack. Unpacked, in its *wire
+form*, ``Plan.PRO`` is ``[MARK, "#Plan", 2, "PRO"]``, where ``#Plan`` is the *tag* that names its class. A list of many
+members that release 0.7 could store might exceed the limit only because of those names.
 
 Such a value keeps only the first occurrence of each name, which still reveals a changed enum. If even that is too much,
 it keeps none, and has the bytes that release 0.7 stored.
@@ -21,27 +21,36 @@ from raftoral.values.tagged import MEMBER, Tagged, TaggedInt
 _NAMED: Final = re.compile(
     b"\x94" + wire.pack(wire.MARK) + rb"(?:[\xa0-\xbf]|\xd9.)[#%]", re.DOTALL
 )
-"""Matches the start of each named member, also inside a converted object."""
+"""Matches the start of each named member: a list of four items, `MARK`, and a string that starts with ``#``.
+
+The tag starts with ``%`` instead if the member is the stored form of another object.
+"""
 _NAME_BYTES_MAX: Final = 256
-"""A generous average, by which most values are found too large without parsing them."""
+"""A generous guess at the size of a name. If even that saving is too small, `fit` need not parse the value."""
 
 
 def fit(data: bytes, limit: int = VALUE_BYTES_MAX) -> bytes:
-    """Return a valid packed value, with fewer names if that keeps it within ``limit`` or within `VALUE_BYTES_MAX`.
+    """Return a packed value with fewer names, if that keeps it within ``limit`` or within `VALUE_BYTES_MAX`.
 
-    A run that may have no larger values (`allows_large`) also has the small history limit of release 0.7. So its values
-    lose their repeated names even if they would fit.
+    ``data`` must be valid. It is returned itself if it needs no change, or if dropping names would not help.
+
+    A run of an old release may have no larger values (`allows_large`), and also has that release's small limit for its
+    whole history. So its values lose their repeated names even if they would fit.
     """
-    target = min(limit, VALUE_BYTES_MAX - SPARE_BYTES)  # An event or a codec adds some.
+    # Leave room for what an event, or the encryption, adds around the value.
+    target = min(limit, VALUE_BYTES_MAX - SPARE_BYTES)
     if len(data) <= target and allows_large.get():
         return data
-    if _NAMED.pattern[0] not in data:  # Many times faster than the pattern.
+    # Without the pattern's first byte there is no named member. This test is many times faster than the search.
+    if _NAMED.pattern[0] not in data:
         return data
+    # A value that would still be large without its names keeps them: release 0.7 could not store it either.
     limit, count = min(limit, VALUE_BYTES_MAX + SPARE_BYTES), len(_NAMED.findall(data))
     # There are no names, or the value would be too large even without them.
     if not count or len(data) - count * _NAME_BYTES_MAX > limit:
         return data
     form = wire.unpack(data)
+    # The first occurrence of each member, by its tag, value and name.
     first: dict[tuple[Any, ...], list[Any]] = {}
     _drop_repeated(form, first)
     if len(shorter := wire.pack(form)) <= target:
@@ -70,7 +79,8 @@ def _drop_repeated(form: Any, first: dict[tuple[Any, ...], list[Any]]) -> None:
 def has_stored_name(value: Any) -> bool:
     """Return whether a value has a name that was read from bytes, and not just written from a member.
 
-    Such a value must keep its names, because replicas and mailboxes need the same bytes when they pack it again.
+    Such a value must keep its names: packing it again must give the bytes that are already stored. `TaggedInt` is a
+    member in memory, and its ``extra`` is the name.
     """
     if type(value) is TaggedInt:
         return type(value.extra) is str and not value.is_new_member

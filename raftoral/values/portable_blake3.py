@@ -1,6 +1,10 @@
 """BLAKE3 in Python, for Pyodide, where the library has no wheel. It takes seconds for 1 MB.
 
-Without it, the playground could neither run a step with large arguments nor replay a history that has one.
+Pyodide is Python in a browser. Without this module, Raftoral's playground there could neither run a step with large
+arguments nor replay a history that has one.
+
+The input is cut into chunks of 1,024 bytes, which are the leaves of a binary tree. Each node of the tree gives a
+*chaining value* of eight 32-bit words, and that of the root is the digest.
 
 Source: O'Connor et al., "BLAKE3: one function, fast everywhere", section 2.
 """
@@ -34,6 +38,7 @@ def digest(data: bytes | memoryview) -> bytes:
 
 
 def _subtree(data: memoryview, first_chunk: int, root: int) -> Sequence[int]:
+    """Return the chaining value of the chunks from number ``first_chunk`` on. ``root`` is the flag `_ROOT`, or 0."""
     if len(data) <= _CHUNK_BYTES:
         return _chunk(data, first_chunk, root)
     # The left subtree has the largest power of two of chunks that leaves at least one byte for the right.
@@ -44,7 +49,9 @@ def _subtree(data: memoryview, first_chunk: int, root: int) -> Sequence[int]:
 
 
 def _chunk(data: memoryview, number: int, root: int) -> Sequence[int]:
+    """Return the chaining value of one chunk, by compressing its blocks of 64 bytes in turn."""
     value: Sequence[int] = _IV
+    # An empty input has one empty block.
     for at in range(0, len(data) or 1, _BLOCK.size):
         block = bytes(data[at : at + _BLOCK.size])
         flags = 0 if at else _CHUNK_START
@@ -58,7 +65,9 @@ def _chunk(data: memoryview, number: int, root: int) -> Sequence[int]:
 def _compress(
     value: Sequence[int], words: Sequence[int], counter: int, length: int, flags: int
 ) -> list[int]:
+    """Return the chaining value that follows ``value`` after a block of 16 ``words`` and ``length`` real bytes."""
     state = [*value, *_IV[:4], counter & _MASK, counter >> 32, length, flags]
+    # Seven rounds. Each mixes the columns and then the diagonals of the state, a matrix of 4 by 4 words.
     for _ in range(7):
         message = iter(words)
         for i, j, k, m in _COLUMNS_AND_DIAGONALS:

@@ -5,8 +5,9 @@ list, string or map that a caller could have sent, so a value is restored to its
 never validated twice. Each class here subclasses the plain type, so code that only displays or forwards values
 can ignore tags.
 
-A tag is either empty (a map with unsorted keys) or one character followed by a name. The name only selects among
-the classes that the code declares; it is never imported. Tags nest from the outside in: ``#Size|$tuple``.
+A tag is either empty (a map with unsorted keys) or one character followed by a name. The name only selects among the
+classes that the code declares; it is never imported. Tags nest from the outside in: ``#Size|$tuple`` is a member of the
+enum ``Size`` whose value is a tuple.
 
 A *record* is an object stored as its fields. Its *marks* are flags per field, such as "has its default value". So
 ``Item(sku="a")`` with the default ``count=1`` is the `TaggedMap` ``{"sku": "a", "count": 1}``, whose ``tag`` is
@@ -40,13 +41,14 @@ DUMPED: Final = "!"
 FOREIGN: Final = "~"
 """A container or a time whose class or time zone cannot be restored."""
 NESTED: Final = "|"
+"""Separates an outer tag from an inner one."""
 
 MOMENT: Final = "$datetime"
 SPAN: Final = "$timedelta"
 NUMBER: Final = "$number"
 """A JSON number with a fraction. It becomes a `Decimal` where one is declared, and a float otherwise."""
 DEFAULTS: Final = "$defaults:"
-"""The start of the tag of a run's input; see `raftoral.registry.defaults`."""
+"""The start of the tag of a run's input, which lists the arguments that equal their defaults."""
 TEXT_PARSERS: Final[dict[str, Any]] = {
     "$int": int,
     "$float": float,
@@ -187,6 +189,7 @@ def outer_tag(value: Any) -> str:
 def marks_of(value: Any) -> bytes:
     """Return the marks of a record; empty for any other value."""
     extra = getattr(value, "extra", None)
+    # A record that is stored by position has ``[marks, *field names]``.
     if type(value) is TaggedList and type(extra) is list and extra:
         extra = extra[0]
     return extra if type(extra) is bytes else b""
@@ -217,6 +220,7 @@ def flatten(value: Any, *, packable: bool = False, dump: Callable[[Any], Any] | 
             for key, item in omit_marked(value, HIDDEN)
         }
     if kind is list or kind is TaggedList:
+        # A long list of floats has no tags, so copy it whole.
         if is_vector(value):
             return [*value]
         return [flatten(item, packable=packable, dump=dump) for item in value]
@@ -234,7 +238,8 @@ def flatten(value: Any, *, packable: bool = False, dump: Callable[[Any], Any] | 
 def unescape(value: Any) -> Any:
     """Restore the strings and integers that are stored as text, for a caller that reads a value as plain data.
 
-    Other tags stay, and a value that needs no change is returned itself.
+    An integer beyond 64 bits is stored as its digits (``$int``), and a string with a lone surrogate is stored escaped
+    (``$text``). Other tags stay, and a value that needs no change is returned itself.
     """
     if type(value) is TaggedText:
         _, _, tag = value.tag.rpartition(NESTED)
@@ -244,7 +249,8 @@ def unescape(value: Any) -> Any:
         return value if all(map(is_, items, value)) else items
     if not isinstance(value, dict):
         return value
-    # The `extra` of a map may be its original keys, or the tag that they share.
+    # The keys of a map may be escaped too. Its ``extra`` is then the list of its keys with their tags, or the one tag
+    # that they share.
     extra = getattr(value, "extra", None)
     originals = extra if type(extra) is list else ()
     tags = {key: key.tag for key in originals if type(key) is TaggedText}
@@ -252,6 +258,7 @@ def unescape(value: Any) -> Any:
     items = [*map(unescape, value.values())]
     if keys == [*value] and all(map(is_, items, value.values())):
         return value
+    # The new map has no marks, so leave out the fields that they would hide.
     shown = dict(omit_marked(value, HIDDEN))
     return {key: item for old, key, item in zip(value, keys, items, strict=True) if old in shown}
 
@@ -264,6 +271,7 @@ def replace_times(value: Any, convert: Callable[[Any], Any]) -> Any:
     if not isinstance(value, (dict, list)):
         return convert(value) if isinstance(value, (datetime, timedelta)) else value
     old = value.values() if isinstance(value, dict) else value
+    # Fast path: no item is a time or a container.
     for each in old:
         if type(each) not in _TIMELESS:
             break
@@ -274,11 +282,16 @@ def replace_times(value: Any, convert: Callable[[Any], Any]) -> Any:
         return value
     copy = type(value)(zip(value, new, strict=True) if isinstance(value, dict) else new)
     if isinstance(value, Tagged):
+        # Copy the tag, ``extra`` and ``source``.
         vars(copy).update(vars(value))
     return copy
 
 
 def _flatten_timestamp(value: Any, packable: bool) -> datetime | str:
+    """Return a timestamp in UTC and whole milliseconds, as releases without tags stored it.
+
+    One that is out of range in UTC becomes a string. One without a zone stays, or becomes a string if ``packable``.
+    """
     timestamp = datetime.fromisoformat(value.isoformat())
     if timestamp.tzinfo is None:
         return timestamp.isoformat() if packable else timestamp
@@ -307,6 +320,7 @@ def normalize(
         return value
     if kind is Moment:
         timestamp = _flatten_timestamp(value, packable=True)
+        # The flat form has only milliseconds, so compare the remaining microseconds beside it.
         micros = value.microsecond % 1000  # type: ignore[attr-defined]
         return [timestamp, micros] if micros else timestamp
     return payload_of(value)
@@ -333,6 +347,7 @@ def _normalize_list(
     if not whole and is_vector(value):
         return [*value]
     end = len(value)
+    # Trailing zeros are removed from marks. So with fewer marks than fields, the last field has none, and stays.
     if type(value) is TaggedList and len(marks := marks_of(value)) == end:
         while end and marks[end - 1] & mark:
             end -= 1
@@ -345,7 +360,9 @@ def _normalize_list(
 
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
+"""The types that `normalize` returns unchanged. Testing for them first saves a call for each item."""
 _TIMELESS: Final = _SCALARS | {float, Decimal, TaggedText}
+"""The same for `replace_times`."""
 
 
 def is_equivalent(one: Any, other: Any) -> bool:
@@ -357,6 +374,8 @@ def is_equivalent(one: Any, other: Any) -> bool:
         )
     if isinstance(one, list) and isinstance(other, list):
         shorter, longer = sorted((one, other), key=len)
+        # The fields that only the longer record has must all have their defaults.
         marks = marks_of(longer).ljust(len(longer), b"\0")[len(shorter) :]
         return all(mark & IMPLIED for mark in marks) and all(map(is_equivalent, one, other))
+    # `repr` tells apart values that Python calls equal, such as True and 1.
     return repr(normalize(one, whole=True)) == repr(normalize(other, whole=True))

@@ -45,18 +45,27 @@ _NEVER_STARTED: Final = b"never started"
 """Stored in place of a record if the child's start was refused."""
 
 GENERATIONS_PER_RETRY: Final = 1_000_000
-"""How many generations a child gets per retry of its parent. The parent cannot know how many an expired child used."""
+"""A child that replaces another starts this many generations later for each retry of its parent.
+
+The parent cannot know how many generations an expired child has used, so it leaves a wide gap.
+"""
 
 
 class EarlierChild(NamedTuple):
-    """The `outcomes.request_digest` of a child, and the log index of the first retry after its request."""
+    """A step's child from before a retry.
+
+    ``request`` is a digest of its workflow and input. ``since`` is the log index of the first retry after that request.
+    """
 
     request: bytes
     since: Index
     has_changed: bool = False
-    """Whether the step made another call earlier, whose child may never have been replaced. From format 5 on."""
+    """Whether the step made yet another call earlier, whose child may still be the one that has the id."""
     event: bytes = b""
-    """The encoded request, if it may contain a model (`raftoral.owner.repeated_calls`). From format 5 on."""
+    """The encoded request, if its input may contain an object such as a Pydantic model.
+
+    The node that executes the run then compares a new request with it (`raftoral.owner.repeated_calls`).
+    """
 
 
 def _decode(data: bytes | None) -> EarlierChild | None:
@@ -71,10 +80,16 @@ def requested_again(
     *,
     marks_refusals: bool,
 ) -> Iterator[ChildRequested]:
-    """Yield the requests that a retry with this cut repeats.
+    """Yield the requests for children that the run will make again after a retry.
 
-    ``generation`` is in the ids of the run's own children; the others belong to the source of a fork. Unless the run's
-    group ``marks_refusals``, a child whose end looks like a refused start is left out.
+    ``cut`` has the positions of the ``events`` that the retry keeps, and of those that it drops. A request is repeated
+    if it is dropped, or if it is kept and its end is not.
+
+    ``generation`` is the one in the ids of the run's own children. A fork also has copied requests for the children of
+    its source, which are left out.
+
+    With ``marks_refusals``, the group has stored `_NEVER_STARTED` for each refused start. Runs of old releases have no
+    such marks, so there a child whose error looks like a refused start is left out.
     """
     ends = {each.path: each for each in events if isinstance(each, ChildEnded)}
     reopened = truncation.open_steps(events[at] for at in cut.kept).values()
@@ -93,6 +108,7 @@ def _repeated(
     reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut
 ) -> list[tuple[ChildRequested, bool]]:
     """Return the requests that a retry repeats, each with whether it continues an earlier child."""
+    # A run keeps the behaviour (the *rules*) of the release that started it. This flag is set from release 0.5 on.
     marks_refusals = runs.rules_of(reader, run).retries_undo_end
     requests = requested_again(
         events, cut, run.id, run.key_generation, marks_refusals=marks_refusals
@@ -100,6 +116,7 @@ def _repeated(
     return [
         (
             event,
+            # A child that only cleaned up starts anew, and one whose start was refused has nothing to continue.
             event.path not in cut.cleanup
             and reader.get(keyspace.earlier_child_key(run.id, event.path)) != _NEVER_STARTED,
         )
@@ -116,9 +133,11 @@ def store(context: CommandContext, run: Run, events: Sequence[Event], cut: trunc
         if not continues:
             context.txn.delete(key)
             continue
+        # For an unchanged call, keep ``since`` from the earlier retry.
         if record is None or record.request != request:
             has_changed = record is not None and context.supports("inputs_as_sent")
             record = EarlierChild(request, context.index, has_changed)
+        # Older releases lack the last two fields, and their log entries must store the same bytes here.
         if context.supports("inputs_as_sent"):
             data = encode(event, floats=True)
             # Only an encrypted request, or one with type tags, can contain a model.
@@ -138,6 +157,8 @@ def never_started(reader: Reader, run: Run) -> list[str]:
 def did_nothing(reader: Reader, run: Run, request: ChildRequested, *, is_retried: bool) -> bool:
     """Return whether a request has started no child. ``is_retried`` means that a retry has already dropped it."""
     data = reader.get(keyspace.earlier_child_key(run.id, request.path))
+    # That retry has recorded every child that did start, so one without a record did not. This cannot be concluded for
+    # the child of a fork's source, or in a run of an old release.
     if data is None and is_retried:
         is_own = child_ids.is_own(request, run.id, run.key_generation)
         return is_own and runs.rules_of(reader, run).retries_undo_end
@@ -163,8 +184,12 @@ def requests_of(reader: Reader, run: Run) -> list[bytes]:
 
 
 def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut) -> list[str]:
-    """Return the children that must still exist for a retry to continue: the awaited ones whose end does not stay."""
-    scratch = Overlay(reader)  # It is never committed.
+    """Return the ids of the children that must still exist if the run is retried with this ``cut``.
+
+    These are the awaited children that the retry continues. One whose recorded end is reused is not needed.
+    """
+    # Store the reused ends as the retry would, in a scratch copy that is never committed.
+    scratch = Overlay(reader)
     if runs.rules_of(reader, run).retries_keep_outcomes:
         outcomes.record(scratch, run, events, runs.event_times(reader, run.id), cut)
     return [
@@ -178,6 +203,8 @@ def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cu
 def on_refused(context: CommandContext, begin: Begin, parent: children.Parent) -> None:
     """Note that the start of a child was refused, so that a retry of its parent may start it."""
     run = runs.find(context.txn, RunId(parent.id))
+    # The parent is gone or has continued as new. Or the request was a `REVIVE`, which never starts a child, so its
+    # refusal does not show that none has run.
     if run is None or run.key_generation != parent.generation or begin.policy == commands.REVIVE:
         return
     mark_never_started(context, run, parent.path, parent.asked)
@@ -189,12 +216,14 @@ def mark_never_started(context: CommandContext, run: Run, path: str, asked: Inde
     record = _decode(context.txn.get(key))
     if record is None:
         context.txn.put(key, _NEVER_STARTED)
-    elif record.since > asked:  # The parent was retried while this start was in flight.
+    elif record.since > asked:
+        # The parent was retried while this start was in flight, and recorded a child that has never existed.
         context.txn.delete(key)
 
 
 def must_exist(reader: Reader, begin: Begin) -> bool:
     """Return whether ``begin`` repeats a request that has started a child before a retry."""
+    # Only a retried parent sends these two policies, which continue an existing child.
     if begin.policy not in (commands.RESUME, commands.RESUME_ANEW):
         return False
     parent = children.parent_of(begin.parent)
@@ -236,7 +265,10 @@ def has_other_call(reader: Reader, begin: Begin) -> bool:
 
 
 def first_generation(reader: Reader, begin: Begin) -> int:
-    """Return the generation for a child that replaces an earlier one, in case that has expired; 0 for other runs."""
+    """Return the generation at which a child starts if it replaces an earlier one; 0 for any other start.
+
+    The earlier child may have expired, so the child's group cannot count on from that one's generation.
+    """
     if begin.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.RESTART):
         return 0
     parent = children.parent_of(begin.parent)
@@ -244,11 +276,16 @@ def first_generation(reader: Reader, begin: Begin) -> int:
     run = runs.find(reader, RunId(parent.id))
     if run is None or not (begin.policy == commands.RESTART or has_other_call(reader, begin)):
         return 0
+    # ``parent.generation`` stays the same in a retry, so the difference counts the parent's retries.
     return (run.generation - parent.generation) * GENERATIONS_PER_RETRY
 
 
 def retry_time(reader: Reader, begin: Begin) -> Millis:
-    """Return the `StartRun.retried_at` for a start from this group's send queue; 0 unless it may retry a child."""
+    """Return when the parent that sends this start was retried; 0 unless the start may retry a child.
+
+    The child's group compares this with the time at which a user has stopped the child
+    (`raftoral.machines.retry.deferred`).
+    """
     if begin.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.REVIVE):
         return Millis(0)
     parent = children.parent_of(begin.parent)
@@ -257,7 +294,10 @@ def retry_time(reader: Reader, begin: Begin) -> Millis:
 
 
 def first_starts(reader: Reader) -> dict[str, int]:
-    """Return the number of the oldest start in the send queue for each run that has one."""
+    """Return the number of the oldest unhandled start message for each run that has one.
+
+    Such a child may be missing because it has yet to start, and not because it has expired.
+    """
     numbers: dict[str, int] = {}
     for number, message in send_queue.messages(reader):
         if isinstance(message, Begin):

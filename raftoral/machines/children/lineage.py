@@ -14,8 +14,10 @@ So the key contains a lineage, which comes from whatever causes the start and su
     1767225600000@1767312000000    restarted by a signal after it had completed, at the second time
     schedule 0                     started by a schedule; see `of_scheduled` for the number
 
-A run from an application's outbox gets the id of its row; docs/design/transactions.md has all cases. A lineage that is
-given to a run is stored in `Run.request`, which such runs do not otherwise use.
+A *generation* is the number of one history of a run, and each retry starts the next. A run that a row in the
+application's database (its *outbox*) has started gets the id of that row; docs/design/transactions.md has all cases. A
+lineage that is given to a run is stored in `Run.request`, as in ``~lineage:schedule 0``. That field otherwise has the
+id of a caller's request, which such runs lack.
 """
 
 from __future__ import annotations
@@ -65,23 +67,26 @@ def of_run(run: Run) -> str:
     """Return the lineage of a run. Stored rows depend on this formula."""
     request, _digest = runs.split_start(run.request)
     first = request.removeprefix(_PREFIX) if request.startswith(_PREFIX) else str(run.started_at)
-    # After a restore, a signal may start other work under a generation's number than in the lost cluster.
+    # A restart adds its time, and not the generation's number: after a restore, another signal may restart the run
+    # under the same number as in the lost cluster, and that is other work.
     return f"{first}@{run.restarted_at}" if run.restarted_at else first
 
 
 def of_restart_by_ask(start: StartRun) -> int:
-    """Return the number for `Run.restarted_at` if a step of another run has sent ``start`` with a message; else 0.
+    """Return the number that follows the ``@`` if a step of another run restarts a run; 0 for any other ``start``.
 
-    A restored cluster repeats that step at a later time, and the restarted run must still find its rows. So the number
-    is a digest of the message's id, and not a time.
+    Such a step (an *ask*) has sent a signal or an update with ``start``. A restored cluster repeats that step at a
+    later time, and the restarted run must still find its rows. So the number is a digest of the message's id, and not a
+    time.
     """
     if not start.request.startswith(f"{_PREFIX}ask-"):
         return 0
+    # It is never 0, and with 40 bits it is smaller than any real time; see `latest_time`.
     return 1 + int.from_bytes(blake2b(start.request.encode(), digest_size=5).digest(), "big")
 
 
 def is_inherited(run: Run) -> bool:
-    """Return whether a run was given its lineage. A child that started before format 4 was not."""
+    """Return whether a run was given its lineage. The children that old releases have started were not."""
     return run.request.startswith(_PREFIX)
 
 
@@ -98,7 +103,8 @@ def has_restart(lineage: str) -> bool:
 def latest_time(lineage: str) -> int:
     """Return the time of the last call or signal that a lineage depends on; 0 if there is none."""
     parts = [each.partition("+")[0] for each in lineage.split("@")]
-    # A digest in place of a time has 40 bits, and the id of an outbox's row has more digits.
+    # Times in milliseconds lie between 2**40 (the year 2004) and 2**48. A digest from `of_restart_by_ask` is smaller,
+    # and the id of an outbox's row is larger.
     numbers = [int(each) for each in parts if each.isdecimal()]
     return max((each for each in numbers if 1 << 40 < each < 1 << 48), default=0)
 
@@ -106,10 +112,12 @@ def latest_time(lineage: str) -> int:
 def of_start(reader: Reader, start: StartRun) -> str:
     """Return the lineage for a run that a parent or a schedule starts; empty if the parent has been purged.
 
-    ``reader`` is the state of their group. The run's group completes the lineage of a schedule, in `of_scheduled`.
+    ``reader`` is the state of the sender's group. The run's group completes the lineage of a schedule, in
+    `of_scheduled`.
     """
     parent = parent_of(start.parent)
     assert parent is not None, "only parents and schedules send starts"
+    # A parent without a step's path is a schedule.
     if not parent.path:
         return f"schedule {_since_scheduled_time(reader, parent.id, start)}"
     run = runs.find(reader, RunId(parent.id))
@@ -118,7 +126,9 @@ def of_start(reader: Reader, start: StartRun) -> str:
     # The parent has not been retried.
     if start.policy == JOIN:
         return of_run(run)
-    # If the first child was purged, the one that a retry starts must not find the rows of compensated steps.
+    # If the first child was purged, the one that a retry starts must not find the rows of steps that were undone. So
+    # add the generation of the retry. If the parent has continued as new since this request, which changes its
+    # `key_generation`, take the generation before that.
     retried_as = (
         run.generation if run.key_generation == parent.generation else run.key_generation - 1
     )
@@ -126,7 +136,10 @@ def of_start(reader: Reader, start: StartRun) -> str:
 
 
 def _since_scheduled_time(reader: Reader, schedule: str, start: StartRun) -> int:
-    """Return the milliseconds since the time of a backfilled or triggered run; 0 for a firing."""
+    """Return the milliseconds since the time for which an operator has backfilled or triggered a run.
+
+    That time is in the run's id, as in ``nightly@2026-11-25T09:00:00Z``. Return 0 if the schedule has fired by itself.
+    """
     if reader.get(keyspace.scheduled_key(schedule, start.run_id)) is None:
         return 0
     _schedule, _, scheduled_time = start.run_id.rpartition("@")
@@ -139,10 +152,12 @@ def of_scheduled(txn: Transaction, start: StartRun) -> str:
 
     The id of a scheduled run contains its time. A backfill can use that id again once it is free, and then needs
     another lineage. So `of_start` has sent the milliseconds since the scheduled time, and they are counted here in
-    *periods*. A period is no longer than any earlier run has reserved the id for. So a run that finds the id free gets
-    a higher number than they had, however the retention has changed.
+    *periods*. A period is no longer than any earlier run has reserved the id for. With a period of 30 days, the run of
+    1 March is ``schedule 0``. Its id is free 30 days after its end at the earliest, so a backfill of that time is at
+    least ``schedule 1``.
     """
     scheduled = _SCHEDULED.fullmatch(start.lineage)
+    # The children of a scheduled run, whose ids have a slash, inherit a lineage that is already counted in periods.
     if scheduled is None or "/" in start.run_id:
         return start.lineage
     period = _shorten_period(txn, start.run_id, max(start.retention, start.id_retention))
@@ -159,7 +174,8 @@ def note_purge(txn: Transaction, run: Run) -> None:
 def _shorten_period(txn: Transaction, run_id: str, reserved: int) -> int:
     """Return the period of a run's schedule, after lowering it to ``reserved`` milliseconds.
 
-    The record outlives the schedule, whose id can be used again. So schedules share 65,536 keys.
+    The record is never deleted, since a deleted schedule's id can be used again. To bound their number, schedules share
+    65,536 keys by a hash. A period that another schedule has shortened is still short enough.
     """
     schedule = run_id.rpartition("@")[0]
     key = keyspace.REUSE_PERIODS + blake2b(schedule.encode(), digest_size=2).digest()

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 _COMPARED: Final = ("call", "attempted_key")
-"""The `history.CALL_FIELDS` that a group compares."""
+"""The fields of an event that a group compares: a step's call, and the idempotency key that its code has chosen."""
 
 
 class ReadableCalls(NamedTuple):
@@ -49,12 +49,14 @@ class ReadableCalls(NamedTuple):
 
 def of_run(reader: Reader, run: Run) -> ReadableCalls | None:
     """Return the calls in a run's history and in the records of its retries; None unless some may be plain."""
+    # ``was_plain`` marks a run that became encrypted during its life.
     if not (run.was_plain and run.retried):
         return None
     calls: set[str] = set()
     children = {*earlier_children.requests_of(reader, run), *outcomes.requests_of(reader, run)}
     for path, step in reuse.steps_of(reader, run):
-        # The path of a record may itself be the identity of a chosen key (`explicit_keys.identity`).
+        # ``reuse`` has a record of each step that a retry has dropped from the history. A chosen key has a record too,
+        # with its digest (`explicit_keys.identity`) in place of a path.
         calls |= {path, step.key, explicit_keys.identity(step.call)}
     for event in map(decode_lightly, runs.history(reader, run.id)):
         if isinstance(event, ChildRequested):

@@ -45,6 +45,7 @@ def record(context: CommandContext, report: ChildWaits) -> None:
 
 def forget(context: CommandContext, run_id: RunId, path: str) -> None:
     """Delete the report of a child that is no longer awaited; with an empty ``path``, those of all children."""
+    # The limit may run again if this child was waiting. For all children, assume that one was.
     had_waiting = not path or context.txn.get(_key(run_id, path, waits=True)) is not None
     for waits in _SECTIONS:
         if path:
@@ -56,7 +57,7 @@ def forget(context: CommandContext, run_id: RunId, path: str) -> None:
 
 
 def check_again(context: CommandContext, run_id: RunId) -> None:
-    """Make the group look at a run's time limit at once, by an alarm that is due at time 0."""
+    """Make the group look at a run's time limit at once, by adding a timer (an *alarm*) that is due at time 0."""
     context.txn.put(keyspace.alarm_key(0, run_id), b"")
     context.events.append(AlarmSet())
 

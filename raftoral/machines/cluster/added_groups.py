@@ -53,9 +53,13 @@ def first_members(reader: Reader, group: GroupId) -> list[NodeId]:
 
 
 def add(txn: Transaction, voters: Mapping[GroupId, Sequence[NodeId]]) -> None:
-    """Start a growth by these groups. It includes an earlier one that is unfinished."""
+    """Start a growth by these groups, each with its first voters.
+
+    If an earlier growth is unfinished, this one takes its place, and finishes both.
+    """
     for group, members in voters.items():
         txn.put(_FIRST_MEMBERS + group.to_bytes(4, "big"), pack_record(sorted(members)))
+    # Groups are numbered from 1, so the highest number is the new count.
     txn.put(_KEY, pack_record(Record([*read(txn).counts, max(voters)], is_sealed=False)))
 
 

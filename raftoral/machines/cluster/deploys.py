@@ -38,10 +38,13 @@ if TYPE_CHECKING:
 
 
 def accept_code(txn: Transaction, code: commands.AcceptCode) -> tuple[Result, Sequence[Event]]:
-    """Record that a node may execute a Python workflow that was edited under live runs, unless it has left."""
+    """Record that a node may execute a Python workflow that was edited without a new version number.
+
+    The node has checked that the live runs replay on that code. Nothing is recorded for a node that has left.
+    """
     present = [each.id for each in management.nodes(txn)]
     if code.node in present:
-        # Ids only grow, so the highest one of today shows later which nodes have joined since.
+        # Node ids only grow. So storing the highest one shows later which nodes have joined since.
         record = accepted.Accepted(code.is_forced, max(present), code.is_added)
         accepted.add(txn, code.name, code.digest, code.node, record)
         source = accepted.Source(code.since, code.version, code.source, code.helpers)
@@ -54,7 +57,8 @@ def amend(
 ) -> tuple[Result, Sequence[Event]]:
     """Replace a deployed version's code with the definition in ``data``, if its code hash is ``instead_of``."""
     definition = _definition(data)
-    # Whether the catalog keeps the replaced code. Entries of an earlier format must apply as they did then.
+    # Whether the catalog keeps the replaced code. The cluster's *format* says which features all its nodes have, and
+    # older releases did not keep it.
     keep = supports(management.cluster_format(txn), "revisions")
     changed, refusal = catalog.amend(txn, definition, instead_of, keep=keep)
     if refusal:
@@ -81,6 +85,8 @@ def deploy(
     standing = catalog.Standing()
     if supports(management.cluster_format(txn), "standing"):
         before = catalog.for_new_runs(txn, definition.name)
+        # A draft is needed only for a newer version of Python code, which each node must have itself, and only if there
+        # are other nodes.
         is_draft = (
             definition.kind == "python"
             and before is not None

@@ -9,7 +9,7 @@ key file have; a node that has not reported is assumed to lack it. Every key tha
 even after a restore, since stored values may need it. The record is seeded with the first report of each node
 that is present when reporting starts, because those keys may have been used already.
 
-Storage keys: ``k/<node>`` reports, ``U`` the active ids, ``I`` present once all nodes have reported.
+Storage keys: ``k/<node>`` reports, ``U`` the active ids, ``I`` present once that seeding is over.
 """
 
 from __future__ import annotations
@@ -64,6 +64,7 @@ def common_ids(reported: Collection[Report]) -> set[bytes]:
 def ids_to_activate(reader: Reader, nodes: Collection[NodeId]) -> list[bytes]:
     """Return the keys to activate now. There can be several if key files were merged in different orders."""
     reported = reports(reader, nodes).values()
+    # A node that has not reported may lack any key.
     if len(reported) < len(nodes):
         return []
     common, used = common_ids(reported), active_ids(reader)
@@ -86,6 +87,7 @@ def report(txn: Transaction, command: ReportKeys, nodes: Collection[NodeId]) -> 
     if txn.get(_SEEDED) is None and txn.get(_report_key(command.node)) is None:
         _activate(txn, command.ids)
     txn.put(_report_key(command.node), pack_record([command.source, command.ids]))
+    # All nodes have reported, so the seeding is over. The keys of a node that joins later must be shared first.
     if active_ids(txn) and len(reports(txn, nodes)) == len(nodes):
         txn.put(_SEEDED, b"1")
     _activate(txn, ids_to_activate(txn, nodes))

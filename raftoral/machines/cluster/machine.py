@@ -62,10 +62,11 @@ class Management:
     def apply(
         self, index: Index, at: Millis, command: bytes, txn: Transaction
     ) -> tuple[Result, Sequence[Event]]:
-        """Apply one committed command; see `raftoral.machines.execution.Execution.apply`."""
+        """Apply one committed command, with the leader's timestamp ``at``. Return its result and its events."""
         now, _ = group_time.advance(txn, at)
         try:
             match commands.decode(command):
+                # The cluster and its groups
                 case commands.FormCluster() as form:
                     return _form_cluster(txn, form)
                 case commands.SetReplicas(count):
@@ -77,6 +78,7 @@ class Management:
                     added_groups.add_aware(txn, node_id, count)
                     return ok_result(), ()
                 case commands.Sealed(count):
+                    # The older groups have passed their share of new run ids on, so the growth is complete.
                     added_groups.finish(txn, count)
                     return ok_result(), ()
                 case commands.Promoted(group, node_id):
@@ -84,6 +86,7 @@ class Management:
                     if management.incoming_node(txn, group) == node_id:
                         txn.delete(b"i/" + group.to_bytes(4, "big"))
                     return ok_result(), ()
+                # Clocks, the secret of callbacks, and the data format
                 case commands.SetTimeBack(to):
                     if by := group_time.set_back(txn, to):
                         # Tokens expire by the real time, without the advances of a development clock.
@@ -98,6 +101,7 @@ class Management:
                     return ok_result(), ()
                 case commands.UseFormat() as use:
                     return _use_format(txn, use)
+                # Nodes, and the members of groups
                 case commands.AddNode() as add:
                     return membership.add_node(txn, add)
                 case commands.MoveNode() as move:
@@ -111,6 +115,7 @@ class Management:
                 case commands.MoveMember() as swap:
                     return membership.move_member(txn, swap)
                 case commands.Seat() as seat:
+                    # A seat is a membership without a vote, by which a node can execute a group's runs.
                     return membership.change_seat(txn, seat)
                 case commands.Closed() as closed:
                     return membership.record_closed(txn, closed)
@@ -122,6 +127,7 @@ class Management:
                     return ok_result(), (TopologyChanged(),)
                 case commands.ForgetNode(node_id):
                     return membership.forget_node(txn, node_id)
+                # Versions of workflows
                 case commands.DeployVersion(definition):
                     return deploys.deploy(txn, index, now, definition)
                 case commands.AmendVersion(definition, instead_of):
@@ -141,9 +147,12 @@ class Management:
                 case commands.RecordNames(groups, workflows, enums):
                     names.record(txn, groups, dict(zip(workflows, enums, strict=False)))
                     return ok_result(), (TopologyChanged(),)
+                # What nodes and workers have. An *offer* is the record that a process can run an activity.
                 case commands.SetOffers() as offered:
+                    # A late command of a node that has left is ignored, here and in the next case.
                     if management.node(txn, offered.node) is not None:
                         offers.set_for_node(txn, offered)
+                        # The command also lists the node's workflows, which decide on which schedules it has a vote.
                         schedule_votes.decide(txn)
                     return ok_result(), (TopologyChanged(),)
                 case commands.DeclareSchedules() as declared:
@@ -155,8 +164,10 @@ class Management:
                     return ok_result(), (TopologyChanged(),)
                 case commands.ForgetOffers(name):
                     offers.forget_for_workers(txn, name)
+                    # The name may be that of an outbox instead; see below.
                     outbox_relays.forget(txn, name)
                     return ok_result(), (TopologyChanged(),)
+                # An *outbox* is a table in the application's database, whose rows are delivered as starts and signals.
                 case commands.MarkOutboxes() as marked:
                     worker_outboxes.mark(txn, marked)
                     return ok_result(), ()
@@ -164,12 +175,15 @@ class Management:
                     outbox_relays.add(txn, relay)
                     return ok_result(), ()
                 case commands.Reopen():
+                    # After a restore, an operator lets the cluster continue, and deliver the outboxes that seemed to be
+                    # another cluster's.
                     reopening.reopen(txn, now)
                     outbox_claims.release_all(txn)
                     return ok_result(), ()
                 case commands.ClaimOutbox() as claimed:
                     outbox_claims.claim(txn, claimed)
                     return ok_result(), ()
+                # API tokens and encryption
                 case commands.AddToken() as token:
                     tokens.add(txn, now - dev_clock.offset(txn), token)
                     return ok_result(), ()
@@ -187,7 +201,8 @@ class Management:
                     tokens.revoke(txn, revoked)
                     return ok_result(), ()
                 case commands.Legacy(inner) if stored := txn.get(FORMAT):
-                    # A migrated entry must apply as in release 0.1.0, which matches the first format.
+                    # An entry from the log of release 0.1.0 must apply as it did then. The handlers behave so in the
+                    # first format, which is stored as no key.
                     txn.delete(FORMAT)
                     outcome = self.apply(index, at, inner, txn)
                     txn.put(FORMAT, stored)
@@ -205,10 +220,12 @@ class Management:
 
 
 def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result, Sequence[Event]]:
+    """Create the cluster, unless it exists, and return its id."""
     name, count = form.cluster, form.groups
     formed = management.cluster(txn)
     if formed is not None:
-        # A node with ``--groups`` proposes this at every start, to check that option. It may predate a growth.
+        # A node with ``--groups`` proposes this command at every start, to check that option. Its setting may be from
+        # before groups were added, so any number that the cluster has had is accepted.
         if count in management.group_counts(txn):
             cluster_id, _ = formed
             return ok_result(cluster_id), ()
@@ -223,6 +240,7 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
     _put_replicas(txn, form.replicas)
     txn.put(CLUSTER, pack_record([name, count]))
     for group in range(1, count + 1):
+        # Each group starts without voters. It gets them as nodes join.
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record([]))
     return ok_result(name), (TopologyChanged(),)
 

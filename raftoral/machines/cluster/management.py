@@ -40,14 +40,14 @@ Keys::
     outbox/... the application's outboxes (`raftoral.machines.cluster.outbox_claims`)
     names/...  the classes and enum members that releases have had side by side
 
-A node without a disk forgets its votes when it stops. So if it joins a cluster in which some node has a disk, it
-never votes. It becomes a learner in some groups, can own their runs, and stays in these groups until it leaves.
-If no node has a disk when it joins, it votes. It keeps voting when nodes with disks join later, because they
-could not replace all voters at the same time.
+A node without a disk forgets its votes when it stops. So if it joins a cluster in which some node has a disk, it never
+votes. It becomes a *learner* in some groups, a member that gets the log but has no vote. It can execute their runs, and
+stays in these groups until it leaves. If no node has a disk when it joins, it votes. It keeps voting when nodes with
+disks join later, because they could not replace all voters at the same time.
 
-A node that votes in no execution group gets a *seat* in one (`Seat`): it is a learner there, and owns runs. A seat
-never counts as a voter, even while it is leaving the group. If its node becomes a target voter of the same group,
-the seat ends and its data is kept.
+A node that votes in no execution group gets a *seat* in one (`Seat`): it is a learner there, so that it can execute
+runs. A seat never counts as a voter, even while it is leaving the group. If its node becomes a target voter of the same
+group, the seat ends and its data is kept.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class Deployed:
 
 @dataclass(frozen=True, slots=True)
 class TopologyChanged:
-    """The cluster's nodes, groups or format changed, or what its nodes and workers offer or declare."""
+    """The cluster's nodes, groups or format changed, or which activities and schedules its processes have."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +139,7 @@ Event: TypeAlias = Deployed | Amended | ClockAdvanced | TopologyChanged | NodeFo
 
 
 def cluster(reader: Reader) -> tuple[str, int] | None:
-    """Return the cluster's id and its number of founding groups; None before it is formed."""
+    """Return the cluster's id and the number of groups that it was created with; None before it is formed."""
     data = reader.get(CLUSTER)
     return None if data is None else _decode_cluster(data)
 
@@ -163,7 +163,7 @@ CODEC: Final = b"K"
 
 
 def codec_mark(reader: Reader) -> bytes:
-    """Return the fingerprint of the cluster's codec; empty if the cluster does not encrypt."""
+    """Return the fingerprint of the cluster's encryption keys; empty if the cluster does not encrypt."""
     return reader.get(CODEC) or b""
 
 
@@ -183,6 +183,7 @@ def refill_size(reader: Reader, group: GroupId) -> int:
     Growth beyond that is left to the planner, which copies only a few groups at a time.
     """
     wanted = replicas(reader)
+    # A group is always filled up to the default of three. Only a cluster with five replicas has to look further.
     if wanted == commands.REPLICAS:
         return wanted
     return min(wanted, max(commands.REPLICAS, len(reported_voters(reader, group))))
@@ -242,6 +243,7 @@ def is_gone(reader: Reader, node_id: NodeId) -> bool:
 
 def has_had_one_node(reader: Reader) -> bool:
     """Return whether no node has joined the first one since the cluster was bootstrapped, restored or recovered."""
+    # Each join leaves a key, even if its node has left since.
     return len([*islice(reader.scan(b"j/"), 2)]) == 1
 
 
@@ -258,7 +260,7 @@ def absent_nodes(reader: Reader) -> list[NodeId]:
 
 
 def follows_zone_rule(reader: Reader) -> bool:
-    """Return whether the cluster's format allows placement by `raftoral.machines.cluster.zones`."""
+    """Return whether voters are spread over zones. Until all nodes have a release that does so, none may."""
     return supports(cluster_format(reader), "zone_majorities")
 
 
@@ -268,12 +270,16 @@ def zones_of(reader: Reader) -> dict[NodeId, str]:
 
 
 def management_voters(reader: Reader, without: NodeId = NO_NODE) -> list[NodeId]:
-    """Return the target voters of group 0, ordered by id. The other nodes are learners.
+    """Return the target voters of group 0, ordered by id, if the node ``without`` left. The others are learners.
 
-    They are the five oldest nodes that keep a majority without any one zone, or else as many as an execution group
-    has. If the zones allow neither, they are the five oldest. Absent nodes come last.
+    The first of these choices that is possible wins:
+
+    - The five oldest nodes that keep a majority after the loss of any one zone.
+    - As many such nodes as an execution group has voters.
+    - The five oldest nodes, with the absent ones last.
     """
     candidates = [each for each in may_vote(reader) if each != without]
+    # With three nodes or fewer, there is nothing to choose.
     if len(candidates) <= commands.REPLICAS or not follows_zone_rule(reader):
         return candidates[:MANAGEMENT_VOTERS_MAX]
     absent, zone_of = absent_nodes(reader), zones_of(reader)
@@ -303,6 +309,7 @@ def learners(reader: Reader) -> dict[GroupId, list[NodeId]]:
 
 def seats(reader: Reader) -> list[tuple[GroupId, NodeId]]:
     """Return the group and the node of every seat."""
+    # A learner that may vote elsewhere has a seat. The other learners are in-memory nodes.
     voting = {*may_vote(reader)}
     by_group = learners(reader).items()
     return [(group, each) for group, members in by_group for each in members if each in voting]
@@ -346,6 +353,7 @@ def last_placement(reader: Reader, group: GroupId) -> Placement | None:
 
 def unstarted_groups(reader: Reader) -> list[GroupId]:
     """Return the added groups that have yet to report their first members. They have no runs."""
+    # No addition of groups is in progress.
     if added_groups.read(reader).is_sealed:
         return []
     added = (group for group in groups(reader) if added_groups.first_members(reader, group))
@@ -356,6 +364,7 @@ def reported_voters(reader: Reader, group: GroupId) -> list[NodeId]:
     """Return an execution group's current and imminent voters, according to group 0."""
     reported = last_placement(reader, group)
     if reported is None:
+        # A group that has not reported yet starts with its target voters.
         return members_of(reader, b"g/", group)
     # A report does not say who votes. Leave out the in-memory learners, the seats and the former seats.
     learner_ids = [each.id for each in nodes(reader) if each.learns]
@@ -391,7 +400,10 @@ def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
 
 
 def is_placed(reader: Reader, node_id: NodeId) -> bool:
-    """Return whether the node is, or may be, a member of any execution group. One without a report may have any."""
+    """Return whether the node is, or may be, a member of any execution group.
+
+    A group that has never reported its members may have any node.
+    """
     return any(
         node_id in members
         or (reported := last_placement(reader, group)) is None
@@ -434,6 +446,7 @@ def fill_vacancies(
     Prefers the zone with the fewest of the group's voters, then the fewest replicas, then a seat in the group, then
     the lowest id.
     """
+    # The number of replicas on each node.
     load = Counter(node_id for members in targets.values() for node_id in members)
     zone_of = zones_of(reader) if follows_zone_rule(reader) else {}
     filled = {}
@@ -458,7 +471,7 @@ def fill_vacancies(
 
 
 def group_of_slot(reader: Reader, slot: int) -> GroupId:
-    """Return the group that had ``slot`` when the cluster was created; see `raftoral.machines.placement.chains`."""
+    """Return the group that had ``slot`` when the cluster was created. An added group may have taken it since."""
     formed = cluster(reader)
     if formed is None:
         raise CorruptionError("group 0 has not formed a cluster")

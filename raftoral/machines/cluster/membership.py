@@ -3,7 +3,15 @@
 These functions run in the state machine of group 0, the Raft group with the cluster's metadata. They choose each
 group's *target* members. The group's leader then adds and removes members through its own log
 (`raftoral.runtime.cluster.members`), and reports them. A group is *stable* while its report equals its target.
-`raftoral.machines.cluster.management` lists the keys, such as ``g/`` for the target voters.
+`raftoral.machines.cluster.management` reads the keys that this module writes:
+
+    for each node                    for each group
+    n/   its record                  g/   its target voters
+    q/   it is leaving               l/   its target learners, the members without a vote
+    x/   it has left                 a/   the members that it has last reported
+    j/   its id, by its join nonce   i/   the member that it is growing by, until that has caught up
+                                     o/   the nodes that were moved out, and may still have its data
+                                     w/   the former seats (see below), which may still be members
 
 Suppose that an operator removes node 3, which votes in groups 1 and 2. That takes several commits in each group, and
 any node may fail meanwhile, node 3 included. So no node keeps a plan in its memory: all progress is in group 0.
@@ -89,6 +97,7 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
     if len(command.name) > NAME_LENGTH_MAX or len(command.address) > NAME_LENGTH_MAX:
         raise UsageError(f"a node's name and address have at most {NAME_LENGTH_MAX} characters")
     present = list(management.nodes(txn))
+    # A developer has moved this node's clock ahead, and another node's would disagree with it.
     if present and dev_clock.offset(txn):
         raise UsageError(
             "no node can join a development node whose clock was advanced; start the cluster with empty data folders"
@@ -137,7 +146,8 @@ def _check_name_is_free(
     former: Node | None,
 ) -> None:
     """Raise `UsageError` if another node has a name, apart from the ``former`` one that the newcomer replaces."""
-    # In format 1 a leaving node keeps its name, and all nodes must reach the same decision.
+    # The name of a leaving node is free again. But release 0.2 kept it reserved, and while the cluster has that
+    # release's format, all nodes must decide as it does.
     named = [
         each
         for each in present
@@ -162,7 +172,8 @@ def _replace_in_groups(txn: Transaction, former: NodeId, new: NodeId) -> None:
 def _is_learner(former: Node | None, remaining: list[Node]) -> bool:
     """Return whether a joining in-memory node is a learner. It may not replace a node that has a disk.
 
-    ``former`` is the node that it replaces, if any. ``remaining`` are the nodes that are not leaving.
+    A node without a disk forgets its votes when it stops, so it votes only if no node has a disk. ``former`` is the
+    node that it replaces, if any. ``remaining`` are the nodes that are not leaving.
     """
     if former is None:
         return any(not each.in_memory for each in remaining)
@@ -204,6 +215,7 @@ def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
         # A target voter is no longer a learner, a former seat or a moved-out node.
         for prefix in (b"l/", b"w/", b"o/"):
             _drop_members(txn, prefix, group, members)
+        # The member that the group was growing by is no longer wanted.
         if management.incoming_node(txn, group) not in (
             NO_NODE,
             *members,
@@ -230,7 +242,7 @@ def _drop_members(
 
 
 def _put_node(txn: Transaction, new: Node) -> None:
-    # Omit trailing defaults, so that the states of two releases are equal.
+    # Omit the last three fields while they are unset, so that older releases store the same bytes.
     record = [new.name, new.address, new.http, new.zone, new.in_memory, new.learns]
     while not record[-1] and len(record) > 3:
         record.pop()
@@ -265,7 +277,7 @@ def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Se
         and move.into not in members
         and management.may_enter(txn, move.group, move.into)
     )
-    # A move to a node that was just moved out reverts that move, so it need not wait for the group.
+    # A move to a node that was just moved out reverts that move, so it need not wait until the group is stable.
     is_stable = move.group in management.stable_groups(txn)
     is_changing = not is_stable and move.into not in management.moved_out_nodes(txn, move.group)
     # A move without ``out`` grows the group, and one without ``into`` shrinks it.
@@ -298,6 +310,7 @@ def change_seat(txn: Transaction, seat: commands.Seat) -> tuple[Result, Sequence
         return refused_result("stale", f"group {group} has changed, or is changing"), ()
     if seat.takes:
         _add_member(txn, b"l/", group, node_id)
+        # The group counts as growing until this node has caught up (`Promoted`).
         txn.put(b"i/" + group.to_bytes(4, "big"), pack_record([node_id]))
     else:
         _end_seat(txn, group, node_id)
@@ -315,6 +328,8 @@ def _end_seat(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
 def record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
     """Record that a moved-out node has deleted its data of a group, so that it may rejoin."""
     reported = management.last_placement(txn, command.group)
+    # The node names the report that showed it as removed. After another report this may be a late duplicate, and the
+    # node may have new data of the group.
     if reported is None or reported.log_index != command.index or command.node in reported.members:
         return refused_result(
             "stale", f"group {command.group} has since reported different members"
@@ -356,6 +371,7 @@ def remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result,
 
 
 def _set_grace(txn: Transaction, command: commands.RemoveNode) -> None:
+    """Store how long a leaving node's attempts may take to finish, if the command says so."""
     if command.grace:
         txn.put(b"q/" + command.node.to_bytes(4, "big"), pack_record([command.grace]))
 
@@ -396,6 +412,7 @@ def forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Eve
     txn.delete(b"q/" + key)
     for group in management.groups(txn):
         _forget_member(txn, group, node_id)
+    # Forget which code it has run, which activities it has, and which schedules it declares.
     accepted.forget_node(txn, node_id)
     offers.forget_node(txn, node_id)
     schedule_votes.forget_node(txn, node_id)

@@ -28,7 +28,7 @@ UNKNOWN: Final = ""
 
 
 def standing(reader: Reader, digest: bytes) -> str:
-    """Return `OWN`, `HELD` or `UNKNOWN`."""
+    """Return `OWN`, `HELD` or `UNKNOWN` for the outbox whose database has this ``digest``."""
     label = reader.get(PREFIX + digest)
     if label is None:
         return UNKNOWN
@@ -41,12 +41,12 @@ def held_labels(reader: Reader) -> list[str]:
 
 
 def claim(txn: Transaction, command: ClaimOutbox) -> None:
-    """Record what a relay has found, unless the outbox is already this cluster's."""
+    """Record what a relay has found: an own outbox, or a held one with its ``held_label``. An own one stays so."""
     if standing(txn, command.digest) != OWN:
         txn.put(PREFIX + command.digest, command.held_label.encode())
 
 
 def release_all(txn: Transaction) -> None:
-    """Make the held outboxes this cluster's."""
+    """Make the held outboxes this cluster's, when an operator reopens it."""
     for key in [key for key, label in txn.scan(PREFIX) if label]:
         txn.put(key, b"")

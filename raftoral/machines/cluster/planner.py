@@ -2,18 +2,20 @@
 
 Three nodes have 12 groups, so each has 12 replicas. A fourth node joins, and has none: the groups are full. The planner
 moves 9 replicas to it, one `MoveMember` at a time, until each node has 9. In a cluster of 40 nodes, the 36 replicas do
-not reach every node. Each of the other four gets a *seat*: it joins one group without a vote, and can so own runs
-without changing a quorum. A node's *share* is the fraction of all new runs that it owns (`shares`).
+not reach every node. Each of the other four gets a *seat*: it joins one group without a vote, and so can *own*
+(execute) runs without changing a quorum. A node's *share* is the fraction of all new runs that it owns (`shares`).
 
 The functions are pure. The leader of group 0, which manages the cluster, calls `next_move` and proposes the move
 that it returns. A group is *stable* if it has the members that were planned for it. Invariants:
 
-- Nothing moves while a node is leaving, except away from a stalled target (`replace_stalled`).
+- Nothing moves while a node is leaving, except away from a new member that went down before it could vote
+  (`replace_stalled`).
 - Nothing moves to a node that is down.
 - Only a few groups change at a time.
-- No move worsens a group's spread over the zones (`zones.spread`), unless it shrinks or replaces a lost member.
+- A *zone* is a set of nodes that may fail together. No move worsens a group's spread over the zones, unless it shrinks
+  or replaces a lost member.
 - Groups reach the cluster's number of replicas before anything moves for balance.
-- A node gets a *seat*, a membership without a vote, only if there is no replica for it.
+- A node gets a seat only if there is no replica for it.
 """
 
 from __future__ import annotations
@@ -101,6 +103,7 @@ def replace_stalled(
     Only the group knows that the node has no vote yet, so its leader calls this.
     """
     members = management.groups(reader)[group]
+    # The group is still in the middle of a move, so only reverting that move is allowed.
     if group not in management.stable_groups(reader):
         revert = _former_member(reader, group, up)
         return MoveMember(group, stalled, revert) if revert else None
@@ -121,7 +124,8 @@ def leaders(
 ) -> dict[GroupId, NodeId]:
     """Return the preferred leader of each group, spread as evenly as the memberships allow.
 
-    The result depends only on the memberships, so a crash does not affect groups that the node is not in.
+    A ``storage_only`` node has no application, and is not chosen. The result depends only on the memberships, so a
+    crash does not affect groups that the node is not in.
     """
     targets = {group: {*members}.difference(storage_only) for group, members in targets.items()}
     replicas = Counter(node for members in targets.values() for node in members)
@@ -131,6 +135,7 @@ def leaders(
     def least_loaded(group: GroupId) -> NodeId:
         return min(targets[group], key=lambda node: (leads[node], replicas[node], node))
 
+    # Choose greedily, and then pass leaderships on until no member has two fewer than its group's leader.
     for group in targets:
         if targets[group]:
             chosen[group] = least_loaded(group)
@@ -155,6 +160,7 @@ def expected_shares(
     """
     up = {*up}.difference(storage_only)
     members = management.target_members(reader)
+    # `shares` plans nothing if every node can lead a group.
     weights = shares.planned(reader) or _leaders_shares(reader, up, storage_only)
     return shares.by_node(
         {
@@ -174,6 +180,8 @@ def _leaders_shares(
     for group, voters in targets.items():
         living = [node for node in voters if node in up]
         leading = [preferred[group]] if preferred.get(group) in living else living
+        # These are weights: each member counts 1, and the leader gets those of all voters. If the preferred leader is
+        # down, any living voter may lead, so they divide that weight.
         found[group] = dict.fromkeys(learners.get(group, ()), 1.0)
         found[group] |= {node: len(voters) / len(leading) for node in leading}
     return found
@@ -219,14 +227,18 @@ class _MoveFinder:
         self._reader = reader
         self._up = {*up}
         self._groups = groups
+        """The voters of each stable group. Other groups are not changed."""
         self._load = load
+        """The number of replicas on each node that may vote and has responded recently."""
         self._zones = management.zones_of(reader)
         size = management.replicas(reader)
+        # The zone rule: a group keeps its majority after the loss of any one zone. That needs enough zones.
         is_possible = zones.capacity(self._zones_of(load), size) >= size
         self._zone_rule_size = size if is_possible and management.follows_zone_rule(reader) else 0
-        """The size that limits a group's voters in each zone; 0 if no limit would let it survive each zone."""
+        """The number of voters by which the zone rule limits those in each zone; 0 if the rule does not apply."""
         self._emptiest_first = sorted(load, key=lambda node: (load[node], node))
         self._seats = {*management.seats(reader)}
+        """The ``(group, node)`` of every seat."""
 
     def resize(self) -> Plan | None:
         """Return a move that takes a group closer to the cluster's number of replicas."""
@@ -234,7 +246,8 @@ class _MoveFinder:
         for group, members in self._groups.items():
             why = f"it has {len(members)} of {management.replicas(self._reader)} replicas"
             if management.may_shrink(self._reader, members):
-                # Remove an unresponsive member first: removing another could leave no spare voter.
+                # Remove an unresponsive member first: removing another could leave no spare voter. Then prefer the best
+                # spread over the zones, and then the fullest node.
                 *_, out = max(
                     (node not in up, self._zone_gain(group, node, NO_NODE), self._load[node], node)
                     for node in members
@@ -281,8 +294,9 @@ class _MoveFinder:
     def balance(self) -> Plan | None:
         """Return a move from a node to one that has at least two fewer replicas.
 
-        The most crowded groups go first, since shares can even out the work only in groups that mix nodes with
-        many replicas and nodes with few.
+        A group is *crowded* if its members have many replicas in all. The most crowded groups give a replica first.
+        That mixes busy and idle nodes in each group, and only then can a group even out the work by giving its idle
+        members more of its runs.
         """
         load = self._load
         crowding = {group: self._crowding(members) for group, members in self._groups.items()}
@@ -293,7 +307,7 @@ class _MoveFinder:
         )
         most = max(load.values(), default=0)
         for into in (node for node in self._emptiest_first if most - load[node] >= 2):
-            # A move within the group of the node's seat needs no snapshot.
+            # Prefer the group in which the node has a seat: it has that group's data, and needs no snapshot.
             in_seat = [(out, group) for out, group in replicas if (group, into) in self._seats]
             for out, group in [*in_seat, *replicas]:
                 if load[out] - load[into] >= 2 and self._can_move(group, out, into):
@@ -319,6 +333,7 @@ class _MoveFinder:
         if not worst or abs(ratios[worst] - 1) <= SHARE_TOLERANCE:
             return None
         is_busy = ratios[worst] > 1
+        # A busy node gives a replica away, and an idle one takes one. The two nodes differ by exactly one replica.
         moves = [
             MoveMember(group, out, into)
             for group, members in targets.items()
@@ -367,6 +382,7 @@ class _MoveFinder:
 def _after(
     targets: Mapping[GroupId, list[NodeId]], move: MoveMember
 ) -> dict[GroupId, list[NodeId]]:
+    """Return the voters of all groups after a move."""
     moved = [move.into if node == move.out else node for node in targets[move.group]]
     return {**targets, move.group: moved}
 
@@ -374,6 +390,7 @@ def _after(
 def _unevenness(targets: Mapping[GroupId, Collection[NodeId]]) -> int:
     """Return a measure that is lowest when the nodes with many replicas are spread evenly over the groups."""
     load = Counter(node for members in targets.values() for node in members)
+    # The sum of the squares of each group's crowding.
     return sum(sum(load[node] for node in members) ** 2 for members in targets.values())
 
 
@@ -387,12 +404,14 @@ class _SeatFinder:
         self._load = load
         self._seats = management.seats(reader)
         self._sizes = {g: len(members) for g, members in management.target_members(reader).items()}
+        """The number of target members of each group, including its seats."""
 
     def next_change(self, up: Collection[NodeId]) -> Plan | None:
         """Return a plan that adds or removes a seat, or says why a node has none."""
         if plan := self._drop_needless():
             return plan
         seated = {node for _, node in self._seats}
+        # The nodes that are up, and have neither a replica nor a seat.
         waiting = [
             n for n in sorted(self._load) if n in up and not self._load[n] and n not in seated
         ]
@@ -416,9 +435,11 @@ class _SeatFinder:
         waits = f"{reason}, and {'waits' if len(waiting) == 1 else 'wait'}"
         # Once the changing groups are stable, a node with several replicas can give one away.
         may_get_replica = len(self._stable) < len(sizes) and max(self._load.values()) > 1
+        # With no more nodes than groups, there are enough replicas for every node.
         has_more_nodes_than_groups = 0 < len(sizes) < len(self._load)
         if may_get_replica or not has_more_nodes_than_groups:
             return Plan(None, f"{waits} for a replica")
+        # Nodes of an older release do not know seats.
         if not supports(management.cluster_format(self._reader), Seat.tag):
             return Plan(None, f"{reason} until the upgrade is finished; see `raftoral upgrade`")
         for _ in waiting:

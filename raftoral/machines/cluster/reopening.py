@@ -39,7 +39,7 @@ def read(reader: Reader) -> Reopening:
 
 
 def close(txn: Transaction) -> None:
-    """Close a cluster that has not started yet."""
+    """Close the cluster. A restore or a recovery calls this on the state, before any node runs on it."""
     txn.put(_KEY, keyspace.u64(0))
 
 

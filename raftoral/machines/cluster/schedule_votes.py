@@ -6,7 +6,8 @@ digest for each schedule that it declares. A node that has the schedule's workfl
 removal. A majority of these votes makes the *decision*, and without one nothing changes. A node that is down keeps its
 vote, and one without an application has none.
 
-`raftoral.runtime.schedules.declared` carries the decisions to the schedules' groups.
+Votes and decisions are stored in group 0, the Raft group with the cluster's metadata.
+`raftoral.runtime.schedules.declared` carries each decision to the group that stores its schedule.
 
 Storage keys: ``schedules/node/<id>`` the votes of a node, ``schedules/decided/<schedule>`` a decision.
 """
@@ -43,7 +44,11 @@ class Vote(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """The declaration that is in force. ``at`` is a log time, and grows with each decision on the schedule."""
+    """The declaration that is in force.
+
+    ``at`` is the timestamp of the deciding entry. It grows with each decision on the schedule, so that the schedule's
+    group can ignore a late one.
+    """
 
     workflow: str = ""
     digest: str = REMOVED
@@ -93,6 +98,7 @@ def decide(txn: Transaction) -> None:
     declared, decided = votes(txn), decisions(txn)
     if not (declared or decided):
         return
+    # The names of each node's workflows; None for a node that runs without an application.
     workflows = offers.workflows_of_nodes(txn)
     has_application = bool(declared) or any(each is not None for each in workflows.values())
     for schedule in sorted({*decided, *(each for own in declared.values() for each in own)}):
@@ -117,9 +123,13 @@ def _ballots(
     declared: dict[NodeId, dict[str, Vote]],
     workflows: dict[NodeId, list[str] | None],
 ) -> list[Vote]:
-    """Return the vote of each node that has one on a schedule."""
+    """Return the vote of each node that has one on a schedule.
+
+    ``last_workflow`` is the workflow of the decision in force.
+    """
     declaring = {node: own[schedule] for node, own in declared.items() if schedule in own}
     names = {last_workflow, *(each.workflow for each in declaring.values())}
+    # These nodes have the schedule's workflow but do not declare the schedule, so they vote for its removal.
     lacking = [
         node
         for node, own in workflows.items()

@@ -67,7 +67,7 @@ def by_node(shares: Shares) -> dict[NodeId, float]:
 
 def choose(run_id: RunId, weights: Mapping[NodeId, float]) -> NodeId:
     """Choose a node by a hash of the id, in proportion to its weight. Return `NO_NODE` if there is none."""
-    # The hash must be independent of the slot's, which has already chosen the group.
+    # Another hash of the id has already chosen the run's group. ``person`` makes this one independent of that.
     digest = blake2b(run_id.encode(), digest_size=4, person=b"owner").digest()
     point = int.from_bytes(digest, "big") / 2**32 * sum(weights.values())
     for node, weight in weights.items():

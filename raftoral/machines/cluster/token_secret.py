@@ -1,8 +1,8 @@
 """Stores the secret from which a cluster derives the tokens of callbacks.
 
 A *callback* is a step that is completed by the holder of its token, such as an approver who was mailed a link. If the
-cluster is restored from an older backup, the run asks again, and a random token would make that link dead. So a token
-is a digest of its run, step and request, keyed with this secret (`raftoral.owner.tokens`).
+cluster is restored from an older backup, the run repeats that step, and a random token would make that link dead. So a
+token is a digest of its run, step and request, keyed with this secret (`raftoral.owner.tokens`).
 
 The key ``secret`` of group 0, the Raft group with the cluster's metadata, has the secret and the time at which it was
 stored. It never changes, and survives a restore.
@@ -22,7 +22,7 @@ KEY: Final = b"secret"
 
 
 class TokenSecret(NamedTuple):
-    """``data`` is empty while a cluster has none, as before format 10."""
+    """The secret, and when it was stored. ``data`` is empty until a node has proposed one."""
 
     data: bytes = b""
     since: int = 0

@@ -22,11 +22,11 @@ PREFIX: Final = b"offers/outbox/"
 
 
 def clusters(reader: Reader) -> dict[bytes, str]:
-    """Return the recorded cluster of each outbox, by digest."""
+    """Return, by the digest of each outbox, the id of the last cluster that no longer waits for it."""
     return {key[len(PREFIX) :]: value.decode() for key, value in reader.scan(PREFIX)}
 
 
 def mark(txn: Transaction, command: MarkOutboxes) -> None:
-    """Record a cluster for some outboxes."""
+    """Record that the command's cluster no longer waits for these outboxes."""
     for digest in command.digests:
         txn.put(PREFIX + digest, command.cluster.encode())

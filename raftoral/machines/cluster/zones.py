@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def limit(size: int) -> int:
-    """Return how many of a group's ``size`` voters may be in one zone."""
+    """Return how many of a group's ``size`` voters may be in one zone: fewer than half."""
     return max(0, size - 1) // 2
 
 
@@ -35,8 +35,8 @@ def capacity(nodes: Iterable[str], size: int) -> int:
 def spread(voters: Collection[str], size: int) -> int:
     """Score the voters of a group: one for each zone, and one for each voter within the limit for ``size``.
 
-    For a ``size`` of 3, the zones a, a, b score 2 + 2, and a, b, c score 3 + 3.
-    No move raises one part and lowers the other. With a ``size`` of 0, only the zones count.
+    For a ``size`` of 3, the zones a, a, b score 2 + 2, and a, b, c score 3 + 3. Replacing one voter never raises one of
+    the two terms and lowers the other, so their sum is enough to compare. With a ``size`` of 0, only the zones count.
     """
     return len({*voters}) + capacity(voters, size)
 

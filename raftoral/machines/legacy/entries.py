@@ -8,8 +8,8 @@ by applying them in 0.1.0 and converting afterwards.
 Most commands go to the current handlers; the functions here cover the cases whose behaviour has changed. Each run that
 a command touched is then stored as `state.convert_execution` would store it.
 
-A *settlement* (`Settle`) is a batch of events from the node that executes a run. An *arrival* is an event that any
-other command appends, such as a cancellation.
+A run's *owner* is the node that executes it, and appends events with `Settle`. An *arrival* is an event that any other
+command appends, such as a cancellation. A *generation* is one history of a run; a retry starts the next.
 """
 
 from __future__ import annotations
@@ -56,23 +56,28 @@ _ARRIVALS: Final = (
 
 def apply(context: CommandContext, data: bytes, handlers: Handlers) -> None:
     """Apply one entry. There is no result, because its proposer was stopped for the migration."""
+    # The conversion sets the group's age, by which runs expire, to its last timestamp. Do so for each entry too.
     context.txn.put(keyspace.AGE, state.age_at(context.now))
+    # A new context, so that the handlers use none of today's features.
     _apply(CommandContext(context.txn, context.index, context.now), data, handlers, depth=0)
 
 
 def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
     """Apply a command, or nothing if it is refused. ``depth`` is 1 inside `Many` and 2 inside `Delivered`."""
+    # Release 0.1.0 refused such a command without any change, and nobody waits for the refusal.
     with suppress(Refused, UsageError, CorruptionError, ReleaseTooOld):
         # The overlay collects the command's writes. They are dropped if it is refused, and otherwise corrected first.
         overlay = Overlay(context.txn)
         nested = replace(context, txn=overlay)
         command = None
         match unpack_record(data):
+            # Today's `Forget` has the same tag but other fields, so this one cannot be decoded as a command.
             case ["forget", int(before), int(keep), int(limit)]:
                 _forget(nested, before, keep, limit)
             case _:
                 command = commands.decode(data)
                 _dispatch(nested, command, handlers, depth)
+        # The commands inside these two have been normalized by their own call of `_apply`.
         if not isinstance(command, commands.Many | commands.Delivered):
             _normalize(nested, overlay, context.txn, is_arrival=isinstance(command, _ARRIVALS))
         overlay.copy_to(context.txn)
@@ -94,6 +99,7 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
         case commands.RetryRun():
             retrying.retry(context, command)
         case commands.Adopt(events=events):
+            # A fork. Check its limit on the old encoding of the events, whose size may differ from the new one.
             if sum(map(len, events)) <= FORK_BYTES_MAX:
                 handlers[commands.Adopt](
                     context, replace(command, events=[*map(legacy.upgrade_event, events)])
@@ -121,6 +127,7 @@ def _settle(context: CommandContext, command: commands.Settle, handlers: Handler
     if command.chain != history.extend_chain(b"", old):
         return
     events = [*map(legacy.upgrade_event, command.events)]
+    # A history that grows too long terminates its run, unless these events start a new history anyway.
     is_too_long = _is_too_long([*old, *command.events])
     if is_too_long and not history.is_kind(events[-1], history.ContinuedAsNew):
         end_run(context, run, _termination_event())
@@ -133,6 +140,7 @@ def _is_too_long(old: Sequence[bytes]) -> bool:
 
 
 def _termination_event() -> history.RunEnded:
+    """Return the end of a run whose history is too long, with the exact text of release 0.1.0."""
     message = (
         f"the history would pass its bound of {EVENTS_MAX:,} events or {BYTES_MAX:,} bytes; "
         "restart with what is needed, or split the work into several runs"
@@ -142,6 +150,8 @@ def _termination_event() -> history.RunEnded:
 
 def _is_handled_as_today(existing: runs.Run, command: commands.StartRun) -> bool:
     """Return whether release 0.1.0 treated a child's start on an existing run as later releases do."""
+    # The case that has changed is an ended child, and a request from another parent with the same id. Even then, a
+    # repeated request and these two policies have the same effect as today.
     if existing.live or existing.parent == command.parent:
         return True
     is_repeated = bool(command.request) and command.request == existing.request
@@ -161,6 +171,7 @@ def _start(context: CommandContext, command: commands.StartRun, handlers: Handle
 def _acknowledge(context: CommandContext, number: int) -> None:
     """Remove a handled message. Release 0.1.0 closed the child even if its parent had requested it again."""
     message = send_queue.find(context.txn, number)
+    # ``then`` says how to stop (close) the child once it has started.
     if isinstance(message, send_queue.Begin) and message.then:
         send_queue.drop(context.txn, number)
         send_queue.close(context, number, message.run_id, message.then)
@@ -172,6 +183,7 @@ def _fire(context: CommandContext, command: commands.Fired) -> None:
     """Fire a schedule. Release 0.1.0 treated a late firing as punctual, unless it was later than ``catch_up``."""
     existing = schedules.find(context.txn, command.schedule)
     if existing is not None and command.at <= context.now:
+        # Today's handler sees a punctual firing if it is given the due time as the current time.
         catch_up = existing.plan.catch_up
         if not catch_up or context.now - command.at <= catch_up:
             context = replace(context, now=command.at)
@@ -181,6 +193,7 @@ def _fire(context: CommandContext, command: commands.Fired) -> None:
 def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None:
     """Purge up to ``limit`` runs that ended before the time ``before`` or are not among the ``keep`` newest."""
     txn = context.txn
+    # Runs whose start message can no longer arrive again enter the expiry index.
     send_queue.release_runs(context)
     surplus = (
         sum(keyspace.number_of(txn.get(keyspace.count_key(each))) for each in runs.ENDED) - keep
@@ -188,11 +201,13 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
     # Each item is the time at which a run ended, and its id.
     oldest: list[tuple[int, RunId]] = []
     for due, _, run_id in runs.expiring_histories(txn):
+        # The conversion has given every run the default retention, and the group's age equals its clock.
         ended_at = due - commands.RETENTION_MS
         if oldest and len(oldest) >= limit and ended_at > oldest[-1][0]:
             break  # Collect all ties first: 0.1.0 broke them by id, this index by generation.
         oldest.append((ended_at, run_id))
     for removed, (ended_at, run_id) in enumerate(sorted(oldest)[: max(limit, 0)]):
+        # This run is recent enough, and the group is down to ``keep`` ended runs.
         if ended_at >= before and removed >= surplus:
             break
         run = runs.find(txn, run_id)
@@ -217,6 +232,7 @@ def _normalize(
             run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
             _rewrite_run(context, run_id, runs.find(before, run_id), is_arrival=is_arrival)
     for key, value in [*overlay.writes.items()]:
+        # Release 0.1.0 did not record the starts of members, and a converted state has no counters at zero.
         if key.startswith(keyspace.STARTS) or state.is_zero_count(key, value):
             overlay.delete(key)
 
@@ -231,6 +247,7 @@ def _rewrite_run(
     txn = context.txn
     run = runs.find(txn, run_id)
     assert run is not None, "it was just written"
+    # Delete the earlier history, and its entry in the expiry index.
     if old is not None and old.generation != run.generation:
         keyspace.clear(txn, keyspace.history_prefix(run_id, old.generation))
         ended_age = context.now if old.live else old.ended_age
@@ -242,9 +259,11 @@ def _rewrite_run(
         and len(events) > old.length
         and _is_too_long([*map(legacy.downgrade_event, events)])
     ):
+        # The termination takes the place of the event that has just arrived.
         run = run._replace(length=old.length, cancel_asked=old.cancel_asked)
         run = end_run(context, run, _termination_event())
         events = _events(txn, run_id)
+    # Delete the `HistoryFull` that `_events` has left out, if there is one.
     txn.delete(keyspace.event_key(run_id, run.generation, len(events)))
     for key, value in state.encode_run(run, events):
         if txn.get(key) != value:

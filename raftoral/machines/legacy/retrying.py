@@ -6,7 +6,7 @@ the same bytes (`raftoral.machines.legacy.entries`), so this code must never cha
 
 - It goes back only to the last failure that equals the run's error, or else to the cancellation or the end.
 - The children that the run still awaits get new ids, and so start from the beginning.
-- The new history has its own `Run.key_generation`, so repeated steps get new idempotency keys.
+- Repeated steps get new idempotency keys: the number in those keys, `Run.key_generation`, is that of the new history.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 def retry(context: CommandContext, command: RetryRun) -> None:
-    """Start the next generation of a run that failed, was cancelled or was terminated."""
+    """Start the next *generation* (history) of a run that failed, was cancelled or was terminated."""
     run = get_run(context, command.run_id)
     # The command is a duplicate, or the run cannot be retried.
     if run.generation != command.generation or run.live or run.status == runs.COMPLETED:
@@ -46,9 +46,11 @@ def retry(context: CommandContext, command: RetryRun) -> None:
     for event in dropped:
         if isinstance(event, history.SignalReceived | history.UpdateAnswered):
             mail.restore(context.txn, run.id, event)
+    # Delete the run's keys that a retry does not keep, and the report of its end if the parent has yet to get it.
     transitions.clear_keys(context, Transition.RETRY, run)
     send_queue.drop(context.txn, run.end_message)
     generation = run.generation + 1
+    # The new record forgets the earlier crashes of the nodes that executed the run, and gets a new such owner.
     new = transitions.next_record(
         Transition.RETRY,
         run,
@@ -64,6 +66,7 @@ def retry(context: CommandContext, command: RetryRun) -> None:
         elif isinstance(event, history.ChildRequested) and waiting.get(event.path) is event:
             events[position] = request = event._replace(id=f"{run.id}/{generation}/{event.path}")
             children.request(context, new, request)
+    # Derive the run's other keys, such as its timers, from the new history, and store that.
     generations.rebuild(context, new, events)
     generations.store_history(context, run, new, events, [context.now] * len(events))
 
@@ -74,7 +77,9 @@ def _split_at_failure(events: list[Event]) -> tuple[list[Event], list[Event]]:
     # The failed step loses its recorded attempts, so that it starts again from the first.
     attempts = history.AttemptFailed | history.AttemptClaimed | history.TimerStarted
     kept = [e for e in events[:position] if not (isinstance(e, attempts) and e.path == failed_path)]
+    # The last event is the run's end.
     dropped = events[position:-1]
+    # A step at ``undo/...`` is a compensation. The kept history would show work as done that has been undone.
     if any(isinstance(e, ActivityEnded) and e.ok and e.path.startswith("undo/") for e in dropped):
         raise UsageError("a run that has compensated a step cannot be retried")
     # A child or a callback that stays open would not send its result twice, so that result is kept.
@@ -84,18 +89,21 @@ def _split_at_failure(events: list[Event]) -> tuple[list[Event], list[Event]]:
 
 
 def _failed_step(events: list[Event]) -> tuple[str, int]:
-    """Return the path of the step to repeat, if there is one, and the position to cut at."""
+    """Return the path of the step to repeat (empty for none), and the position from which events are dropped."""
     end, last = len(events) - 1, events[-1]
     assert isinstance(last, history.RunEnded), "the history of an ended run lacks RunEnded"
+    # A run that was stopped goes back to before its cancellation, or else to its end.
     if last.status != runs.FAILED:
         return "", next((at for at, e in enumerate(events) if isinstance(e, CancelRequested)), end)
+    # Find the last step that has failed with the run's own error.
     for position in reversed(range(end)):
         event = events[position]
         if not isinstance(event, ActivityEnded | ChildEnded | CallbackEnded) or event.ok:
             continue
         if _pack_failure(event.value) != _pack_failure(last.value):
             continue
-        # Its token has been used, so the callback must be opened again.
+        # A callback waits for a result from whoever has its token. That token has been used, so go back to before the
+        # callback was opened.
         if isinstance(event, CallbackEnded):
             for at, other in enumerate(events):
                 if isinstance(other, history.CallbackOpened) and other.path == event.path:

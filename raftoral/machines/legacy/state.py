@@ -11,7 +11,7 @@ Most keys are copied. Those of a run change:
                                 a mark that the run has yet to get its retention, which was a setting of the nodes
                                 an entry in the expiry index, if the run has ended and no other group needs it
 
-In a key, the byte 1 stands for each slash of a run's id.
+A *generation* is the number of one history of a run. In a key, the byte 1 stands for each slash of a run's id.
 """
 
 from __future__ import annotations
@@ -40,10 +40,14 @@ _RUN_FIELDS: Final = runs.Run._fields.index("request") + 1
 """The number of fields in a run's record in 0.1.0."""
 
 _NOBODY_UP: Final = "no member of the group is up"
+"""The wording of `NOBODY_YET` in 0.1.0."""
 
 
 def convert_management(old: Reader) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the management group's converted state. No member can roll back, so the upgrade is marked as finished."""
+    """Yield the converted state of group 0, which has the cluster's metadata.
+
+    It only gains the number of its data format. No member can roll back, so the upgrade counts as finished.
+    """
     yield from old.scan(b"")
     yield management.FORMAT, bytes([MIGRATED_TO])
 
@@ -54,6 +58,7 @@ def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
     for key, value in old.scan(b""):
         section = key[:2]
         if section == b"r/":
+            # ``r/order-7/h/...`` gives the name ``order-7``, and ``h/...`` inside it.
             name, _, inside = key[2:].partition(b"/")
             if inside.startswith(b"h/"):
                 events.append(legacy.upgrade_event(value))
@@ -68,6 +73,7 @@ def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
         elif section == keyspace.MESSAGES:
             yield key, _convert_message(value)
         elif section == keyspace.SCHEDULES:
+            # The id is in the key and is not encoded, so an empty one will do.
             schedule = schedules.Schedule("", *unpack_record(value))
             yield key, schedules.encode(schedule)
         elif key == group_time.CLOCK:
@@ -98,11 +104,13 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
     for position, (at, data) in enumerate(zip(times, events, strict=True)):
         yield prefix + keyspace.u64(position), at.to_bytes(keyspace.STAMP_BYTES, "big") + data
     reason = NOBODY_YET if run.reason == _NOBODY_UP else run.reason
+    # Keep only the fields that 0.1.0 had. The run may come from today's handlers, which set later ones too.
     run = runs.Run(*run[:_RUN_FIELDS])._replace(  # type: ignore[arg-type]
         length=Position(len(events)),
         size=sum(map(len, events)),
         chain=history.extend_chain(b"", events),
         warned_of_length=False,
+        # ``reason`` says why a run has stopped. For one with an owner (a node that executes it), that is its pause.
         reason=(run.paused or "") if run.owner else reason,
         key_generation=run.generation,
         ended_age=run.ended_at,

@@ -3,13 +3,14 @@
 A carrier allows each seller two calls a second, and 40,000 sellers have shipped. A queue for each would stay for good.
 Here a key has a record only from its call until one period after that, so the state follows the keys in use.
 
-A queue grants permits from its *ready index*, which has the first waiting call of each key
-(`raftoral.machines.queues.queues`). A key leaves that index while its rate is used up, or its service has asked for a
-delay. One *due index* for the whole Raft group says when to check a key again: when its next call may start, or else
-when to forget it. The leader reads only the first entry of that. A key is known by its *lane*, a digest.
+A queue lets a call start by granting it a *permit*. It takes the next call from its *ready index*, which has the first
+waiting call of each key (`raftoral.machines.queues.queues`). A key leaves that index while its rate is used up, or its
+service has asked for a delay. One *due index* for the whole Raft group says when to check a key again: when its next
+call may start, or else when to forget it. The leader reads only the first entry of that. The functions here know a key
+by its *lane*: an eight-byte digest of it.
 
-As for a queue's own rate, a call reserves a start from its permit until its node reports that it has started.
-All times are timestamps of log entries, which never decrease.
+A node may start a call long after its permit. So the call *reserves* one of the key's starts from its permit on, until
+the node reports the real start. All times are timestamps of log entries, which never decrease.
 """
 
 from __future__ import annotations
@@ -33,12 +34,20 @@ FORGET_EVERY_MS: Final = 5_000
 """Unused keys are forgotten at multiples of this, so that they share a log entry."""
 
 _RATES: Final = b"q/k/"
+"""Followed by the lane and the queue's name. The value is a `KeyRate`."""
 _DUE: Final = b"q/x/"
+"""The due index. Followed by a time in eight bytes, the lane and the queue's name."""
 _LANE_BYTES: Final = 8
 
 
 class KeyRate(NamedTuple):
-    """The ``starts`` of a key's recent calls, oldest first, and how many are ``reserved``. ``due`` is 0 or indexed."""
+    """The record of one key.
+
+    - ``starts``: the times at which its recent calls have started, oldest first.
+    - ``reserved``: how many calls have a permit, and have not reported their start yet.
+    - ``delayed_until``: the end of a delay that the called service has asked for, or 0.
+    - ``due``: the time of its entry in the due index; 0 if it has none.
+    """
 
     starts: Sequence[int] = ()
     reserved: int = 0
@@ -53,6 +62,7 @@ def find(reader: Reader, queue: str, lane: bytes) -> KeyRate:
 
 
 def _store(txn: Transaction, queue: str, lane: bytes, old: KeyRate, new: KeyRate) -> None:
+    """Replace a key's record, and move its entry in the due index. An empty record is deleted."""
     name = lane + queue.encode()
     if old.due != new.due:
         if old.due:
@@ -90,19 +100,25 @@ def delay(txn: Transaction, queue: str, lane: bytes, until: int) -> None:
 def review(
     txn: Transaction, queue: str, lane: bytes, limits: Limits, now: int, *, has_call: bool
 ) -> bool:
-    """Bring a key's record and its due time up to date. Return whether it ``has_call`` that must wait for its rate."""
+    """Bring a key's record and its due time up to date. Return whether a waiting call is blocked by the key's rate.
+
+    ``has_call`` says whether a call of this key waits. The queue calls this whenever the key's calls change, and when
+    the key is due.
+    """
     old = find(txn, queue, lane)
     starts = [at for at in old.starts if at + limits.per > now]
     delayed_until = old.delayed_until if old.delayed_until > now else 0
-    # The report of a reserved start causes the next review, so those need no due time.
+    # How many starts one period may have besides the reserved ones. If that leaves none, no due time is needed: the
+    # report of a reserved start causes the next review.
     free = limits.rate_per_key - old.reserved
-    # If the period has ``free`` starts or more, the next call waits until it has fewer. 0 means that it need not wait.
+    # With 2 a second and starts at 0.1 s and 0.6 s, the next call may start at 1.1 s: one period after the second to
+    # last start. 0 means that it need not wait.
     allowed_at = max(delayed_until, starts[-free] + limits.per if 0 < free <= len(starts) else 0)
     if has_call and allowed_at:
         due = allowed_at
     else:
         unused_at = max(delayed_until, starts[-1] + limits.per if starts else 0)
-        # Rounded up.
+        # Forget the key once its last start and its delay are over. This rounds up.
         due = -(-unused_at // FORGET_EVERY_MS) * FORGET_EVERY_MS
     _store(txn, queue, lane, old, KeyRate(starts, old.reserved, delayed_until, due))
     return has_call and (free <= 0 or allowed_at > 0)

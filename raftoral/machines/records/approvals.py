@@ -45,7 +45,11 @@ SHOWN_MAX: Final = 100
 
 
 class Record(NamedTuple):
-    """The approval whose callback is at ``path``. Its ``tag`` digests that callback's random token."""
+    """The approval whose callback is the step at ``path``.
+
+    A callback is completed with a secret token, and ``tag`` is a short digest of that. The approval has been open
+    ``since`` that time, and times out at ``due``. ``by`` is who has decided it.
+    """
 
     tag: str
     path: str
@@ -56,16 +60,16 @@ class Record(NamedTuple):
     state: str = OPEN
     by: str = ""
     digests: Sequence[bytes] = ()
-    """The forms in which its decision may be repeated."""
+    """Digests of the decision, one for each form in which a repetition may come (`comparable`); empty before it."""
 
     @property
     def step(self) -> str:
-        """The path of the `Approval`."""
+        """The path of the `Approval`. That of its callback has a further suffix."""
         return without_decision(self.path)
 
     @property
     def name(self) -> str:
-        """The key of the `Approval`."""
+        """The name that the code has given the `Approval`: the last part of its path."""
         return self.step.rpartition("/")[2]
 
 
@@ -95,7 +99,10 @@ def parse_id(approval_id: str) -> tuple[RunId, str]:
 
 
 def comparable(decision: Value) -> list[bytes]:
-    """Return the bytes by which a decision is recognized again: as it is, and as raw data without its classes."""
+    """Return the two forms by which a repeated decision is recognized.
+
+    One is the decision as it is. The other is its raw data without its classes, as a JSON client would send it.
+    """
     packed = pack_value(decision)
     return [packed, normalize_packed(strip_tags(packed))]
 
@@ -111,6 +118,7 @@ def request_of(reader: Reader, run_id: RunId, tag: str) -> tuple[Value, int]:
     data = reader.get(_key(run_id, REQUESTS, tag))
     assert data is not None, "an open approval has its request"
     event = history.decode(data)
+    # The workflow records its request as a checkpoint, and `CellSet` is the event that sets one.
     assert isinstance(event, history.CellSet), "a request is stored as its event"
     return event.value, len(data)
 
@@ -133,6 +141,7 @@ def put(txn: Transaction, run_id: RunId, record: Record) -> None:
         txn.put(entry, pack_record([record.workflow, record.name]))
     else:
         txn.delete(entry)
+    # A withdrawn approval keeps its request, since the code may wait for it again.
     if record.state in (DECIDED, TIMED_OUT):
         txn.delete(_key(run_id, REQUESTS, record.tag))
 
@@ -161,7 +170,7 @@ def end_generation(txn: Transaction, run: Run) -> None:
 
 
 def open_of(reader: Reader, run_id: RunId) -> list[Record]:
-    """Return some of the open approvals of a run, oldest first."""
+    """Return up to `SHOWN_MAX` open approvals of a run, oldest first."""
     found = (each for each in _with_request(reader, run_id) if each.state == OPEN)
     return sorted(islice(found, SHOWN_MAX), key=lambda each: (each.since, each.path))
 
@@ -169,11 +178,16 @@ def open_of(reader: Reader, run_id: RunId) -> list[Record]:
 def listed(
     reader: Reader, workflow: str, name: str, after: tuple[int, str] | None
 ) -> Iterator[tuple[RunId, Record]]:
-    """Yield a group's open approvals by their age and id. An empty ``workflow`` or ``name`` matches all."""
+    """Yield a group's open approvals by their age and id. An empty ``workflow`` or ``name`` matches all.
+
+    ``after`` is the ``since`` and the id of the last approval on the previous page.
+    """
+    # A zero byte at the end gives the first key after that entry.
     start = _entry_key(*after) + b"\0" if after else b""
     for key, data in reader.scan(keyspace.APPROVALS, start):
         its_workflow, its_name = unpack_record(data)
         if workflow in ("", its_workflow) and name in ("", its_name):
+            # The id follows the eight bytes of ``since``.
             run_id, tag = parse_id(key[len(keyspace.APPROVALS) + 8 :].decode())
             record = find(reader, run_id, tag)
             assert record is not None, "the index refers to a missing approval"
@@ -181,6 +195,7 @@ def listed(
 
 
 def _with_request(reader: Reader, run_id: RunId) -> Iterator[Record]:
+    """Yield the approvals of a run that still have their request: the open and the withdrawn ones."""
     prefix = keyspace.run_prefix(run_id) + REQUESTS
     tags = (key[len(prefix) :].decode() for key, _ in reader.scan(prefix))
     return filter(None, (find(reader, run_id, tag) for tag in tags))

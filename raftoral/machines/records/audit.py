@@ -44,7 +44,11 @@ def owner_history(reader: Reader, run: Run) -> list[Any]:
 
 
 def record_owner(txn: Transaction, new: Run, old: Run) -> None:
-    """Record a change of owner or generation. Nothing is stored for a run that has had only one owner."""
+    """Update a run's list of owners, when its record changes from ``old`` to ``new``.
+
+    This is called if the run has another owner, or another history (*generation*) after a retry or a continue-as-new.
+    Nothing is stored for a run that has had only one owner.
+    """
     if txn.get(KEEPS_OWNERS) is None:
         return
     # Continue-as-new starts an empty history, and changes `key_generation`. A retry only shortens the history, so the
@@ -58,7 +62,8 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
     if not entries or entries[-1][_NODE] != new.owner:
         entries.append([new.length, new.owner, group_time.now(txn)])
     key = keyspace.run_prefix(new.id) + b"o"
-    # Without a key, `owner_history` reports the current owner from position 0 on.
+    # Without a key, `owner_history` reports the current owner from position 0 on. Store the list only if that would be
+    # wrong.
     if len(entries) > 1 or (entries[0][_POSITION] and not is_new_history):
         txn.put(key, pack_record(entries[-ENTRIES_MAX:]))
     else:

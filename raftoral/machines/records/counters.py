@@ -8,8 +8,8 @@ however many runs the Raft group stores. So each change of a run also updates th
     n/runs/<cause><since><run id>   which runs those are, oldest first
     n/run/<run id>                  the cause under which a run was counted, to remove it again
 
-A run can have a further cause: a *held* step, which waits for an operator's decision, its *verdict*. A *hub* is the run
-that keeps the events of one key of a topic.
+A run has such a cause if it has failed, is paused, or is *parked*: blocked until code or a person changes something. It
+can have a second cause at the same time: a *held* step, which waits for an operator's decision, its *verdict*.
 
 A group starts counting at its first `CountRuns` command. Each such command backfills a batch of existing runs in
 order of start time, which includes those stored by older releases. The *cursor* is the index key of the last run
@@ -46,16 +46,24 @@ _OF_HOLD: Final = b"\0"
 """Follows the id in the key of a run's second cause: a step that needs a verdict."""
 
 _OF_UNREAD: Final = b"\1"
-"""Likewise for a hub that has lost an unread event; see `raftoral.machines.topics.receipts`."""
+"""Likewise for a *hub*, the built-in run that keeps the events of one key of a topic.
+
+Its cause is that an event has left it which no subscriber has read (`raftoral.machines.topics.receipts`).
+"""
 
 OVERDUE, DELAYED, UNREAD = "overdue", "delayed", "unread"
+"""The kinds of cause for a run that its time limit has cancelled, one whose start is delayed, and such a hub."""
 
 EVENTS_SEARCHED: Final = 200
 """How many events before the end of a history are searched for the failed step."""
 
 
 class Cause(NamedTuple):
-    """Why runs have stopped. ``kind`` is as in `CauseView`, and ``detail`` is the error name or the reason."""
+    """Why runs have stopped.
+
+    ``kind`` is their status, the kind of their held step, or one of the three above. ``detail`` is the name of the
+    error, or the reason of the pause or block.
+    """
 
     kind: str
     workflow: str
@@ -63,7 +71,7 @@ class Cause(NamedTuple):
     step: str
     detail: str
     in_doubt: bool = False
-    """Whether a held step is in doubt. This is not stored; `attention` reads it from the runs."""
+    """Whether a held step may have done its work. It is not stored; the view for operators reads it from the runs."""
 
     def key(self) -> bytes:
         """Return the stored form."""
@@ -73,6 +81,7 @@ class Cause(NamedTuple):
 def add(txn: Transaction, run: Run, delta: int) -> None:
     """Add a run to the counters (1) or remove it (-1), if the cursor has passed it."""
     cursor = txn.get(CURSOR)
+    # The group does not count yet, or the backfill will count this run later.
     if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
     keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
@@ -93,10 +102,12 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
 
 
 def _cause_of_status(reader: Reader, run: Run) -> Cause:
+    """Return the cause of a run that has failed, is parked or paused, or was cancelled by its time limit."""
     if run.status == "cancelled":
         return Cause(OVERDUE, run.name, run.version, step="", detail="")
     if run.status == "paused" and run.starts_at and not run.user_paused:
         return Cause(DELAYED, run.name, run.version, step="", detail="")
+    # An encrypted reason has other bytes in each run, so use the form that equal reasons share.
     step, detail = "", sealed_texts.comparable(run.reason)[:200]
     if not run.live:
         detail, event = find_failure(reader, run)
@@ -148,12 +159,14 @@ def remove_unread(txn: Transaction, hub_id: str) -> None:
 def find_failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
     """Return a failed run's error name, and the event of the step that caused the error, if any."""
     stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
+    # In a history with large values, leave those undecoded.
     read = decode_lightly if run.is_large else decode
     events: Iterator[Any] = (read(data[keyspace.STAMP_BYTES :]) for _, data in stored)
     # The last event is `RunEnded`, and a failure starts with the name of its error.
     name = str(next(events).value[0])
     for event in islice(events, EVENTS_SEARCHED):
         has_failed = isinstance(event, StepEnd) and not event.ok
+        # `CompensationFailed` wraps the error of a step that was to undo another, so any failed step matches it.
         if has_failed and name in (event.value[0], "CompensationFailed"):
             return name, event
     return name, None

@@ -66,7 +66,7 @@ def drop(txn: Transaction, run_id: str) -> None:
 
 
 def add(txn: Transaction, run: Run) -> None:
-    """Give a top-level run that requests a child its counter, if its rules have counters."""
+    """Give a top-level run that requests a child its counter, unless an old release without counters has started it."""
     # Only the id of a child has a slash.
     if "/" in run.id or txn.get(_key(run.id)) is not None:
         return
@@ -76,6 +76,7 @@ def add(txn: Transaction, run: Run) -> None:
 
 def keep(txn: Transaction, run: Run) -> None:
     """Store the generation of a run that is being purged, if it has a counter."""
+    # The first survey is due when the id becomes free: `id_retention` after the group's age at the run's end.
     if "/" not in run.id and txn.get(_key(run.id)) == b"":
         _put(txn, run.id, _Counter(run.generation, run.ended_age + run.id_retention))
 
@@ -96,6 +97,7 @@ def take_over(txn: Transaction, run_id: RunId) -> int:
 
 def due_for_survey(reader: Reader, age: int, limit: int) -> dict[RunId, int]:
     """Return the generations of at most ``limit`` ids whose survey is due at the group's ``age``."""
+    # The index is sorted by due time, so all keys below ``end`` are due.
     end, prefix_length = _due_key("", age + 1), len(_due_key("", 0))
     keys = (key for key, _ in islice(reader.scan(keyspace.DUE_COUNTERS), limit))
     ids = [RunId(key[prefix_length:].decode()) for key in takewhile(end.__gt__, keys)]
@@ -109,7 +111,7 @@ def record_survey(txn: Transaction, command: commands.SurveyedCounters, age: int
     kept = {*command.kept}
     for run_id, generation in zip(command.run_ids, command.generations, strict=True):
         counter = _find(txn, run_id)
-        # Otherwise a new run has taken the id since the survey, whose result is then outdated.
+        # Without this counter, a new run has taken the id since the survey, whose result is then outdated.
         if counter is not None and counter.generation == generation:
             drop(txn, run_id)
             if run_id in kept:

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
 
 BITMAP_BYTES: Final = SLOTS // 8
-"""The sealed slots follow the group's own in one value, so that a start reads no further key."""
+"""The size of a bitmap of slots.
+
+A group stores two in one value, so that a start reads only one key: the slots that it owns, then the sealed ones.
+"""
 
 MOVED: Final = "moved"
 """The code of the refusal to create an id that has left."""
@@ -35,7 +38,8 @@ _SCHEDULED: Final = re.compile(r"[^/]*@\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z
 def may_leave(run_id: str) -> bool:
     """Return False for an id of the form that schedules give their runs, such as ``nightly@2026-11-25T09:00:00Z``.
 
-    Such runs stay in their first group, because their keys in the application's database depend on its records.
+    Such runs keep starting in their first group. The keys of their rows in the application's database depend on what
+    that group has recorded about the schedule's earlier runs (`raftoral.machines.children.lineage`).
     """
     return _SCHEDULED.fullmatch(run_id) is None
 
@@ -53,6 +57,7 @@ def seal(txn: Transaction, bitmap: bytes) -> None:
 def has_left(reader: Reader, run_id: str) -> bool:
     """Return whether this group has nothing of an id, and never will."""
     sealed, slot = (reader.get(keyspace.SLOT_MAP) or b"")[BITMAP_BYTES:], slot_of(run_id)
+    # The slot is not sealed: the bitmap is absent, or the slot's bit is 0.
     if not sealed or not sealed[slot // 8] >> slot % 8 & 1:
         return False
     return may_leave(run_id) and not holds(reader, RunId(run_id))
@@ -60,7 +65,8 @@ def has_left(reader: Reader, run_id: str) -> bool:
 
 def holds(reader: Reader, run_id: RunId) -> bool:
     """Return whether a new run with this id would depend on anything that this group has."""
-    # A purged run may leave a reservation of its id, and the generation at which the next run must start.
+    # A purged run may leave two records: one reserves its id, and one has the number from which a new run with that id
+    # must count its histories.
     return (
         runs.find(reader, run_id) is not None
         or purged_runs.find(reader, run_id) is not None

@@ -9,8 +9,9 @@ repeated, it is *held* until an operator gives a *verdict* on it. Its record can
     checked   The order's saga keeps trying to find out the outcome, in a step at ``undo/charge#outcome``. The record
               is not *listed* for operators meanwhile.
 
-A compensation that has failed gets an ended record too, since the workflow may have caught that failure. So does a step
-that has kept a cancelled saga from compensating.
+A *saga* is a block of steps that are undone if the run fails or is cancelled, each by its *compensation* at the path
+``undo/<step>``. A compensation that has failed gets an ended record too, since the workflow may have caught that
+failure. So does a step that has kept a cancelled saga from compensating.
 
 The run's own record summarizes these in `Run.first_hold`: the kind, the activity and the error of the first one, or
 nothing. Each function that writes returns the run with that summary, for the caller to store.
@@ -51,7 +52,8 @@ _LAST_RESOLVED: Final = b"L"
 class Hold(NamedTuple):
     """A step that has needed a verdict ``since`` that time.
 
-    ``keys`` is its generation, as in `Run.key_generation`. ``once`` says whether it is ``at_most_once``.
+    ``keys`` is the generation in its idempotency key (`Run.key_generation`), which a continue-as-new changes and a
+    retry does not. ``once`` says whether the step is ``at_most_once``.
     """
 
     path: str
@@ -66,7 +68,7 @@ class Hold(NamedTuple):
     """Whether its saga is retrying the step to find out its outcome, so that no verdict is needed yet."""
 
     def name(self, run: Run) -> str:
-        """Return the name by which operators know the step."""
+        """Return the name by which operators know the step: ``charge``, or ``charge@2`` in an earlier generation."""
         return self.path if self.keys == run.key_generation else f"{self.path}@{self.keys}"
 
 
@@ -77,6 +79,7 @@ def find(reader: Reader, run: Run, name: str) -> Hold | None:
     # ``charge@2`` names a step of generation 2. A longer number might not fit into a key.
     if generation.isdecimal() and len(generation) < 19:
         keys.append(_ended_key(run, int(generation), path))
+    # A run without ``first_hold`` has no records, which spares the reads.
     data = next(filter(None, map(reader.get, keys)), None) if run.first_hold else None
     return None if data is None else Hold(*unpack_record(data))
 
@@ -115,11 +118,15 @@ def summarized(reader: Reader, run: Run) -> Run:
 
 
 def add(txn: Transaction, run: Run, event: AttemptFailed, now: int) -> Run:
-    """Record a hold. If a saga was asking for the outcome of a step, the hold replaces that step's record."""
+    """Record that a failed attempt has held its step.
+
+    If that step is ``undo/charge#outcome``, its record replaces that of `charge`, so that operators see only one.
+    """
     txn.delete(_ended_key(run, run.key_generation, _checked_step(event.path)))
     name, _, details, *_ = event.error
     in_doubt = isinstance(details, dict) and details.get("outcome") == AttemptOutcome.UNKNOWN
-    # A verdict names its hold by this time, so the step's next hold needs a later one, even if the clock stands still.
+    # A verdict names its hold by this time. If the step is held again, a late copy of that verdict must not match, so
+    # the new hold needs a later time even if the clock stands still.
     since = max(now, _last_resolved(txn, run) + 1)
     activity, error = event.held, str(name)
     _put(
@@ -129,7 +136,7 @@ def add(txn: Transaction, run: Run, event: AttemptFailed, now: int) -> Run:
 
 
 def remove(txn: Transaction, run: Run, hold: Hold) -> Run:
-    """Remove a record."""
+    """Remove a record, and remember its time for `_last_resolved`."""
     txn.delete(_key(run, hold))
     if hold.since > _last_resolved(txn, run):
         txn.put(keyspace.run_prefix(run.id) + _LAST_RESOLVED, keyspace.u64(hold.since))
@@ -137,11 +144,16 @@ def remove(txn: Transaction, run: Run, hold: Hold) -> Run:
 
 
 def _last_resolved(reader: Reader, run: Run) -> int:
+    """Return the latest ``since`` of a record that was removed; 0 if there was none."""
     return keyspace.number_of(reader.get(keyspace.run_prefix(run.id) + _LAST_RESOLVED))
 
 
 def on_attempt_failed(txn: Transaction, run: Run, path: str) -> Run:
-    """Stop listing a step if the attempt, which will be retried, was to find out that step's outcome."""
+    """Handle a failed attempt that will be retried.
+
+    If it is at ``undo/charge#outcome``, the saga is still finding out the outcome of `charge`. That step's record
+    becomes checked, and is no longer listed.
+    """
     hold = find(txn, run, _checked_step(path)) if path.endswith(OUTCOME) else None
     if hold is None or hold.is_checked:
         return run
@@ -150,9 +162,10 @@ def on_attempt_failed(txn: Transaction, run: Run, path: str) -> Run:
 
 
 def on_checked_again(txn: Transaction, run: Run, hold: Hold) -> Run:
-    """Mark a step as checked again, if ``hold`` is that of the step which tries to find out its outcome.
+    """Bring back the checked record of `charge`, when the saga continues at the held step ``undo/charge#outcome``.
 
-    `add` has replaced the step's own record with ``hold``. The saga is about to try again, so the record comes back.
+    ``hold`` is the record of the latter, with which `add` had replaced that of `charge`. Any other hold changes
+    nothing.
     """
     if not (hold.in_doubt and hold.path.endswith(OUTCOME)):
         return run
@@ -162,6 +175,7 @@ def on_checked_again(txn: Transaction, run: Run, hold: Hold) -> Run:
 
 def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded, *, matters: bool) -> Run:
     """Remove the record of a step, or keep it as ended if its outcome is unknown and ``matters``."""
+    # The end of ``undo/charge#outcome`` also decides on the record of `charge`.
     for path in dict.fromkeys((event.path, _checked_step(event.path))):
         if (hold := find(txn, run, path)) is not None:
             _end(txn, run, hold, in_doubt=matters and event.outcome == AttemptOutcome.UNKNOWN)
@@ -208,7 +222,11 @@ def on_skipped(txn: Transaction, run: Run, path: str) -> Run:
 
 
 def on_run_ended(txn: Transaction, run: Run, *, keeps_compensations: bool) -> Run:
-    """End the steps that are still held, and list those again that were being checked."""
+    """End the steps that are still held, and list those again that were being checked.
+
+    A record stays if its step is in doubt. With ``keeps_compensations``, so does that of a held compensation, since its
+    work was not undone.
+    """
     for hold in [each for each in of_run(txn, run) if each.is_checked or not each.has_ended]:
         _end(txn, run, hold, in_doubt=hold.in_doubt)
         if keeps_compensations and not hold.in_doubt and hold.path.startswith(UNDO):
@@ -242,6 +260,7 @@ def _checked_step(path: str) -> str:
 
 
 def _end(txn: Transaction, run: Run, hold: Hold, *, in_doubt: bool) -> None:
+    """Delete a record, or turn it into an ended one if the step is ``in_doubt``."""
     txn.delete(_key(run, hold))
     if in_doubt:
         _put(txn, run, hold._replace(in_doubt=True, has_ended=True, is_checked=False))

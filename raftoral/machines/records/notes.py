@@ -41,7 +41,7 @@ def lock(run_id: str) -> bytes:
 
 
 def deleted_generations(run_id: str) -> bytes:
-    """Return the name of the note with the log index at which a run's earlier generations were deleted."""
+    """Return the name of the note with the log index at which a run was deleted that had earlier histories."""
     return _name("generations", run_id)
 
 
@@ -54,6 +54,7 @@ def find(reader: Reader, name: bytes) -> Note | None:
     data = reader.get(keyspace.NOTES + name)
     if data is None:
         return None
+    # The value is the number and ``until``, in eight bytes each.
     return Note(keyspace.number_of(data[:8]), keyspace.number_of(data[8:]))
 
 
@@ -75,6 +76,7 @@ def drop(txn: Transaction, name: bytes) -> Note | None:
 
 def drop_expired(txn: Transaction, age: int, limit: int) -> int:
     """Delete at most ``limit`` expired notes; return the number deleted."""
+    # The index is sorted by ``until``, so all keys below ``end`` have expired. Each ends with its note's name.
     end = keyspace.EXPIRING_NOTES + keyspace.u64(age + 1)
     keys = (key for key, _ in islice(txn.scan(keyspace.EXPIRING_NOTES), limit))
     names = [key[-_DIGEST_BYTES:] for key in takewhile(end.__gt__, keys)]

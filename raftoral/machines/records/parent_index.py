@@ -35,10 +35,11 @@ def is_complete(reader: Reader) -> bool:
 
 
 def update(txn: Transaction, new: Run | None, old: Run | None) -> None:
-    """Index ``new`` in place of ``old``."""
+    """Index a run's ``new`` record in place of its ``old`` one. None stands for a run that is created or removed."""
     # Fast path: the key has not changed.
     if new and old and (new.parent, new.started_at) == (old.parent, old.started_at):
         return
+    # The group does not keep this index yet.
     if txn.get(CURSOR) is None:
         return
     if old is not None and old.parent:

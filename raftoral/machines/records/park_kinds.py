@@ -27,35 +27,63 @@ class Kind(StrEnum):
     """Why a run cannot continue. The values are stored, and a new one needs a new format."""
 
     BUG = auto()
+    """The workflow's code has raised an exception that it does not declare."""
     BUG_AFTER_CLEANUP = auto()
+    """The same, and its clean-up code has already run."""
     SLOW_CODE = auto()
+    """The code computes for too long between two steps."""
     CRASHING_CODE = auto()
+    """The code may be what ends the nodes' processes."""
     INTERRUPTED_STEP = auto()
+    """A step has lost its process or its owner too often in a row."""
     STALLED = auto()
+    """The run makes no progress, although it waits for nothing external."""
     TARGET_VERSION = auto()
+    """The code of another run has refused a message from this one, or a subscription was refused."""
     LOST_FIELD = auto()
+    """Continuing as new would lose a stored field."""
     UNREAD_OUTBOX = auto()
+    """A timer is due, but an earlier signal may still be in the application's outbox table."""
     RESTORED = auto()
+    """After a restore from a backup, the run has reached work that conflicts with the original cluster's."""
     RESTORED_STEP = auto()
+    """After a restore, it has reached an ``at_most_once`` step that may have been done."""
     RESTORED_REPEAT = auto()
+    """Likewise for a step that is not idempotent."""
     RESTORED_TIMER = auto()
+    """After a restore, a timer is due that a lost message might have beaten."""
     RESTORED_SIGNAL = auto()
+    """After a restore, an outbox has delivered a signal again."""
     CLOSED = auto()
+    """After a restore, it has reached a step, and no operator has reopened the cluster yet."""
+
     # A run has the following kinds only while it has no owner.
     UNASSIGNED = auto()
+    """No member of its group is up."""
     UNREGISTERED_WORKFLOW = auto()
+    """The node's application lacks the workflow."""
     DIFFERENT_CODE = auto()
+    """The node has the workflow, but not the run's code."""
     INCOMPLETE_CODE = auto()
+    """The node lacks something that the version needs, such as an activity."""
     FAILED_REPLAY = auto()
+    """The history cannot be replayed on the node."""
     CORRUPTED_REPLAY = auto()
+    """The handler of an update has spoilt the state of the replay."""
     UNREADABLE_MESSAGE = auto()
+    """The node's code cannot read a message, which stays in its mailbox for other code."""
     MISSING_FIELD = auto()
+    """A class in the node's code lacks a field that the run has stored."""
     MISSING_ACTIVITY = auto()
+    """No node or worker can make the call of the next step."""
     MISSING_COMPENSATION = auto()
+    """Likewise for a step that undoes an earlier one."""
     REFUSED_START = auto()
+    """It is a child or a scheduled run that no deployed version accepts."""
 
 
 HARMFUL_TO_REPLAY: Final = frozenset({Kind.SLOW_CODE, Kind.CRASHING_CODE})
+"""A replay of such a run could hold up a node, or end its process."""
 AWAITING_RESUME: Final = frozenset({Kind.RESTORED_TIMER, Kind.RESTORED_SIGNAL, Kind.CLOSED})
 """The run is parked only before a timer, a signal or a step, and is otherwise healthy."""
 BEFORE_RESTORED_STEP: Final = frozenset({Kind.RESTORED_STEP, Kind.RESTORED_REPEAT})
@@ -82,6 +110,7 @@ _BY_PREFIX: Final = {
 }
 """The first prefix that matches applies."""
 _REFUSED_STEP: Final = re.compile(r"activity .+? \(step `(?!undo/)")
+"""Matches a sentence about the activity of a step, unless that step undoes another."""
 _INTERRUPTED_STEP: Final = re.compile(
     r"[^:]+ \(.+\) (was interrupted \d+ times|lost \d+ owners) in a row"
 )
@@ -109,7 +138,7 @@ def of_sentence(reason: str, *, is_refused: bool) -> Kind:
 
 
 def of_fault(run: Run) -> Kind | None:
-    """Return the kind of `Run.fault`, or None if the run has none."""
+    """Return the kind of the fault that a run's owner has reported, or None if the run has none."""
     if not run.fault:
         return None
     return Kind(run.fault_kind) if run.fault_kind else of_sentence(run.fault, is_refused=False)
@@ -117,8 +146,10 @@ def of_fault(run: Run) -> Kind | None:
 
 def of_reason(run: Run) -> Kind | None:
     """Return the kind of a live run's `Run.reason`, or None if the run is not parked."""
+    # A run that has lost its owner may still show the fault that this owner had reported.
     if run.owner or run.reason == run.fault:
         return of_fault(run)
+    # If no member is up, the stored kind may be left from an earlier refusal.
     if run.refusal_kind and run.reason != NOBODY_YET:
         return Kind(run.refusal_kind)
     return of_sentence(run.reason, is_refused=True)

@@ -1,8 +1,8 @@
 """Stores the pieces of a command that exceeds one log entry, until its last piece arrives.
 
-A step returns several megabytes. That is more than one entry of a Raft group's log may hold. So the
-node proposes the command as an *upload* of numbered `Piece` commands. `add` stores each, and the last one makes `take`
-return the whole command, which is then applied:
+A step returns several megabytes. That is more than one entry of a Raft group's log may hold. So the node proposes the
+command as an *upload* of numbered `Piece` commands. `add` stores each, and the last one makes `take` return the whole
+command, which is then applied:
 
     U/<node>            when the upload expires, its random id, and the number of its pieces; eight bytes each
     V/<node><number>    the data of one piece
@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from raftoral.machines.commands import Piece
 
 KEEP_MS: Final = 600_000
+"""How long an upload is kept after its latest piece."""
 PIECES_MAX: Final = 160
+"""The most pieces that one upload may store."""
 
 
 def _key(node: int, number: int) -> bytes:
@@ -37,11 +39,12 @@ def _head_key(node: int) -> bytes:
 def _head(txn: Reader, node: int) -> tuple[int, int]:
     """Return the id of a node's upload, and the number of its stored pieces."""
     data = txn.get(_head_key(node)) or b""
+    # The first eight bytes are the expiry.
     return keyspace.number_of(data[8:16]), keyspace.number_of(data[16:])
 
 
 def add(txn: Transaction, piece: Piece, age: Millis) -> bool:
-    """Store a piece. Return False if an earlier one is missing. ``age`` is the group's; see `runs.retention`."""
+    """Store a piece. Return False if an earlier one is missing, or there are too many. ``age`` is the group's."""
     upload, count = _head(txn, piece.node)
     if upload == piece.upload and piece.number < count:
         return True  # It is a duplicate.
@@ -65,6 +68,7 @@ def take(txn: Transaction, last: Piece) -> bytes | None:
 
 
 def _drop(txn: Transaction, node: int) -> int:
+    """Delete a node's upload, and return the number of its pieces."""
     _, count = _head(txn, node)
     for number in range(count):
         txn.delete(_key(node, number))
@@ -77,11 +81,13 @@ def unfinished(reader: Reader) -> dict[int, tuple[int, int]]:
     nodes = [
         keyspace.number_of(key[len(keyspace.UPLOADS) :]) for key, _ in reader.scan(keyspace.UPLOADS)
     ]
+    # To free the space of an abandoned upload, a node replaces it by one with an empty first piece. Skip those.
     return {node: _head(reader, node) for node in nodes if reader.get(_key(node, 0))}
 
 
 def drop_expired(txn: Transaction, age: Millis) -> int:
     """Delete the pieces of abandoned commands, and return their number."""
     heads = [*txn.scan(keyspace.UPLOADS)]
+    # A value starts with the expiry.
     expired = [key for key, data in heads if keyspace.number_of(data[:8]) <= age]
     return sum(_drop(txn, keyspace.number_of(key[len(keyspace.UPLOADS) :])) for key in expired)

@@ -31,9 +31,12 @@ if TYPE_CHECKING:
 class Tombstone(NamedTuple):
     """The tombstone of a purged run.
 
-    ``work`` is the `work_digest` of its workflow and input, and ``request`` is the digest of the request that
-    started it. The id is released when the group's age (its total uptime) reaches ``free_at``. A run that was
-    ``deleted`` did not expire; a user deleted it. ``sent`` is its `sent_digest`, from format 5 on.
+    - ``work``: the `work_digest` of its workflow and input.
+    - ``request``: the digest of the id of the request that started it.
+    - ``generation``: the number of its last history. A retry or a continue-as-new starts a new one.
+    - ``free_at``: the id is released when the group's *age*, its total uptime, reaches this.
+    - ``deleted``: it did not expire; a user deleted it.
+    - ``sent``: its `sent_digest`. Tombstones of older releases lack it.
     """
 
     work: bytes
@@ -72,13 +75,16 @@ def add_tombstone(
 ) -> None:
     """Store a tombstone for a run that is being purged, if its id stays reserved for longer than its history.
 
-    The id of a ``deleted`` run stays reserved for as long as it would have been without the deletion.
+    The id of a ``deleted`` run stays reserved for as long as it would have been without the deletion. ``keeps_sent`` is
+    false while some node may not know the field ``sent``.
     """
+    # An ``unstarted`` run only records that a start was refused. Nothing was done under its id.
     if "/" in run.id or run.unstarted or (run.id_retention <= run.retention and not deleted):
         return
     request_id, sent = runs.split_start(run.request)
     work, request = work_digest(run.name, run.input_hash), digest(request_id)
     free_at = Millis(run.ended_age + run.id_retention)
+    # The history may have been due to stay for longer than the id.
     if deleted:
         free_at = max(free_at, runs.expiry(run, run.ended_age))
     as_sent = sent_digest(run.name, sent) if keeps_sent else b""
@@ -99,7 +105,7 @@ def release(txn: Transaction, run_id: RunId, tombstone: Tombstone) -> None:
 
 
 def release_shared(txn: Transaction, other: Reader) -> None:
-    """Delete the tombstones of the ids that the group ``other`` reserves too."""
+    """Delete the tombstones of the ids that the group ``other`` reserves too, as it may after a recovery."""
     for key, _ in other.scan(keyspace.REMOVED_IDS):
         if (data := txn.get(key)) is not None:
             free_at = Tombstone(*unpack_record(data)).free_at
@@ -108,6 +114,7 @@ def release_shared(txn: Transaction, other: Reader) -> None:
 
 def release_expired(txn: Transaction, age: Millis, limit: int) -> int:
     """Delete at most ``limit`` expired tombstones; return the number deleted."""
+    # Each key of the index is ``free_at`` in eight bytes and the id's digest, so the oldest come first.
     keys = (key[len(keyspace.FREE_IDS) :] for key, _ in txn.scan(keyspace.FREE_IDS))
     expired = list(takewhile(lambda key: keyspace.number_of(key[:8]) <= age, islice(keys, limit)))
     for key in expired:

@@ -7,8 +7,8 @@ history would be too slow, so setting such a checkpoint writes two keys:
     r/order-7/q/stage                            the value; it also finds the next key when the value changes
     l/<hash of stage, "packed"><started>order-7  the entry that a filter scans
 
-Values are compared by the bytes of their plain data, so True does not match 1. A value that is too large is not
-indexed, and the group emits `Warned`.
+Values are compared by the bytes of their plain data, without the tags that record Python classes, so True does not
+match 1. A value that is too large is not indexed, and the group emits `Warned`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ def put(context: CommandContext, run: Run, path: str, value: Value) -> None:
 
 
 def reindex(context: CommandContext, run: Run, names: list[str]) -> Run:
-    """Return a run with other searchable checkpoints, and index the values that they already have."""
+    """Return a run with other searchable checkpoints, and index the values that they already have.
+
+    This is for a run that moves to a version with another ``search``.
+    """
     added = [name for name in names if name not in run.search]
     for path in run.search:
         if path not in names:
@@ -68,6 +71,7 @@ def reindex(context: CommandContext, run: Run, names: list[str]) -> Run:
     if added:
         sets = (data for data in runs.history(context.txn, run.id) if is_kind(data, CellSet))
         events = (cast("CellSet", decode(data)) for data in sets)
+        # The dictionary keeps the last value of each checkpoint.
         for path, value in {each.path: each.value for each in events if each.path in added}.items():
             put(context, run, path, value)
     return run._replace(search=tuple(names))
@@ -80,7 +84,11 @@ def clear(txn: Transaction, run: Run) -> None:
 
 
 def drop_inherited(txn: Transaction, run: Run) -> None:
-    """Remove from the index the checkpoints of the previous generation that the current one has not set."""
+    """Remove from the index the checkpoints that the run's current history has not set.
+
+    After a continue-as-new, filters find a run by its earlier values until the new history has set its first ones. This
+    is called at that moment.
+    """
     if indexed := cells(txn, run):
         sets = (data for data in runs.history(txn, run.id) if is_kind(data, CellSet))
         own = {cast("CellSet", decode(data)).path for data in sets}

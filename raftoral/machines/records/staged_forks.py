@@ -23,10 +23,11 @@ if TYPE_CHECKING:
     from raftoral.machines.commands import StageFork
 
 KEEP_MS: Final = 600_000
+"""How long a part waits for its `Adopt`."""
 
 
 def put(txn: Transaction, part: StageFork, age: Millis) -> None:
-    """Store a part. ``age`` is the group's age; see `raftoral.machines.runs.retention`."""
+    """Store a part. ``age`` is the group's current age."""
     key = keyspace.STAGED_FORKS + part.digest + keyspace.u64(part.position)
     txn.put(key, keyspace.u64(age + KEEP_MS) + pack_record([part.events, part.times]))
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def park(txn: Transaction, run: Run, request: commands.StartRun) -> Run:
-    """Store a refused request, and return its run as parked for that refusal."""
+    """Store a refused request, and return its run as parked for that refusal, without a version or an owner."""
     if len(request.refusal) != 2:
         raise UsageError("a refusal is the name of an error, and its message")
     _error_name, message = request.refusal

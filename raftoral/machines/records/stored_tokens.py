@@ -9,7 +9,7 @@ forms:
     encrypted   the hidden form, followed by the ciphertext of the plain token
 
 The hidden form is all that a group needs to check a token. The history of an encrypted run has the third form, from
-which a replay gets the token itself. Other runs, and cluster formats before 10, have the plain token.
+which a replay gets the token itself. Other runs, and tokens from before release 3.0, are stored plain.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ if TYPE_CHECKING:
     from raftoral.codec import Sealed
 
 _HIDDEN: Final = re.compile(r"(?P<without_secret>rcb9[a-z2-79]+)\.(?P<sha256>[0-9a-f]{64})")
+"""Matches the hidden form, and so the start of the encrypted one. A plain token has no dot."""
 
 
 def hide(token: str, without_secret: str) -> str:
-    """Return the hidden form of a token."""
+    """Return the hidden form of a token. ``without_secret`` is the same token with zeros for its secret."""
     return f"{without_secret}.{sha256(token.encode()).hexdigest()}"
 
 
