@@ -66,12 +66,13 @@ class Line:
         """Return when the oldest of the steps that are ``waiting`` was requested."""
         while self._heap[0][2].is_released:
             heapq.heappop(self._heap)
-        return self._heap[0][0]
+        since, _, _ = self._heap[0]
+        return since
 
     def take_oldest(self) -> SlotPermit:
         """Count the oldest step's slot permit as granted, and return it."""
         self.oldest()
-        slot_permit = heapq.heappop(self._heap)[2]
+        _, _, slot_permit = heapq.heappop(self._heap)
         self.waiting -= 1
         self.granted += 1
         slot_permit.is_granted = True

@@ -80,38 +80,38 @@ class JobRequest(NamedTuple):
         """Return the request for an attempt whose ``arguments`` are from `pack_arguments`."""
         results = context.pulse.results
         return cls(
-            call.activity,
-            arguments,
-            None
+            activity=call.activity,
+            arguments=arguments,
+            errors=None
             if call.errors is None
             else [(name, [*each]) for name, each in call.errors.items()],
-            call.function is None,
-            context.run_id,
-            labels.workflow,
-            labels.generation,
-            context.generation,
-            context.path,
-            context.attempt,
-            context.epoch,
-            pack(EXACT_VALUES.encode(context.last_heartbeat), floats=True),
-            context.key,
-            context.rules.number,
-            context.rules.values.is_exact,
-            None if results is None else results.info,
-            context.memory.progress,
-            context.memory.newest,
-            pack_error(context.memory.refusal),
-            context.stored_labels,
-            context.run_generation,
+            by_name=call.function is None,
+            run_id=context.run_id,
+            workflow=labels.workflow,
+            generation=labels.generation,
+            key_generation=context.generation,
+            path=context.path,
+            attempt=context.attempt,
+            epoch=context.epoch,
+            heartbeat=pack(EXACT_VALUES.encode(context.last_heartbeat), floats=True),
+            key=context.key,
+            rules=context.rules.number,
+            is_exact=context.rules.values.is_exact,
+            info=None if results is None else results.info,
+            progress=context.memory.progress,
+            newest_part=context.memory.newest,
+            part_refusal=pack_error(context.memory.refusal),
+            run_labels=context.stored_labels,
+            run_generation=context.run_generation,
         )
 
     def for_release_2_0(self) -> Self:
         """Return the request for a worker of 2.0, which knows neither newer rules nor the rows of other tables."""
         key, info = self.key, self.info
-        built = f"{self.run_id}/{self.key_generation}/{self.path}"
+        default_key = f"{self.run_id}/{self.key_generation}/{self.path}"
         # Its attempt must have the same key as one on a newer worker.
-        if not key and rules_of(self.rules).fits_keys and fit_key(built) != built:
-            key = fit_key(built)
+        if not key and rules_of(self.rules).fits_keys and fit_key(default_key) != default_key:
+            key = fit_key(default_key)
         # For an attempt, this field carries the run's earlier rows instead of a failure.
         if info is not None and info.failure and not info.probe:
             info = info._replace(failure=pack(None))

@@ -94,13 +94,8 @@ class Terminations:
     def __init__(
         self, node: NodeId, port: Port, fences: Fences, guard: Guard, env: OwnerEnvironment
     ) -> None:
-        self._node, self._port, self._fences, self._guard, self._env = (
-            node,
-            port,
-            fences,
-            guard,
-            env,
-        )
+        self._node, self._port, self._fences = node, port, fences
+        self._guard, self._env = guard, env
         self._queues: dict[tuple[str, int], deque[_Job]] = {}
         """The runs to replay, by version, so that code that loops delays only its own runs."""
         self._jobs: dict[RunId, list[_Job]] = {}
@@ -168,10 +163,11 @@ class Terminations:
     def _copy(self, job: _Job) -> None:
         """Copy what a job still lacks from the store. A retry or a replacement leaves the history there."""
         reader, run = self._port.reader, job.run
-        now = runs.find(reader, run.id)
-        is_unchanged = now is not None and (now.generation, now.chain) == (
-            run.generation,
-            run.chain,
+        current = runs.find(reader, run.id)
+        is_unchanged = (
+            current is not None
+            and current.generation == run.generation
+            and current.chain == run.chain
         )
         if not job.events:
             events = runs.history(reader, run.id, generation=run.generation)

@@ -77,7 +77,7 @@ class Backlog(Line):
     def revoke(self) -> None:
         """Return the waiting steps to their runs, which decide again where they go."""
         # Those that wait for their queue's limits, and those that wait for a slot.
-        for slot_permit in [*self.queued, *(each[2] for each in self._heap)]:
+        for slot_permit in [*self.queued, *(waiting for _, _, waiting in self._heap)]:
             if not slot_permit.is_released:
                 slot_permit.release()
                 slot_permit.on_change(slot_permit, False)

@@ -80,7 +80,7 @@ async def check_workers(
 
     Of the workers that have an activity with the same signature, only the one that connected last is asked.
     """
-    view = WorkerCheckView([], [])
+    view = WorkerCheckView(mismatches=[], warnings=[])
     names = lang.compile.activities(definition.ir) if definition.kind == "rwf" else ()
     chosen = {
         (name, each.offers[name].signature): each

@@ -83,7 +83,9 @@ class Link:
         self.is_closed = False
         self.is_leaving = False
         """Whether to end the session once all reports are sent."""
-        self._news = protocol.News(0, [], False, [(0, 0), (0, 0)], [])
+        self._news = protocol.News(
+            serial=0, orders=[], has_orders=False, backlog=[(0, 0), (0, 0)], permits=[]
+        )
         self._send_buffer = protocol.SendBuffer()
         self._unacknowledged: deque[tuple[str, str] | None] = deque()
         """An entry for each report that is queued or in flight: the run and the step if it is finished work."""
@@ -344,7 +346,7 @@ class Link:
 
     async def _listen(self) -> None:
         """Repeat the long poll. If the owner keeps responding at once without news, pause between the requests."""
-        wait_s, empty = 0.0, 0
+        wait_s, empty_responses = 0.0, 0
         while True:
             before = self._news
             response, sent_at = await self._call("wait", protocol.Wait(self.session), wait_s)
@@ -352,11 +354,8 @@ class Link:
             self.taker.wake()
             has_news = self._news.has_orders or self._news.serial > before.serial + 1
             is_early = self.clock() - sent_at < POLL_S
-            empty = (
-                empty + 1
-                if wait_s and is_early and not has_news and self._news.backlog == before.backlog
-                else 0
-            )
-            if empty > 1:
+            is_unchanged = not has_news and self._news.backlog == before.backlog
+            empty_responses = empty_responses + 1 if wait_s and is_early and is_unchanged else 0
+            if empty_responses > 1:
                 await asyncio.sleep(POLL_S)
             wait_s = protocol.WAIT_S

@@ -166,7 +166,7 @@ class Continuation:
 async def make_continue(port: Port, run: runs.Run) -> None:
     """Set `Run.must_continue`. Raises `Unavailable` if the run has changed its version or generation."""
     done: Future[Result | RaftoralError] = Future()
-    command = MarkRun(run.id, run.generation, run.version, "must_continue", True)
+    command = MarkRun(run.id, run.generation, run.version, mark="must_continue", value=True)
     port.submit(command.encode(), lambda each: None if done.done() else done.set_result(each))
     if isinstance(response := await done, RaftoralError):
         raise response

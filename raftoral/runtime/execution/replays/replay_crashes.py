@@ -59,9 +59,10 @@ class _Note(NamedTuple):
 
 def _note_of(subject: Run | str) -> _Note:
     if not isinstance(subject, str):
-        return _Note(0, _state_of(subject), subject.id)
+        return _Note(crashes=0, state=_state_of(subject), run_id=subject.id)
     # The description has names from a request, which may not have been checked yet.
-    return _Note(0, _CALL, subject.encode("unicode_escape").decode()[: _SLOT_BYTES - 100])
+    description = subject.encode("unicode_escape").decode()[: _SLOT_BYTES - 100]
+    return _Note(crashes=0, state=_CALL, run_id=description)
 
 
 def _state_of(run: Run) -> str:

@@ -242,7 +242,8 @@ class Vault:
         events = [await sealer.seal_event(data, search, calls) for data in settle.events]
         # This settlement does not follow the last one that was encrypted here.
         if settle.chain not in self._tips:
-            self._proposed.clear()  # Leftovers were rejected, or else are decrypted like any other event.
+            # Leftovers were rejected, or else are decrypted like any other event.
+            self._proposed.clear()
         self._proposed.update(zip(events, settle.events, strict=True))
         self.problem = ""
         chain = self._tips.get(settle.chain, settle.chain)
