@@ -1,4 +1,8 @@
-"""The counters for a node's metrics. Only the node's loop writes them, so they need no lock."""
+"""The counters for a node's metrics. Only the node's loop writes them, so they need no lock.
+
+The code that starts runs, ends attempts and commits events adds to one `Counters` object.
+`raftoral.runtime.monitoring.metrics` turns that into the node's metrics.
+"""
 
 from __future__ import annotations
 
@@ -56,16 +60,18 @@ class Counters:
     started: Counter[str] = field(default_factory=Counter)
     ended: Counter[tuple[str, str]] = field(default_factory=Counter)
     commits: Histogram = field(default_factory=Histogram)
+    """The time from each proposal of a run's owner until this node has applied it."""
     taken_over: int = 0
     elections: int = 0
+    """How many Raft elections this node has won."""
     cache_misses: int = 0
     """How often a run that had taken steps was loaded by replaying its history."""
     refusals: int = 0
-    """HTTP connections and waits that were refused. The servers' thread counts them."""
+    """HTTP connections and waits that were refused. As an exception, the thread of the HTTP servers writes this."""
     background: Background = field(default_factory=Background)
     """The outcomes of background tasks, which record them from their own threads."""
 
     def failed(self, activity: str, error: str) -> None:
-        """Count a failed attempt."""
+        """Count a failed attempt. Beyond `FAILURE_KINDS_MAX`, a new kind of error is counted as "other"."""
         is_tracked = len(self.failures) < FAILURE_KINDS_MAX or (activity, error) in self.failures
         self.failures[activity, error if is_tracked else "other"] += 1

@@ -23,7 +23,9 @@ class PhaseBatch:
 
     def __init__(self) -> None:
         self._depth = 0
+        """How many ``with`` blocks are open. They can be nested."""
         self._deferred: dict[Callable[[], None], None] = {}
+        """The work of the next phase, as an ordered set."""
 
     def do(self, work: Callable[[], None]) -> None:
         """Call ``work`` now, or when the outermost open block exits."""

@@ -20,11 +20,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _done: Final[set[str]] = set()
+"""The modules that are loaded and set up."""
 _in_flight: Final[dict[tuple[asyncio.AbstractEventLoop, str], asyncio.Future[None]]] = {}
+"""The imports that a thread is doing now, by the loop that waits for them and the module's name."""
 
 
 async def off_loop(function: Callable[[], T]) -> T:
-    """Call a slow function in a thread; on a simulated node, directly."""
+    """Call a slow function in a thread. A node that a test simulates must stay deterministic, and calls it directly."""
     is_simulated = threading.current_thread().name != NODE_THREAD
     return function() if is_simulated else await asyncio.to_thread(function)
 
@@ -32,7 +34,7 @@ async def off_loop(function: Callable[[], T]) -> T:
 async def preload(module: str, set_up: Callable[[], object] = bool) -> None:
     """Import a module and call ``set_up``, once per process. Concurrent callers share one thread.
 
-    A simulated node has no thread of its own, and must stay deterministic, so it does this directly.
+    The default ``set_up`` does nothing. A simulated node has no thread of its own, and imports directly.
     """
     if module in _done:
         return

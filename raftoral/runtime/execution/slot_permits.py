@@ -1,12 +1,12 @@
-"""Steps that wait at their owner until there is room to run them.
+"""Keeps steps waiting, on the node that executes their runs, until there is room to run them.
 
-A million steps call `render`, and the workers have ten slots. If each step became an attempt at once, all their runs
-would have to stay in memory. Worse, a step that must run at most once is recorded as started before its attempt, so
-after a crash it would count as interrupted although it had only waited.
+A million steps call `render`, and the workers have ten *slots*: they can run ten steps at a time. If each step became
+an attempt at once, all their runs would have to stay in memory. Worse, a step that must run at most once is recorded as
+started before its attempt, so after a crash it would count as interrupted although it had only waited.
 
-So such a step first needs a *slot permit*, and there are only as many as there are slots. Its run treats that like the
-`Permit` of a queue with limits: nothing is recorded while the step waits, and the run can be dropped from memory. A
-`SlotPermit` passes through three states in its `Line`:
+So such a step first needs a *slot permit*, and there are only as many as there are slots. Its run treats that like a
+`Permit`, which is the permission of a queue with limits to start a call: nothing is recorded while the step waits, and
+the run can be dropped from memory. A `SlotPermit` passes through three states in its `Line`:
 
     queued    It waits for the permit of its queue, if the step has one.
     waiting   It waits for a slot, oldest step first.
@@ -41,6 +41,7 @@ class Line:
         self._heap: list[tuple[int, int, SlotPermit]] = []
         """(time of the step's request, order of arrival, slot permit). Released ones are removed lazily."""
         self._entered = 0
+        """How many steps have entered so far. It breaks ties in the heap."""
 
     def enter(self, slot_permit: SlotPermit) -> None:
         """Let a step wait for its slot permit."""
@@ -59,6 +60,8 @@ class Line:
             slot_permit.vacate()
         else:
             self.waiting -= 1
+            # The permit stays in the heap for now. Rebuild the heap once most of its entries are such leftovers. A
+            # sorted list is a valid heap.
             if len(self._heap) > 2 * self.waiting:
                 self._heap = sorted(each for each in self._heap if not each[2].is_released)
 
@@ -71,6 +74,7 @@ class Line:
 
     def take_oldest(self) -> SlotPermit:
         """Count the oldest step's slot permit as granted, and return it."""
+        # This drops the released permits from the top of the heap.
         self.oldest()
         _, _, slot_permit = heapq.heappop(self._heap)
         self.waiting -= 1
@@ -96,13 +100,17 @@ class SlotPermit:
     def __init__(
         self, backlog: Line, since: int, on_change: Callable[[SlotPermit, bool], None]
     ) -> None:
-        """``since`` is when the step was requested."""
+        """``backlog`` is the line to wait in, and ``since`` is when the step was requested.
+
+        ``on_change`` is called with True when the step may start, and with False when it has lost its place.
+        """
         self.backlog, self.since, self.on_change = backlog, since, on_change
         self.is_granted = self.is_released = False
         self.permit: Permit | None = None
         self._released: Permit | None = None
         """The queue's permit after its release, since `delay_key` may be called later than that."""
         self.token: Any = None
+        """Free for the requester's use. While the run is out of memory, it is the run's id and the step's path."""
 
     @property
     def waits_for(self) -> str:
@@ -120,10 +128,10 @@ class SlotPermit:
         self.backlog.enter(self)
 
     def vacate(self) -> None:
-        """Free the slot that it was granted."""
+        """Free the slot that this permit was granted. Subclasses implement it, since they count the slots."""
 
     def on_permit(self, _permit: Permit, held: bool) -> None:
-        """Continue after the permit was granted or lost."""
+        """Wait for a slot once the queue's permit is granted (``held``), or pass on that it was lost."""
         if self.is_released:
             return
         if held:
@@ -133,7 +141,7 @@ class SlotPermit:
 
     @property
     def awaits_start(self) -> bool:
-        """Whether the step's queue has a rate, and so needs `report_start`."""
+        """Whether the step's queue limits the rate of starts, and so must be told of this one with `report_start`."""
         return self.permit is not None and self.permit.awaits_start
 
     def report_start(self) -> None:
@@ -147,7 +155,7 @@ class SlotPermit:
             self.permit.report_end(run, activity)
 
     def delay_key(self, delay: int) -> None:
-        """Report to the queue that the called service has asked for a delay, in milliseconds."""
+        """Have the queue delay the calls with this step's key: the called service has asked for ``delay`` ms."""
         if permit := self.permit or self._released:
             permit.delay_key(delay)
 

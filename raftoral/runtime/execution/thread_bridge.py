@@ -35,10 +35,14 @@ class LoopQueue:
         self._receive = receive
         self._items: deque[Any] = deque()
         self._woken = False
+        """Whether a call of `deliver` is already scheduled on the receiving loop."""
         self._will_wake = False
+        """Whether a call of `flush` is already scheduled on the sender's loop."""
         self._context = Context()
-        """Not the sender's context: the node and later attempts must not inherit an attempt's run or span."""
+        """The empty context in which `deliver` runs. In the sender's context, the node and later attempts would inherit
+        the variables of one attempt, such as its tracing span."""
         self._flush_context = Context()
+        """The same for `flush`. It runs in another thread, and two threads cannot be in one context at once."""
 
     def send(self, item: Any) -> bool:
         """Queue an item and wake the loop. Return False if the loop is closed."""
@@ -70,6 +74,7 @@ class LoopQueue:
 
     def _wake(self) -> None:
         self._woken = True
+        # The loop may be closed. `send` and `send_deferred` report that.
         with suppress(RuntimeError):
             self.loop.call_soon_threadsafe(self.deliver, context=self._context)
 
@@ -148,6 +153,7 @@ class _Call:
         self.task: asyncio.Task[Any] | None = None
 
     def ended(self, task: asyncio.Task[Any]) -> None:
+        """Send the finished task back to the caller's loop. Runs on the node's loop."""
         error = None if task.cancelled() else task.exception()
         self.responses.send_deferred((self.response, task, error), task.get_loop())
 
@@ -157,6 +163,7 @@ def _respond(
 ) -> None:
     """Copy the outcome of each finished task to its caller's future. Runs on the caller's loop."""
     for response, task, error in ended:
+        # The caller was cancelled meanwhile.
         if response.done():
             continue
         if task.cancelled():

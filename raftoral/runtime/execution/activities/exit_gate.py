@@ -5,9 +5,9 @@ A web server shuts down while a Django task runs. When the main thread returns, 
 `RuntimeError`. An ordinary attempt that meets this is repeated by the next process if that is safe. But a Django task,
 whose activity is *uninterruptible*, would have failed.
 
-So the exit first calls `ExitGate.finish`, which waits for the running attempts of such activities. If the node will
-stop, it also *closes the gate*: new attempts are not started, but wait here until the node's stop returns them to their
-runs.
+So the exit first calls `ExitGate.finish`, which waits for the running attempts of such activities. If no other thread
+needs the node, so that it will stop next, `finish` also *closes the gate*: new attempts are not started, but wait here
+until the node's stop returns them to their runs.
 """
 
 from __future__ import annotations
@@ -25,9 +25,11 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.activities.runners import Sink
 
 REOPEN_AFTER_S: Final = 5.0
-"""How long the gate waits for the node's stop. An executor's last job or an `atexit` hook may need the attempts."""
+"""How long the gate stays closed if the node is not stopped. The exit may be stuck in an executor's last job, or in an
+`atexit` hook, that waits for one of these attempts."""
 GRACE_MIN_S: Final = 0.5
-"""The least time that a stop gets to hand runs over, even if the wait at the gate has used up its grace period."""
+"""The least time that a stop gets to hand its runs to other nodes, even if the wait at the gate has used up its grace
+period."""
 
 
 class ExitGate(Runner):
@@ -46,13 +48,17 @@ class ExitGate(Runner):
     ) -> None:
         """Wait for the uninterruptible attempts. With ``close``, start no further ones meanwhile.
 
-        With ``uses_grace``, the wait counts towards the stop's grace period. Without it, or without ``close``, other
-        code may yet ask an attempt to finish, so the wait has a limit.
+        With ``uses_grace``, this wait counts towards the grace period of the stop that follows. It is unset if another
+        `atexit` hook runs before that stop.
+
+        Only with both flags may the wait outlast a grace period. Otherwise an attempt may be waiting for a sign from
+        such a hook, or from another thread, to finish.
         """
         self._uses_grace = uses_grace
         attempts = [each for each in in_flight if each.effect.call.uninterruptible]
         if close:
             self.closed_at = self._sink.loop.time()
+            # This affects only those that have not started yet.
             for attempt in attempts:
                 self._return_to_run(attempt)
 
@@ -78,6 +84,7 @@ class ExitGate(Runner):
             now = self._sink.loop.time()
             if closed_at is None or not self._uses_grace or now - stop_at < GRACE_MIN_S:
                 return False
+            # Each attempt gets a whole period, counted from the closing or from its own start, whichever is later.
             starts = [each.begun_at or now for each in in_flight() if each not in self._waiting]
             return bool(starts) and now - max(closed_at, *starts) >= grace_s
 

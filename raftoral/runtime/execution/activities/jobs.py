@@ -1,14 +1,12 @@
 """An attempt in the form in which it crosses a process boundary, to an activity process or to a worker.
 
 The run `order-1` calls ``render(invoice)``, and another process executes that. The process has no replay of the run.
-Yet the activity must see the same arguments, idempotency key and last heartbeat as on the run's owner. So the owner
-sends a `JobRequest` (`JobRequest.of`), and the receiver rebuilds the activity's context from it (`JobRequest.context`).
+Yet the activity must see the same arguments, idempotency key and last heartbeat as on the run's *owner*, the node that
+executes the workflow. So the owner sends a `JobRequest` (`JobRequest.of`), and the receiver rebuilds the activity's
+context from it (`JobRequest.context`).
 
 Nothing is pickled. The arguments travel in their stored form (`pack_arguments`), and the receiver converts them to the
 types in its own function's annotations (`read_arguments`).
-
-A *part* is an intermediate result that an activity has saved with `remember`. A run's *rules* are the replay behaviour
-of the release that started it.
 """
 
 from __future__ import annotations
@@ -44,40 +42,49 @@ class JobRequest(NamedTuple):
     activity: str
     arguments: bytes
     errors: list[tuple[str, list[str]]] | None
-    """`Invocation.errors`, as pairs."""
+    """The errors that a `.rwf` workflow declares for the activity, each with the names of its fields."""
     by_name: bool
     """Whether the workflow knows the activity only by name. The arguments are then raw data, such as JSON for a model,
     and the function's return type does not apply."""
     run_id: str
     workflow: str
     generation: int
+    """The number of the run's current history. A retry or a continue-as-new starts the next."""
     key_generation: int
     """The generation in the default idempotency key. A retry of the run keeps it."""
     path: str
+    """The step's name within its run."""
     attempt: int
     epoch: int
+    """A number that grows with each new owner of the run."""
     heartbeat: bytes
     """The packed details of the last heartbeat of an earlier attempt."""
     key: str | None
     """The idempotency key, if the step has its own."""
     rules: int
+    """The number of the run's `Rules`: the replay behaviour of the release that started it."""
     is_exact: bool
     """False if values are converted as for a `.rwf` workflow."""
     info: StepInfo | None
     """What a transactional activity needs to know about its step."""
     progress: tuple[int, int]
+    """An activity can save intermediate results, its *parts*, with `remember`. This is the number of attempts since the
+    step last saved a new one, and the most parts that an earlier attempt got through."""
     newest_part: str
+    """The name of the part that was saved last."""
     part_refusal: bytes
     """The packed error that the next new part gets, as when the history is full; empty for none."""
     run_labels: str = ""
+    """The run's labels, in their stored form."""
     run_generation: int = 0
-    """A node of 2.0 does not send it to a worker."""
+    """The generation for the activity's context. It is 0 on a worker of a node that runs release 2.0."""
 
     @classmethod
     def of(
         cls, call: Invocation, arguments: bytes, context: ActivityContext, labels: Attempting
     ) -> JobRequest:
         """Return the request for an attempt whose ``arguments`` are from `pack_arguments`."""
+        # The pulse is the state that an attempt shares with its owner. Its `results` serve a transactional activity.
         results = context.pulse.results
         return cls(
             activity=call.activity,
@@ -106,13 +113,15 @@ class JobRequest(NamedTuple):
         )
 
     def for_release_2_0(self) -> Self:
-        """Return the request for a worker of 2.0, which knows neither newer rules nor the rows of other tables."""
+        """Return the request for a worker of release 2.0, which knows neither newer rules nor the check of rows."""
         key, info = self.key, self.info
         default_key = f"{self.run_id}/{self.key_generation}/{self.path}"
+        # Newer rules shorten and escape a default key (`fit_key`). That worker would not, so pass it the finished key.
         # Its attempt must have the same key as one on a newer worker.
         if not key and rules_of(self.rules).fits_keys and fit_key(default_key) != default_key:
             key = fit_key(default_key)
-        # For an attempt, this field carries the run's earlier rows instead of a failure.
+        # Unless the call is a probe, which only asks the database about the step, this field carries the rows of the
+        # run's earlier steps, for the worker to check. An old worker gets none.
         if info is not None and info.failure and not info.probe:
             info = info._replace(failure=pack(None))
         return self._replace(rules=min(self.rules, RELEASE_2_0.number), key=key, info=info)
@@ -161,6 +170,7 @@ def unpack_error(data: bytes) -> RaftoralError | None:
 def pack_arguments(call: Invocation, values: Values) -> bytes:
     """Return the stored form of a call's arguments. Raises an error for those that cannot be serialized."""
     args, kwargs = [*call.args], dict(call.kwargs)
+    # The fast path returns nothing for values that it cannot handle.
     if data := fast.pack_encoded([args, kwargs], values):
         return data
     stored = [values.encode(args, "args"), values.encode(kwargs, "kwargs")]
@@ -184,11 +194,13 @@ def read_arguments(
 ) -> Arguments:
     """Convert packed arguments to the types that the function declares.
 
-    Those of a call ``by_name`` are raw data, and are validated. With ``plain``, raw data is passed on as it is.
+    A call ``by_name`` may pass *raw data*, such as a dict for a Pydantic model, which is validated. With ``plain``, raw
+    data is passed on as it is.
     """
     hints, raw = rules.hints.of(function), converted_parameters(function) if by_name else ()
 
     def convert(data: bytes, name: str) -> Any:
+        # A value that was stored from objects is not raw, whoever has made the call.
         if (plain or name in raw) and not holds_objects(value := unpack_trusted(data)):
             if plain:
                 return fast.read_unchecked(data, Any, rules.values, name)

@@ -31,17 +31,24 @@ class ProcessParts:
     """The parts of one call of an activity. Any thread may use it."""
 
     def __init__(self, memory: Memory, send: Callable[..., bool]) -> None:
-        """``send`` returns False once the job has ended."""
+        """``memory`` is where `remember` finds the earlier parts, and the function that settles a new one.
+
+        ``send`` sends a message to the node, and returns False once the call has ended.
+        """
         self.memory = memory
         memory.settle = self._settle
         self._send = send
         self._lock = threading.Lock()
         self._pending: dict[str, Future[None]] = {}
+        """By the name of a part, the future on which its thread is blocked."""
 
     def _settle(self, part: str, value: Value) -> Future[None]:
+        """Send a part to the node, and return the future of its commit. That is cancelled if the call is ending."""
         future: Future[None] = Future()
         with self._lock:
             self._pending[part] = future
+        # The last field says whether this attempt has come as far as the one before it. Only then is a new part
+        # progress.
         if self.memory.is_ending or not self._send(
             "part", part, pack_value(value), self.memory.has_used_newest()
         ):
@@ -57,6 +64,7 @@ class ProcessParts:
         self.memory.refusal = unpack_error(refusal)
         with self._lock:
             future = self._pending.pop(part, None)
+        # The thread no longer waits for this part.
         if future is None or not future.set_running_or_notify_cancel():
             return
         if error:

@@ -3,15 +3,17 @@
 A workflow starts 1,000 downloads of 2 MB each, which finish much faster than the log can store their results. Those
 would pile up in memory. If the node then stopped, it could not store them in time, and the work would be repeated.
 
-So a node keeps only about as many bytes of such results as its log has lately stored in one *period*: a quarter of
-``stop_grace``, but between 0.25 and 1 s. Beyond that, new attempts wait here before they go to their real runner.
-Attempts that are already running may exceed the limit.
+So a node keeps only about as many bytes of such results as its log has lately stored in one *period*: a quarter of the
+grace period of its stop, but between 0.25 and 1 s. Beyond that, new attempts wait here before they go to their real
+*runner*, which would start them in a task, a thread or a process, or on a worker. Attempts that are already running may
+exceed the limit.
 
 - Only a *producer* is delayed: an activity of one workflow that has lately returned a large result. It stops being one
   `IDLE_PERIODS` after its last such result is stored.
 - An attempt that starts *reserves* the size of its activity's recent results, so that those that wait do not all start
   at once. The reservation expires, so it limits the rate of starts, and never how many attempts run at a time.
-- A delay must not make a timer of the run win. `driver.urgency` finds the first timer, and ranks the attempts.
+- If the workflow races the step against a timer, the delay must not make that timer win. So an attempt waits for at
+  most `DEADLINE_SHARE` of the time until its run's first timer (`driver.urgency`).
 """
 
 from __future__ import annotations
@@ -64,13 +66,17 @@ class _Producer:
     """An activity that has lately returned a large result to a workflow."""
 
     active_at: float
+    """When it last had a result that was not stored."""
     result_size: float = 0
+    """The estimated size of its next result: the largest recent one, which decays with each smaller one."""
     load: float = 0
     """The bytes of its pending results and reservations."""
     has_overflowed: bool = False
-    """Whether it has reached its limit once, at which point the attempts in its pools were called back."""
+    """Whether it has reached its limit once. At that point its attempts that waited for threads or processes were
+    withdrawn, so that they wait here."""
     results: list[LargeResult] = field(default_factory=list)
     reserved_until: dict[Attempt, float] = field(default_factory=dict)
+    """The attempts that have a reservation, each with the time at which that expires."""
     waiting: dict[Attempt, tuple[Runner, Any]] = field(default_factory=dict)
     """The delayed attempts, each with its real runner and what that needs to start it."""
 
@@ -90,11 +96,15 @@ class Throttle(Runner):
         self.remaining_s: Callable[[Attempt], float] = lambda _attempt: inf
         """Returns the time until the first timer of an attempt's run. The driver sets it."""
         self._changed_runs: set[RunId] = set()
+        """The runs whose first timer may have changed since the last poll."""
         self._return_to_run, self._loop = withdraw, sink.loop
         self._in_flight: Callable[[], Iterable[Attempt]] = tuple
         self._period_s = 1.0
         self._stored_bytes, self._stored_in_s = 100_000.0, 0.1  # Assume a slow log at first.
+        """Decaying sums of the bytes that the log has stored, and of the time that it took. Their ratio is its
+        speed."""
         self._busy_since: float | None = None
+        """The start of the current measurement of that speed. None while no result waits for the log."""
 
     def configure(self, stop_grace_s: float, in_flight: Callable[[], Iterable[Attempt]]) -> None:
         """Fit the period to a node. ``in_flight`` returns the attempts of its runs."""
@@ -124,6 +134,7 @@ class Throttle(Runner):
     def run(self, attempt: Attempt, prepared: Any) -> None:
         """Pass an attempt to its real runner, now or when there is room."""
         producer = self.producers[producer_of(attempt)]
+        # The log has caught up with this activity.
         if not (producer.waiting or any(each.is_pending() for each in producer.results)):
             attempt.runner.run(attempt, prepared)
             return
@@ -156,6 +167,7 @@ class Throttle(Runner):
         return sum(loads) >= limit and producer.load >= limit / len(loads)
 
     def _start(self, producer: _Producer, attempt: Attempt, prepared: Any) -> None:
+        """Reserve room for an attempt's result, and pass the attempt to its real runner."""
         producer.reserved_until[attempt] = self._loop.time() + RESERVED_PERIODS * self._period_s
         producer.load += producer.result_size
         try:
@@ -170,6 +182,7 @@ class Throttle(Runner):
         for producer in self.producers.values():
             if producer.results:
                 producer.active_at = now
+            # What was stored since the last count is the difference before and after the filter.
             stored += sum(each.size for each in producer.results)
             producer.results = [each for each in producer.results if each.is_pending()]
             stored -= sum(each.size for each in producer.results)
@@ -183,11 +196,15 @@ class Throttle(Runner):
             seconds = min(max(now - self._busy_since, 0.001), _SAMPLE_MAX_S)
             self._stored_bytes = _DECAY * self._stored_bytes + stored
             self._stored_in_s = _DECAY * self._stored_in_s + seconds
+        # Start a new measurement. If results wait and none was stored, the current one continues.
         if stored or not is_busy:
             self._busy_since = now if is_busy else None
 
     def _limit_waits(self, since: float) -> None:
-        """Limit the waits in the runs that have changed after ``since``. Each run's timers are read only once."""
+        """Set the latest start of the waiting attempts whose runs have changed since the poll at ``since``.
+
+        Reading a run's timers takes time, so it is done once for all its attempts.
+        """
         changed, self._changed_runs = self._changed_runs, set()
         start_by: dict[RunId, float] = {}
         for producer in self.producers.values():
@@ -200,7 +217,10 @@ class Throttle(Runner):
                 attempt.start_by = min(attempt.start_by, start_by[run_id])
 
     def _poll(self, previous_at: float) -> None:
-        """Start the attempts that have room. Polling notices every way in which a run can drop a result."""
+        """Start the attempts that have room, and schedule the next poll.
+
+        A result also stops being pending when its run is cancelled or moves away. Polling notices every such case.
+        """
         started = self._loop.time()
         self._recount()
         self._limit_waits(since=previous_at)
@@ -213,6 +233,7 @@ class Throttle(Runner):
             is_idle = started > producer.active_at + IDLE_PERIODS * self._period_s
             has_room = not self._is_full(producer)
             for attempt in sorted(producer.waiting, key=attrgetter("priority")):
+                # An attempt also starts if the activity is no longer throttled, or if it has waited as long as it may.
                 is_due = has_room or is_idle or attempt.start_by <= started
                 if is_due and attempt in producer.waiting:
                     self._end_wait(producer, attempt)
@@ -224,6 +245,7 @@ class Throttle(Runner):
 
     def _end_wait(self, producer: _Producer, attempt: Attempt) -> None:
         """Start an attempt, or return it to its run if this node may no longer start it, as when it is leaving."""
+        # If it cannot be withdrawn either, start it, or it would wait forever.
         if attempt.may_start() or not self._return_to_run(attempt):
             attempt.runner, prepared = producer.waiting.pop(attempt)
             self._start(producer, attempt, prepared)

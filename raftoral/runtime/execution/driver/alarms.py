@@ -4,8 +4,8 @@ An order sleeps for 30 days. Meanwhile its node may drop the run from memory, an
 as ``(due time, "order-1", "cooling_off")`` in this heap. The last field is the *path*, the name of a pending step (a
 *wait*) in its run. When the time comes, `executor` loads the run, and the run decides what is due.
 
-So an alarm is only a reminder, and one too many does no harm. Alarms are never cancelled one by one; the heap is
-compacted from time to time instead.
+So such an entry, an *alarm*, is only a reminder, and one too many does no harm. Alarms are never cancelled one by one;
+the heap is compacted from time to time instead.
 
 The group's clock is the time that the members of the run's Raft group share. It may jump, so one long timer of the
 event loop could fire late.
@@ -62,7 +62,7 @@ class Alarms:
         heapq.heappush(self._heap, (at, run_id, sys.intern(path)))
         if len(self._heap) > self._compact_above:
             self._compact()
-        # The loop's timer needs a reset only if the earliest alarm is for this run and path.
+        # The loop's timer needs a reset only if the earliest alarm, (time, run id, path), is for this run and path.
         if self._heap[0][1:] == (run_id, path):
             self._schedule()
 
@@ -76,7 +76,10 @@ class Alarms:
             self._schedule()
 
     def _compact(self) -> None:
-        """Keep only the earliest alarm for each path of a live run. Its wait is processed again at that time."""
+        """Keep only the earliest alarm for each path of a live run.
+
+        The later ones are not lost: when the earliest is due, the run looks at that wait, and sets the alarm it needs.
+        """
         earliest: dict[tuple[RunId, str], Millis] = {}
         for due_at, run_id, path in self._heap:
             if self._is_live(run_id):
@@ -86,7 +89,11 @@ class Alarms:
         self.expect(len(self._heap))
 
     def expect(self, count: int) -> None:
-        """Compact only well above ``count`` alarms. After a restart, all groups would otherwise do so at once."""
+        """Put off the next compaction until the heap has well over ``count`` alarms.
+
+        The executor calls this with its number of runs when it loads them. After a restart, the heaps of all groups
+        would otherwise be compacted at the same moments while they fill.
+        """
         self._compact_above = 2 * count + COMPACT_ABOVE
 
     def clear(self) -> None:

@@ -8,7 +8,7 @@ result.
 
 To *weigh* a run is to estimate its memory (`object_sizes`), which costs as much as several steps. So a run is weighed
 as soon as it waits only if it may be large: its code has used much time, or its workflow version is not known to have
-small runs. The tick weighs the others once they have been idle for `IDLE_S`.
+small runs. The node's periodic `CacheBudget.tick` weighs the others once they have been idle for `IDLE_S`.
 
 Invariant: the weights of the runs that can be evicted exceed the budget by at most one run.
 """
@@ -40,7 +40,7 @@ TICK_SLICE_S: Final = 0.005
 REWEIGH_FACTOR: Final = 20
 """A busy run is weighed again when its code has used this many times as long as the last estimate took."""
 LOW_WATER: Final = 15 / 16
-"""The share of the budget to which it evicts, so that the runs are not sorted for every eviction."""
+"""Eviction continues down to this share of the budget, so that the runs are not sorted for every eviction."""
 EVENT_S: Final = 50e-6
 """The least time that reading and replaying an event takes."""
 RECENT_S: Final = 600.0
@@ -59,7 +59,7 @@ class Cache(Protocol):
 
 
 class MemoryUse(NamedTuple):
-    """The cached runs of one version that wait at ``line``, and their bytes."""
+    """The cached runs of one workflow version that wait at the source ``line``, and their ``size`` in bytes."""
 
     workflow: str
     version: int
@@ -75,7 +75,7 @@ class _Weighed(NamedTuple):
 
 
 def replay_seconds(cached: CachedRun) -> float:
-    """Return how long it would take to load a run again."""
+    """Return how long it would take to load a run again: the time that its code has used, or a floor per event."""
     return max(cached.cost, EVENT_S * cached.core.run.length)
 
 
@@ -83,11 +83,14 @@ class CacheBudget:
     """The weighed runs of a node. Call all methods on its loop."""
 
     def __init__(self, guard: Guard, bytes_max: int = CACHE_MB * MB) -> None:
+        """``guard`` runs application code under a time limit, and has the clock."""
         self.bytes_max, self.total = bytes_max, 0
+        """The budget, and the sum of the weights of all weighed runs."""
         self.evictions = 0
         """How many runs were evicted to free memory."""
         self.changed: OrderedDict[RunId, Cache] = OrderedDict()
-        """The runs whose weight may be outdated. Executors add them, and remove those that end."""
+        """The runs whose weight may be outdated, each with its group's cache. Executors add them, and remove those that
+        end."""
         self.small_versions: set[tuple[str, int]] = set()
         """The versions of which this node has weighed runs, and only small ones."""
         self._large_versions: set[tuple[str, int]] = set()
@@ -101,13 +104,17 @@ class CacheBudget:
     def weigh(self, cached: CachedRun, cache: Cache) -> None:
         """Estimate a run's memory if it is waiting, and evict others if that exceeds the budget."""
         replay, run = cached.core.replay, cached.core.run
+        # `core` is the run's state machine, and `replay` has its generators and variables.
         if replay is None or not cached.core.is_evictable():
             return
+        # The stored size of the history is the base, to which the estimate of the objects is added.
         started, size = self._guard.clock(), run.size
-        with suppress(BaseException):  # `__sizeof__` is application code.
+        # `__sizeof__` is application code, and may raise or be aborted. The base alone counts then.
+        with suppress(BaseException):
             estimate = partial(estimate_size, replay.root, replay.cells)
             size += self._guard.run((RUN, run.name, run.version), estimate, run, is_final=True)
-        # `cost` is the time that the run's code has used. The executor weighs the run again when that passes this.
+        # `cost` is the time that the run's code has used. The executor weighs the run again when `cost` passes
+        # `weigh_at`.
         cached.weigh_at = cached.cost + REWEIGH_FACTOR * (self._guard.clock() - started)
         self.total += size - cached.size
         cached.size, self._newest = size, cached.id
@@ -122,7 +129,7 @@ class CacheBudget:
         self._shrink()
 
     def remove(self, cached: CachedRun) -> None:
-        """Forget a run whose replay is closed."""
+        """Forget a run that has left the cache."""
         self._runs.pop(cached.id, None)
         if self._newest == cached.id:
             self._newest = None
@@ -145,7 +152,7 @@ class CacheBudget:
         self._shrink()  # Runs that had work may be waiting again.
 
     def _shrink(self) -> None:
-        """Evict what is cheapest to replay per byte and idle second, but never the run that was weighed last."""
+        """If the budget is exceeded, evict the runs that are least worth keeping, but not the one weighed last."""
         if self.total <= self.bytes_max:
             return
         now = self._full_at = self._guard.clock()
@@ -154,6 +161,7 @@ class CacheBudget:
         excess = newest.cached.size if newest and newest.cached.size > self.bytes_max else 0
 
         def worth(each: _Weighed) -> float:
+            """Return the value of keeping a run: high if it is slow to replay, small, and recently used."""
             return replay_seconds(each.cached) / each.cached.size / (now - each.cached.used_at + 1)
 
         for each in sorted(self._runs.values(), key=worth):

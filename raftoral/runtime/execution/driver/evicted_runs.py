@@ -24,20 +24,23 @@ class EvictedRun(NamedTuple):
     """The summary that is kept for a live run that is not in the cache."""
 
     owner: NodeId
+    """The node that executes the run."""
     waiting_for: str
     """What the run waits for, in words. Empty if that is unknown, as for a run that this node has not replayed."""
     pending_steps: tuple[PendingStep, ...]
     attempts: tuple[AttemptState, ...]
     """The attempt number and the last error of each pending activity."""
     progress: tuple[Progress, ...]
+    """For each pending `ForEach`, how many of its items are done, have failed, and so on."""
     is_failing: bool
-    """Whether its Python code is failing. The check of live runs against edited code cannot see that in the history."""
+    """Whether its Python code is on its way to fail. Before a node accepts edited code, it checks the live runs on it,
+    and must not blame the edit for such a failure. The history does not show that yet."""
     missing_fields: tuple[str, ...] = ()
     """The fields of its stored objects that this node's classes lack, and do not declare as removed."""
 
     @staticmethod
     def unpacked(owner: NodeId, fields: tuple[Any, ...]) -> EvictedRun:
-        """Rebuild a summary from the plain tuples that `idle_marks` has stored: all ``fields`` after the owner."""
+        """Rebuild a summary that `idle_marks` has stored in the group. ``fields`` has all but the owner, as tuples."""
         waiting_for, steps, attempts, progress, is_failing, missing_fields = fields
         return evicted_run(
             owner,
@@ -50,7 +53,11 @@ class EvictedRun(NamedTuple):
         )
 
     def with_owner(self, owner: NodeId) -> EvictedRun:
-        """Return the summary for a new owner. If it describes attempts, it is outdated, and only the owner is kept."""
+        """Return the summary for a new owner.
+
+        The new owner makes its own attempts, so a summary that describes attempts is outdated, and is left empty.
+        """
+        # `self[1:]` is every field after `owner`.
         return evicted_run(owner) if self.attempts else evicted_run(owner, *self[1:])
 
 
@@ -78,10 +85,11 @@ def evicted_run(
 
 @lru_cache(1024)
 def _shared_steps(steps: tuple[PendingStep, ...]) -> tuple[PendingStep, ...]:
-    """Return an equal tuple that other runs already have: often only their arguments differ."""
+    """Return the first equal tuple that the cache has seen, so that summaries which differ elsewhere share it."""
     return steps
 
 
 @lru_cache(1024)
 def _shared_attempts(attempts: tuple[AttemptState, ...]) -> tuple[AttemptState, ...]:
+    """Like `_shared_steps`."""
     return attempts

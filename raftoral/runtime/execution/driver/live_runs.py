@@ -1,12 +1,12 @@
 """What an executor knows about its live runs without loading one, whether they are cached or evicted.
 
 An operator asks why `order-1` makes no progress. Its history shows only that the step `charge` has no result. That the
-step waits for a thread, or that all 8 slots of the workers are busy, is known only in the memory of the run's owner.
-These functions read that for views and metrics, and change nothing.
+step waits for a thread, or that the workers are all busy, is known only in the memory of the run's owner. These
+functions read that for views and metrics, and change nothing.
 
 A *cached* run has its replay and its attempts in memory. Of an *evicted* run, there is only a summary (`evicted_runs`).
-A step is identified by its ``path`` in its run. Before its attempt, it may need a *slot permit*: room on a worker, or
-in a pool of this node (`raftoral.runtime.execution.slot_permits`).
+A step is identified by its ``path`` in its run. Before its attempt, it may need a *slot permit*: a reservation of room
+on a worker, or in this node's pool of threads or processes (`raftoral.runtime.execution.slot_permits`).
 """
 
 from __future__ import annotations
@@ -51,12 +51,14 @@ def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = Tr
     Unset ``is_due`` for a step whose next attempt is not due yet: that this node is leaving does not delay it then.
     """
     cached = executor.cached.get(run_id)
+    # `core` is the run's state machine. This node cannot run the step, or is leaving and will not.
     if cached is not None and (
         cached.core.is_unrunnable(path) or (is_due and _is_left(cached, path))
     ):
         return "node that can run it"
     slot_permit = None if cached is None else cached.permits.get(path)
-    # A step in `backlog.queued` still waits for its queue's limits, and not yet for a slot.
+    # The step has no attempt yet. It waits for room unless it has got that, or still waits for the limits of its queue
+    # (`backlog.queued`).
     if isinstance(slot_permit, SlotPermit) and not (
         slot_permit.is_granted or slot_permit in slot_permit.backlog.queued
     ):
@@ -69,10 +71,11 @@ def _is_left(cached: CachedRun, path: str) -> bool:
     """Return whether this node leaves a step's next attempt to the next owner, because it is stopping or leaving."""
     core = cached.core
     wait = core.replay.waits.get(path) if core.replay and core.is_owner else None
+    # No attempt is to start: the pending step calls no activity, or waits for an operator (`is_held`), or is already in
+    # progress.
     if not isinstance(wait, ComputeWait) or wait.is_held or core.is_in_flight(path):
         return False
-    # `core.held`: the node starts no step of this run. `held_activities`: it starts none of those activities.
-    # (`wait.is_held` above is something else: the step waits for an operator.)
+    # With `core.held`, this node starts no step of this run. It also starts none of the `held_activities`.
     return core.held or wait.effect.call.activity in core.held_activities
 
 
@@ -89,6 +92,7 @@ def wait_reason(executor: Executor, run_id: RunId, path: str) -> str:
     if waits_for(executor, run_id, path) != "worker":
         return ""
     cached = executor.cached[run_id]
+    # The step waits for its slot permit, or has that and an attempt which no worker has fetched yet.
     slot_permit = cached.permits.get(path) or cached.attempts[path].permit
     return slot_permit.backlog.wait_reason() if isinstance(slot_permit, TakerPermit) else ""
 
@@ -98,6 +102,7 @@ def missing_fields(executor: Executor, run_id: RunId) -> list[str]:
     if (evicted := executor.evicted.get(run_id)) is not None:
         return [*evicted.missing_fields]
     cached = executor.cached.get(run_id)
+    # The replay notes in `left_out` the stored fields for which its classes had no place.
     left_out = cached and cached.core.replay and cached.core.replay.left_out
     return [*left_out.undeclared] if left_out else []
 

@@ -28,21 +28,23 @@ class LongRetries:
 
     def __init__(self) -> None:
         self.by_run: dict[RunId, dict[str, int]] = {}
-        """For each run, the log time of the first failure of each such step."""
+        """For each run and the path (the name) of each such step, the time of the step's first failure."""
 
     def note(self, run: Run, events: list[bytes]) -> None:
         """Process the committed events of a run that is tracked, or that has a failed attempt among them."""
         steps = self.by_run.pop(run.id, {})
         for event in map(decode, events):
-            # A held step is no longer retried: it waits for an operator.
+            # The step will be attempted again, unless it is `held`: then it waits for an operator.
             if isinstance(event, AttemptFailed) and not event.held:
                 if event.failing_since:
                     # Events are in the run's own time. The offset converts that to the log's time.
                     steps[event.path] = event.failing_since + run.clock_offset
             elif isinstance(event, AttemptFailed | ActivityEnded | StepSkipped):
                 steps.pop(event.path, None)
-                # Under this path, a saga repeats the step to learn its unknown outcome.
+                # If it is unknown whether a step has done its work, a saga repeats it under this longer path to find
+                # out. That repetition is over too.
                 steps.pop(event.path + OUTCOME, None)
+        # A run that is paused, stopped or over makes no attempts.
         if steps and run.status == runs.RUNNING:
             self.by_run[run.id] = steps
 

@@ -25,12 +25,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 VISITS_MAX: Final = 3_000
+"""After about this many objects, those that are queued still count, but what they refer to does not."""
 SAMPLES: Final = 32
 NESTED_SAMPLES: Final = 8
 """How many items represent a large container; fewer if it is itself a sample, or the visits are running out."""
 MEASURED_MAX: Final = 20_000
 """The largest container that is searched for outliers, which a sample would miss or multiply."""
 OUTLIER_FACTOR: Final = 16
+"""An item is an outlier if it is this many times as large as its container's average item."""
 
 _SHARED: Final = (
     type,
@@ -42,6 +44,7 @@ _SHARED: Final = (
     Workflow,
     Activity,
 )
+"""The classes of objects that do not belong to one run. The search neither counts nor enters them."""
 _OWN_REFERENCES: Final = 4
 """The references to an object that this module itself holds while `_sample_of` counts them."""
 
@@ -59,12 +62,15 @@ def estimate_size(*roots: object) -> int:
         seen.add(id(item))
         total += sys.getsizeof(item, 0) * copies
         visits += 1
+        # Keep counting the objects in the queue, but add no more.
         if visits > VISITS_MAX:
             continue
+        # `parts` are the objects that this one refers to. For a function, those would include its module's globals.
         parts = _closure_of(item, seen) if type(item) is FunctionType else gc.get_referents(item)
         if copies == 1 and len(parts) <= SAMPLES:  # Nearly every object of a small run.
             queue.extend(zip(parts, repeat(1.0)))
             continue
+        # Take a larger sample of a container that is no sample itself, while there are visits to spare.
         is_detailed = copies == 1 and len(queue) < VISITS_MAX // 8
         queue.extend(_sample_of(parts, copies, is_detailed=is_detailed))
         # Searching a container for outliers takes time too.
@@ -78,6 +84,7 @@ def _sample_of(
     """Yield some parts of an object that represents ``copies`` objects, each with how many it represents."""
     sample_size = SAMPLES if is_detailed else NESTED_SAMPLES
     unsampled_max = 4 * SAMPLES if is_detailed else SAMPLES
+    # Sample the outliers and the other items separately. Each such group is a stratum.
     strata = _split_outliers(parts) if len(parts) > SAMPLES else (parts,)
     for stratum in strata:
         # An odd stride takes both the keys and the values of a map.
@@ -86,12 +93,13 @@ def _sample_of(
         for part in sample:
             share = copies * len(stratum) / len(sample)
             holders = sys.getrefcount(part) - _OWN_REFERENCES
-            # What many items refer to exists only once.
+            # If 1,000 dicts all refer to one string, that string exists once, and must not count for each of them.
             yield part, max(1.0, share / holders) if holders > SAMPLES else share
 
 
 def _closure_of(function: FunctionType, seen: set[int]) -> list[object]:
-    """Return the cells of an application's function, and add the globals of its module to ``seen``."""
+    """Return the closure cells of a function, and add the globals of its module to ``seen``, so that none counts."""
+    # Such a function is compiled code of a `.rwf` workflow, which all its runs share.
     if str(function.__module__).startswith("raftoral.lang."):
         return []
     if id(function.__globals__) not in seen:

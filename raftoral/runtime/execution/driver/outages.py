@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.driver.port import Port
 
 OUTAGE_MIN_S: Final = 2.0
-"""A request waits through a shorter gap, such as an election."""
+"""A shorter gap, such as an election, is no outage: a service's request waits until it is over."""
 
 
 class Outages:
@@ -29,22 +29,28 @@ class Outages:
     def __init__(self, port: Port, clock: Callable[[], float]) -> None:
         self._port, self._clock = port, clock
         self.heard_at: float | None = None
-        """When the group was last known to work. It is None while there are no runs, and nothing is noted."""
+        """When the group was last known to work, on ``clock``. The executor sets it to None while the group has no
+        runs, since it then skips `tick`, and that gap would look like an outage."""
         self._last = (0, 0)
         """The result of `last` for the latest outage that is over."""
 
     def on_start(self) -> None:
         """Count the time since the last entry that this node has applied as an outage. A restart always is one."""
         down_ms = self._port.now() - runs.clock(self._port.reader)
+        # Date the last contact back, at least so far that `last` sees an outage.
         self.heard_at = self._clock() - max(down_ms / 1000, 2 * OUTAGE_MIN_S)
 
     def tick(self) -> None:
         """Note whether the group works: its leader is reachable, and it has marked this process as up."""
         if self._port.connected() and self._port.published():
+            # If a gap has just ended, keep it before `heard_at` moves on.
             self._last = self.last()
             self.heard_at = self._clock()
 
     def last(self) -> tuple[int, int]:
-        """Return the length of the last outage in milliseconds, and the log time until which it has lasted."""
+        """Return the length of the last outage in milliseconds, and its end on the group's clock.
+
+        If the outage still lasts, its end is now. Without any outage, the result is (0, 0).
+        """
         gap_s = 0 if self.heard_at is None else self._clock() - self.heard_at
         return (int(gap_s * 1000), self._port.now()) if gap_s > OUTAGE_MIN_S else self._last

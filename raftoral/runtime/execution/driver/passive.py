@@ -2,8 +2,8 @@
 
 A storage-only node replicates a Raft group's log and votes, but runs no application. An ordinary `Executor` would not
 leave it at that, even if it owned no run. It also replays other nodes' runs for views, adopts runs that have no owner,
-and calls activities to fence the transactional steps of terminated runs. This subclass turns all of that off, and keeps
-only the owner of each live run.
+and calls activities to keep the database transactions of terminated runs from committing late. This subclass turns all
+of that off, and keeps only the owner of each live run.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from raftoral.ids import RunId
 
 _WITH_RUN = (execution.Settled, execution.RunCreated, execution.OwnerChanged, execution.Regenerated)
+"""The events of the group's state machine that carry a run's new record: after new events in its history, its start, a
+new owner, or a new history or code."""
 
 
 class PassiveExecutor(Executor):
@@ -33,6 +35,7 @@ class PassiveExecutor(Executor):
     def applied(self, events: Sequence[execution.Event]) -> None:
         """Note which runs are live, and who owns them."""
         for run in (each.run for each in events if isinstance(each, _WITH_RUN)):
+            # An `unstarted` run only records that a start was refused, and has no code to execute.
             if run.live and not run.unstarted:
                 self.evicted[run.id] = evicted_run(run.owner)
             else:

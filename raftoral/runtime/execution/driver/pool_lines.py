@@ -1,11 +1,13 @@
 """Keeps a backlog of steps out of memory while their activity's threads or processes are busy.
 
-A million slow tasks arrive, and a few dozen threads run them. If all became attempts, none of their runs could be
-evicted. So once a pool is *crowded*, with `WAITING_MAX` attempts that wait, further steps need a slot permit
-(`raftoral.runtime.execution.slot_permits`). Their runs still react to messages and timers, as they do in a queue.
+A million slow tasks arrive, and a few dozen threads run them. If all became attempts, all their runs would have to stay
+in memory. So once a pool is *crowded*, with `WAITING_MAX` attempts that wait, further steps first wait in a *line* for
+a *slot permit* (`raftoral.runtime.execution.slot_permits`). Their runs can be dropped from memory meanwhile, and still
+react to messages and timers.
 
-A slot is the right to wait in the pool, and is free again when the attempt starts. So it never limits how many
-attempts run. Each group has its own slots, since one without a leader could not use those that it was granted.
+A *slot* is the right to wait in the pool itself, and is free again when the attempt starts. So it never limits how many
+attempts run. Each Raft group of the node has its own slots. A group without a leader starts no attempts, and would keep
+shared slots from the others.
 """
 
 from __future__ import annotations
@@ -34,7 +36,9 @@ class PoolLines:
         self._lines: dict[str, PoolLine] = {}
 
     def must_wait(self, wait: ComputeWait) -> bool:
-        """Return whether a step needs a slot permit. One that has its claim does not, since that counts as a start."""
+        """Return whether a pending step needs a slot permit before its attempt."""
+        # An `at_most_once` step is recorded as started (claimed) before its attempt. From then on a crash would leave
+        # it interrupted, so it should not wait in a line.
         is_claimed = wait.effect.options.once and wait.claimed_attempt == wait.attempt
         return not is_claimed and self.line_of(wait.effect.call.activity).is_needed()
 
@@ -62,12 +66,14 @@ class PoolLine(Line):
         return self.waiting > 0 or self._count_pooled() >= WAITING_MAX
 
     def _grant_soon(self) -> None:
-        # Not at once, because the run that asks is being processed.
+        """Schedule `_grant` if a step waits and a slot is free."""
+        # Not at once: the caller may be in the middle of processing the very run that would get the permit.
         if self.waiting and len(self.unstarted) < SLOTS and not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self._grant)
 
     def _grant(self) -> None:
+        """Give the free slots to the oldest steps, at most `SLOTS` in one iteration of the loop."""
         self._is_scheduled = False
         for _ in range(SLOTS):
             if not self.waiting or len(self.unstarted) >= SLOTS:
@@ -91,18 +97,23 @@ class PoolPermit(SlotPermit):
         *,
         is_in_process: bool,
     ) -> None:
-        # The line is first come, first served. By the age of their steps, retries would starve every newer step, and a
-        # queue's backlog would pass the urgent step that the queue has admitted first.
+        # The 0 is the time by which the line is ordered. It is the same for all, so the line is first come, first
+        # served. If the age of the step counted, retries would starve every newer step. And the old steps of a queue
+        # would pass an urgent one that the queue has admitted first.
         super().__init__(line, 0, on_change)
         self._is_in_process = is_in_process
 
     @property
     def waits_for(self) -> str:
-        """See `SlotPermit.waits_for`."""
+        """What views show while the step waits. "worker process" is the public name of an activity process."""
         return "worker process" if self._is_in_process else "thread"
 
     def enter(self) -> None:
-        """Wait for a slot, unless the step has come through its queue and finds no backlog."""
+        """Wait for a slot, unless none is needed.
+
+        A step in a queue with limits gets here once it has that queue's ``permit``. If the pool is not crowded by then,
+        the step may start at once, and occupies no slot.
+        """
         if self.permit is None or self.backlog.is_needed():
             super().enter()
             return
@@ -113,16 +124,16 @@ class PoolPermit(SlotPermit):
 
     @property
     def awaits_start(self) -> bool:
-        """See `Permit`."""
+        """Whether `report_start` must be called: to free the slot, or because the step's queue limits its rate."""
         return self in self.backlog.unstarted or super().awaits_start
 
     def report_start(self) -> None:
-        """Free the slot, and see `Permit.report_start`."""
+        """Free the slot, since the attempt's code has started, and tell the step's queue if that needs to know."""
         self.vacate()
         if super().awaits_start:
             super().report_start()
 
     def vacate(self) -> None:
-        """See `SlotPermit.vacate`."""
+        """Free the slot, and let the line grant it to the next step."""
         self.backlog.unstarted.discard(self)
         self.backlog.on_change()

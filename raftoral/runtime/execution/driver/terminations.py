@@ -9,8 +9,9 @@ open:
 - A transactional step commits one row in the application's database together with its work. It gets a *bar*: a row that
   records its failure, so that no late attempt can commit (`fences`).
 
-Every member of the run's Raft group does both, since the owner may be frozen. Only a replay shows the open steps (its
-*waits*), so a member that has no current replay makes one in a thread, as a *job*.
+Every member of the run's Raft group does both, since the run's *owner*, the member that executes it, may be frozen.
+Only a replay shows the open steps (its *waits*), so a member that has no current replay makes one in a thread, as a
+*job*.
 
 The run may be retried, replaced or deleted while its job waits. So the job copies what it reads, within a budget.
 """
@@ -62,7 +63,8 @@ if TYPE_CHECKING:
 log = OwnLogger("raftoral.activities")
 
 TERMINATION: Final = "termination"
-"""The kind of the jobs. The guard runs one job at a time for each kind and version, so these delay no retry."""
+"""The kind of these jobs, for the `Guard`, which runs application code under a time limit. It runs one job at a time
+for each kind and workflow version. With a kind of their own, these delay no replay of a live run."""
 
 DELAYS_S: Final = tuple(0.01 * 2**number for number in range(12))
 """The delays between checks for a run's definition and its decrypted history."""
@@ -84,7 +86,8 @@ class _Job:
     code: Definition | None = None
     events: Sequence[bytes] = ()
     dropped: MemoryKeyValue | None = None
-    """The records of the steps that retries have dropped, which decide the keys of its steps."""
+    """If the run was retried, the records of the steps that the retries have cut from its history. A step's idempotency
+    key, and so its row, may depend on them."""
     size: int = 0
 
 
@@ -99,16 +102,21 @@ class Terminations:
         self._queues: dict[tuple[str, int], deque[_Job]] = {}
         """The runs to replay, by version, so that code that loops delays only its own runs."""
         self._jobs: dict[RunId, list[_Job]] = {}
+        """The same jobs by run, until they have ended."""
         self._copied_bytes = 0
 
     def on_terminated(self, run: Run, cached: CachedRun | None, before: Run | None) -> None:
         """List and bar the steps of a run that has just been terminated. ``before`` is its record until then."""
+        # Whether this process, or any worker or other node, has a transactional activity.
         may_bar = transactional.DECLARED or self._fences.attempts.offers.has_transactional
+        # The run never started, or never left its queue, or was marked as idle.
         only_waited = run.unstarted or run.unadmitted or (before is not None and before.idle_until)
-        # Without transactional activities there is nothing to bar, and a run that only waited has nothing to list.
+        # Without transactional activities there is nothing to bar. There is nothing to list if the run only waited, or
+        # if an upgrade is unfinished, so that the group cannot store such lists yet.
         if not may_bar and (only_waited or not self._port.supports("doubts")):
             return
         if cached is not None and (replay := cached.core.replay) is not None:
+            # The replay has no events left to process (`unfed`) or to decrypt (`vault.backlog`).
             is_current = not (replay.unfed or (cached.vault and cached.vault.backlog))
             # A replay that is behind may show steps that have ended. Its running attempts are certain, and the job
             # below finds the rest.
@@ -120,7 +128,9 @@ class Terminations:
                 self._list(run, replay, waits)
                 return
         if before and park_kinds.of_fault(before) in park_kinds.HARMFUL_TO_REPLAY:
-            return  # Its owner has no attempts, and its code would harm this node too.
+            # The run was stopped because its code loops or crashes processes. So its owner has no attempts, and a
+            # replay would harm this node too.
+            return
         version = run.name, run.version
         if version not in self._queues:
             self._queues[version] = deque()
@@ -130,6 +140,7 @@ class Terminations:
         self._jobs.setdefault(run.id, []).append(job)
         with suppress(UnknownDefinition):  # The job reports it.
             job.code = self._port.definition(run)
+        # Over the budget, the job copies only when its turn comes, and may then find the history gone.
         if self._copied_bytes < COPIED_BYTES_MAX:
             self._copy(job)
 
@@ -152,7 +163,10 @@ class Terminations:
             self._port.submit(command, on_result)
 
     def on_deleted(self, run_id: RunId, events: Sequence[bytes]) -> None:
-        """Give a deleted history to the job that lacks it, as after a termination in the same batch of entries."""
+        """Give the history of a run that was just deleted to the job that lacks it.
+
+        If one batch of log entries terminates a run and deletes it, the store no longer has the history for `_copy`.
+        """
         for job in self._jobs.get(run_id, ()):
             has_room = self._copied_bytes < COPIED_BYTES_MAX
             # `chain` is the hash of a history: these must be the events of the run that was terminated.
@@ -164,6 +178,7 @@ class Terminations:
         """Copy what a job still lacks from the store. A retry or a replacement leaves the history there."""
         reader, run = self._port.reader, job.run
         current = runs.find(reader, run.id)
+        # A generation is one history of a run id, and `chain` is its hash.
         is_unchanged = (
             current is not None
             and current.generation == run.generation
@@ -180,17 +195,20 @@ class Terminations:
             self._charge(job, [*records, *records.values()])
 
     def _charge(self, job: _Job, items: Collection[bytes]) -> None:
+        """Count copied ``items`` against the budget."""
         size = sum(map(len, items)) + ITEM_BYTES * len(items)
         job.size += size
         self._copied_bytes += size
 
     async def _drain(self, version: tuple[str, int]) -> None:
+        """Run the jobs of one workflow version in turn, until none is left."""
         queue = self._queues[version]
         while queue and not self._fences.is_closed:
             job = queue.popleft()
             run = job.run
             try:
                 await self._replay(job)
+            # These concern the whole node, and not just this run.
             except StorageFailed, CorruptionError:
                 raise
             except Exception as error:  # Its message may quote the run's values.
@@ -208,13 +226,16 @@ class Terminations:
         del self._queues[version]
 
     async def _replay(self, job: _Job) -> None:
+        """Replay a terminated run in a thread, then bar and list the steps that were open."""
         self._copy(job)
         run = job.run
         if not job.events:
             raise ResultExpired(f"the history of run {run.id} is gone")
+        # `Fences` expects a run in memory. This one is only a stand-in, which is in no cache and never acts.
         cached = CachedRun(run.id, RunOwner(self._node, run, self._env))
         events = await self._plain_events(job, cached)
         loader, code = self._fences.loader, cached.definition
+        # This node has left the group, or lacks the workflow's code. Other members may have it.
         if not events or code is None or (code.kind == "python" and loader.missing(code)):
             return
         replay, waits = Replay(run.id, loader.start(code), known=events), list["Wait"]()
@@ -231,13 +252,18 @@ class Terminations:
                 self._list(run, replay, waits)
 
     async def _plain_events(self, job: _Job, cached: CachedRun) -> Sequence[bytes]:
-        """Give a run its definition and vault, and return its events before the termination."""
+        """Return a run's events before the termination, in plaintext, once its code has reached this node.
+
+        This gives ``cached`` its definition and, if the run is encrypted, the vault that decrypts it. Returns nothing
+        if this node has left the group. Raises `TimeoutError` after all `DELAYS_S`.
+        """
         run, events = job.run, job.events[:-1]
         reader = self._port.reader if job.dropped is None else job.dropped
         if run.encrypted:
             cached.vault = cached.core.decrypted = Vault(self._port.sealer(), run, lambda: None)
             cached.vault.readable = readable_calls.of_run(reader, run)
         vault = cached.vault
+        # The encrypted calls of the steps that retries have dropped.
         calls = reuse.sealed_calls(reader, run)
         for delay_s in DELAYS_S:
             if self._fences.is_closed:
@@ -252,6 +278,7 @@ class Terminations:
 def _collect_waits(
     replay: Replay, events: Sequence[bytes], waits: list[Wait], _watchdog: object
 ) -> None:
+    """Replay ``events``, and add the open steps to ``waits``, even if the replay raises or is aborted."""
     try:
         replay.feed_all(events)
     finally:

@@ -1,12 +1,13 @@
-"""Delays a timer that a topic's event could beat, until its run has the events that were committed before it was due.
+"""Delays a run's timer until the run has received the topic events that were published before the timer was due.
 
 An order awaits the event `paid` of a topic, and gives up at 12:00. The payment is published at 11:59:59. But the topic
 is kept in another Raft group, whose message reaches the order only at 12:00:01. If the timer fired on time, the order
 would be cancelled although the payment was acknowledged in time.
 
-So before such a timer fires, the run's owner (`raftoral.owner.barrier`) calls `TopicAnswers.delivered_until`. That
-starts a *question*: a wait until this node has the events that the run's topics have committed so far. The *answer* is
-the time until which the run has all its events. The timer waits for it, however long a group is down.
+So before such a timer fires, the node that executes the run (`raftoral.owner.barrier`) calls
+`TopicAnswers.delivered_until`. That starts a *question*: a wait until this node has the events that the run's topics
+have committed so far. The *answer* is the time until which the run has all its events. The timer waits for it, however
+long a group is down.
 
 The answers are kept here and not in the run's replay, so a run may be dropped from memory while it waits.
 """
@@ -31,16 +32,17 @@ log = OwnLogger("raftoral.node")
 ASKING_MAX: Final = 256
 """How many runs of one group ask at once. After an outage, all of them may be due."""
 TURN_S: Final = 10.0
-"""How long one try may keep one of the `ASKING_MAX` places."""
+"""How long one try may count among the `ASKING_MAX`. Runs whose topics are down must not block the others."""
 RETRY_S: Final = 1.0
 TRIES_BEFORE_WARNING: Final = 6
 
 
 class TopicAnswers:
-    """Until which log times the subscribers of one group have all their events."""
+    """The questions and answers of the runs in one group that subscribe to topics."""
 
     def __init__(self, port: Port, on_answer: Callable[[RunId], None]) -> None:
         self.by_run: dict[RunId, int] = {}
+        """The latest answer for each run, as a time on the clock of the group's log."""
         self._port, self._on_answer = port, on_answer
         self._asking: dict[RunId, asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(ASKING_MAX)
@@ -62,6 +64,7 @@ class TopicAnswers:
         return until - run.clock_offset
 
     async def _ask(self, run_id: RunId, at: int) -> None:
+        """Wait for a run's events, for as long as it takes, and then record ``at`` as the answer."""
         tries = 0
         while True:
             try:
@@ -77,6 +80,7 @@ class TopicAnswers:
                     )
                 await asyncio.sleep(RETRY_S)
         del self._asking[run_id]
+        # The timer was due before the question started, so the wait has covered all that was published until then.
         self.by_run[run_id] = at
         self._on_answer(run_id)
 

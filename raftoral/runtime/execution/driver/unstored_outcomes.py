@@ -2,10 +2,11 @@
 
 The nodes of a cluster are stopped in turn, and the last one finishes a charge when its group has no majority any more.
 If it dropped the result, the step would be attempted again after the start. So the node writes the step's event to its
-own folder, encrypted if the run is. An attempt that the stop has cut off gets a row too; see `raftoral.owner.stops`.
+own folder, encrypted if the run is. Each such step has one *row* there. An attempt that the stop has interrupted gets a
+row without an event, so that it is not blindly repeated (`raftoral.owner.stops`).
 
-A row applies only while this node owns the run, and the step is in the same state. Otherwise another owner has
-decided on the step, and the row is dropped.
+A row applies only while this node still *owns* (executes) the run, and the step is in the same state. Otherwise another
+owner has decided on the step, and the row is dropped.
 """
 
 from __future__ import annotations
@@ -26,14 +27,17 @@ if TYPE_CHECKING:
 
 class _Row(NamedTuple):
     path: str
+    """The step's name within its run."""
     state: list[int]
     """See `_state_of`."""
     event: bytes
-    """Empty if the attempt was cut off."""
+    """The encoded event of the attempt's outcome. Empty if the attempt was interrupted."""
 
 
 def _state_of(run: Run, wait: ComputeWait) -> list[int]:
     """Return what changes when a step fails or is resolved, its run is retried, or a new run takes that id."""
+    # A retry changes `generation`, an operator's decision on the step changes `since`, and a failure changes
+    # `not_before`, the time of the next attempt.
     return [run.started_at, run.generation, wait.since, wait.not_before or 0]
 
 
@@ -41,6 +45,7 @@ class UnstoredOutcomes:
     """The outcomes of one group that are not committed yet, with one row for each step.
 
     They are kept in one record of the node's folder. ``stored`` is its content at the start, and ``write`` replaces it.
+    The content is ``[[run id, [row, ...]], ...]``.
     """
 
     def __init__(
@@ -58,6 +63,7 @@ class UnstoredOutcomes:
             run, vault, own = cached.core.run, cached.vault, []
             for wait, event in cached.core.unstored_ends():
                 state, stored = _state_of(run, wait), event
+                # Only an encrypted run has a vault. To seal an event is to encrypt it.
                 if event and vault is not None:
                     stored = b""  # If the encryption fails, the attempt counts as cut off.
                     with suppress(RaftoralError):
@@ -70,8 +76,9 @@ class UnstoredOutcomes:
             self._save()
 
     def restore(self, cached: CachedRun) -> bool:
-        """Give a run the outcomes of its steps. Return False while they are being decrypted."""
+        """Pass a run's rows to its state machine, which proposes them. Return False while they are being decrypted."""
         core, vault = cached.core, cached.vault
+        # Nothing can be applied now. The rows stay, for a later call or for `drop`.
         if core.replay is None or not core.is_owner:
             return True
         rows = self.by_run[cached.id]
@@ -89,7 +96,11 @@ class UnstoredOutcomes:
         return True
 
     def drop(self, run_ids: list[RunId]) -> None:
-        """Forget the rows of these runs. The record has results in it, so it is cleared with the last row."""
+        """Forget the rows of these runs.
+
+        Outdated rows do no harm in the stored record. But they hold results, so the record is emptied with the last
+        one.
+        """
         for run_id in run_ids:
             del self.by_run[run_id]
         if run_ids and not self.by_run:

@@ -45,7 +45,7 @@ def remaining_s(attempt: Attempt) -> float:
 
     Any of them may lead the code to cancel the step, so it does not matter in which branch it is.
     """
-    # The driver identifies an attempt by its run and the path of its step.
+    # The token is (the run's state in memory, the path of the step). `core` is the run's state machine.
     cached, _ = attempt.token
     owner: RunOwner = cached.core
     now, run = owner.now(), owner.run
@@ -61,15 +61,18 @@ def remaining_s(attempt: Attempt) -> float:
 def _due_of(wait: Wait, now: Millis) -> Millis | None:
     """Return the earliest time at which a wait may expire. A timer that is not recorded yet starts ``now``."""
     match wait:
+        # `due` is set once the timer is recorded in the history.
         case TimerWait() | SignalWait():
             return wait.due or timer_due(wait.effect, now)
         case ComputeWait():
             return wait.due or _after(wait.effect.options.deadline, now)
-        # A callback that is not open yet. `beat` is set if it needs heartbeats.
+        # A callback, which an outside service completes, before it is opened. `beat` is set if the service must send
+        # heartbeats. The replay does not know when the last one came, so such a callback may expire at any time.
         case TokenWait():
             return now if wait.effect.beat else _after(wait.effect.within, now)
+        # The same callback once it is open.
         case CallbackWait():
-            return now if wait.beat else wait.due  # The replay lacks the last heartbeat.
+            return now if wait.beat else wait.due
         case UpdateWait() | ValueWait() | ChildWait() | AskWait() | VerdictWait():
             return None
         case _:
@@ -86,6 +89,7 @@ def priority(run: Run, place: Place | None) -> tuple[int, int, bool]:
     It ranks by the priority of the step, then by that of the run. Last, a run goes first if an ancestor has a time
     limit (``reports_waits``): the run does not know when that limit ends, so `remaining_s` cannot include it.
     """
+    # `PRIORITY` is the default, for what is in no queue.
     of_step = PRIORITY if place is None else place.priority
     of_run = run.queue_priority if run.queue else PRIORITY
     return of_step, of_run, not run.reports_waits

@@ -1,8 +1,8 @@
 """The steps that wait for a worker at the node that owns their runs.
 
-A node has 10,000 steps that call `render`, and two workers with five slots each are connected. Only the ten oldest
-steps get a *slot permit*, and become attempts (*jobs*) that a worker can fetch. The others wait here, where they cost
-little: their runs need not stay in memory, and a crash does not leave them interrupted
+A node has 10,000 steps that call `render`, and two workers are connected. Each has five *slots*: it runs five steps at
+a time. Only the ten oldest steps get a *slot permit*, and become attempts (*jobs*) that a worker can fetch. The others
+wait here, where they cost little: their runs need not stay in memory, and a crash does not leave them interrupted
 (`raftoral.runtime.execution.slot_permits`). Each job that ends frees a permit for the next step. Several owners may
 count the same slots, so a job may still have to wait.
 
@@ -33,9 +33,12 @@ class Backlog(Line):
         self.shape = shape
         self.sessions: list[Session] = []
         self.slots = 0
+        """The total slots of those sessions."""
         self.without_taker_since: float | None = now
+        """Since when it has had no session, for operators; None while it has one."""
         self.is_inviting = False
-        """Whether it grants no slot permit yet, because invited nodes are opening their sessions."""
+        """Whether it grants no slot permit yet, because nodes that have the activity were just asked to open
+        sessions."""
         self.jobs: OrderedDict[RemoteJob, None] = OrderedDict()
         """The jobs that any session may take."""
         self.probes: OrderedDict[RemoteJob, None] = OrderedDict()
@@ -48,6 +51,8 @@ class Backlog(Line):
 
     def wait_reason(self) -> str:
         """Return why its steps are not running, for an operator."""
+        # A taker has fewer slots for activities that need a process of their own; `pool_of` says which number applies.
+        # A silent session has stopped responding, but has not expired yet.
         slots = sum(
             each.slots[each.pool_of(self.shape)] for each in self.sessions if not each.is_silent
         )
@@ -71,11 +76,15 @@ class Backlog(Line):
             return False
         slot_permit = cast("TakerPermit", self.take_oldest())
         slot_permit.count_at(session)
+        # Tell the step's run, which then starts the attempt.
         slot_permit.on_change(slot_permit, True)
         return True
 
     def revoke(self) -> None:
-        """Return the waiting steps to their runs, which decide again where they go."""
+        """Return the waiting steps to their runs, which decide again where they go.
+
+        This follows a change in which processes have the activity.
+        """
         # Those that wait for their queue's limits, and those that wait for a slot.
         for slot_permit in [*self.queued, *(waiting for _, _, waiting in self._heap)]:
             if not slot_permit.is_released:
@@ -94,6 +103,7 @@ class TakerPermit(SlotPermit):
     ) -> None:
         super().__init__(backlog, since, on_change)
         self.session: Session | None = None
+        """The session whose slot it occupies, once it is granted."""
 
     @property
     def waits_for(self) -> str:
@@ -110,6 +120,7 @@ class TakerPermit(SlotPermit):
         for each, change in (earlier, -1), (session, 1):
             if each is not None:
                 each.slot_permits[each.pool_of(self.backlog.shape)] += change
+        # A slot has become free.
         if earlier not in (None, session):
             self.backlog.on_change()
 

@@ -38,12 +38,14 @@ if TYPE_CHECKING:
 log = OwnLogger("raftoral.remote")
 
 TIMEOUT_S: Final = 4.0
+"""How long a deploy waits for a worker's finding."""
 
 
 def _declarations(definition: Definition, names: Container[str]) -> bytes:
-    """Return what a workflow declares of some activities; nothing if it calls none of them."""
+    """Return the packed declarations that a workflow has for the activities ``names``; empty if it has none."""
     if definition.kind != "rwf":
         return b""
+    # `ir` is the workflow's compiled form.
     unit = lang.compile.load(definition.ir).unit
     # Each row starts with the activity's name. The records and enums are the types that rows may use.
     rows = [row for row in unit.activities if row[0] in names]
@@ -63,7 +65,10 @@ def mismatch(declarations: bytes, registry: Registry) -> str | None:
 
 
 async def deployed_declarations(topology: Reader, names: Container[str]) -> list[tuple[str, bytes]]:
-    """Return the declarations that a starting worker compares, by workflow, as far as they fit into a response."""
+    """Return the declarations that a starting worker compares, by workflow, as far as they fit into a response.
+
+    ``topology`` is the cluster's shared state, which has the deployed workflows. ``names`` are the worker's activities.
+    """
     found, room = [], REQUEST_BYTES_MAX
     for definition in catalog.in_use(topology):
         if 0 < len(data := _declarations(definition, names)) <= room:
@@ -78,10 +83,13 @@ async def check_workers(
 ) -> WorkerCheckView:
     """Have the connected workers compare their functions with a workflow's declarations.
 
-    Of the workers that have an activity with the same signature, only the one that connected last is asked.
+    Of the workers that have an activity with the same signature, only the one that connected last is asked. ``offers``
+    records which process has which activity.
     """
     view = WorkerCheckView(mismatches=[], warnings=[])
     names = lang.compile.activities(definition.ir) if definition.kind == "rwf" else ()
+    # For each (activity, signature), the session to ask. Skip those of nodes, and of workers that are stopping or have
+    # stopped responding.
     chosen = {
         (name, each.offers[name].signature): each
         for each in sessions
@@ -100,11 +108,13 @@ async def check_workers(
             view.mismatches.append(
                 f"{definition} does not match the activities of worker {session.name}: {result}"
             )
+    # An activity that a node has is checked by that node. What is left is only on workers that are not connected.
     checked = {name for name, _ in chosen}.union(
         *(each.activities for each in offers.by_node.values())
     )
     absent = [name for name in names if name in offers.elsewhere and name not in checked]
-    # The workflow's source can turn this warning off for an activity.
+    # The workflow's source can turn this warning off for an activity. The result has (name, version) pairs, with
+    # version 0 for an activity.
     allowed = allowed_in(definition.source, ACTIVITY_DIFFERS) if absent else ()
     if absent := [name for name in absent if (name, 0) not in allowed]:
         view.warnings.append(

@@ -8,15 +8,15 @@ the *owner*. `protocol` shows a sample session. Three tasks serve it:
     `_watch`    ends the session when its lease is over
 
 Suppose that the network fails while a job runs. The owner will give the step to another taker, and this one must have
-stopped by then. So the lease counts from the *sending* of the last request that got a response. The owner counts from
-its arrival, so the taker's lease ends first.
+stopped by then. So a session has a *lease*, a time after which it ends unless it is renewed. Here that counts from the
+*sending* of the last request that got a response. The owner counts from its arrival, so the taker's lease ends first.
 
 A broken connection ends nothing: a request is repeated for as long as the lease lasts. But suppose that a proxy drops
 every large exchange, while the small waits keep renewing the lease. The result would never arrive. So a request that
 keeps failing for the length of a lease ends the session too.
 
-Pairs of counts are indexed by *pool*: jobs outside and inside activity processes. A *permit* is a job's share of its
-queue's limit, and has a lease of its own.
+A taker has *slots* for a fixed number of jobs. Pairs of counts are indexed by *pool*: False for jobs outside activity
+processes, and True for those inside. A *permit* is a job's share of its queue's limit, and has a lease of its own.
 """
 
 from __future__ import annotations
@@ -57,6 +57,7 @@ REFUSALS: Final = (Forbidden, InvalidInput, LimitExceeded, Unauthenticated)
 """The errors after which repeating a request cannot help."""
 
 OPEN_S: Final = 10.0
+"""How long the first request may fail, before there is a lease."""
 RETRY_S: Final = 0.2
 TICK_S: Final = 1.0
 POLL_S: Final = 0.5
@@ -77,32 +78,39 @@ class Link:
         self.clock = clock
         self.taker, self.owner, self.loop = taker, owner, taker.attempts.loop
         self.session = ""
+        """The key that the owner has given the session; empty until it is open."""
         self.jobs: dict[int, TakenJob] = {}
         self.reserved = (0, 0)
-        """The slots that the exchange in flight may fill."""
+        """For each pool, the slots that the exchange in flight may fill."""
         self.is_closed = False
         self.is_leaving = False
         """Whether to end the session once all reports are sent."""
         self._news = protocol.News(
             serial=0, orders=[], has_orders=False, backlog=[(0, 0), (0, 0)], permits=[]
         )
+        """The owner's latest response, without its orders."""
         self._send_buffer = protocol.SendBuffer()
         self._unacknowledged: deque[tuple[str, str] | None] = deque()
         """An entry for each report that is queued or in flight: the run and the step if it is finished work."""
         self._known: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
         """By job, the results that earlier attempts have saved (its *parts*). They arrive before the job itself."""
         self._with_items: dict[TakenJob, None] = {}
+        """The jobs that have buffered items for their runs' streams."""
         self._just_freed = [0, 0]
         """For each pool, the slots that this session's jobs have freed since the last exchange."""
         self._due = asyncio.Event()
+        """Set when `_run` should check whether an exchange is needed."""
         self._lease_s = 0.0
         self._used_at = self.loop.time()
+        """When a job last exited. A node ends a session that has been unused for long."""
         self._until = clock() + OPEN_S
         """When the lease ends."""
         self._exchanging_since = math.inf
+        """When the exchange in flight was started; infinite if there is none."""
         self._last_error: RaftoralError | None = None
         """Why the last request has failed, unless one has succeeded since."""
         self._failures = 0
+        """How many requests have failed in a row."""
         self._tasks: list[asyncio.Task[None]] = []
         self._spawn(self._run())
         self._spawn(self._watch())
@@ -112,9 +120,12 @@ class Link:
         self._tasks[-1].add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """End the session when any of its tasks ends, and log the error, if any."""
         error = None if task.cancelled() else task.exception()
         if error is not None and not self.is_closed:
-            is_refused = isinstance(self._last_error, UsageError)  # By a proxy.
+            # A `UsageError` that was worth repeating comes from a proxy. Otherwise, a session that expires without jobs
+            # is routine, as when its node restarts.
+            is_refused = isinstance(self._last_error, UsageError)
             is_routine = isinstance(error, SessionEnded) and not (self.jobs or is_refused)
             log.log(
                 logging.DEBUG if is_routine else logging.WARNING,
@@ -153,7 +164,10 @@ class Link:
         return not (self._unacknowledged or any(self.reserved))
 
     def undelivered(self) -> list[tuple[str, str]]:
-        """Return the run and the step of each outcome that the owner lacks, unless that is unreachable."""
+        """Return the run and the step of each outcome that the owner lacks; none if the owner is unreachable.
+
+        A stopping taker waits for these.
+        """
         if self._failures >= UNREACHABLE_AFTER:
             return []
         contexts = [job.attempt.context for job in self.jobs.values() if job.attempt.is_reporting]
@@ -169,12 +183,14 @@ class Link:
     def send(self, report: protocol.Report | protocol.Checked, delay_s: float = 0.0) -> None:
         """Queue a report, and start an exchange within ``delay_s``."""
         self._send_buffer.add(report)
+        # A stop waits until finished work is acknowledged: an outcome, or a part. But not for the parts of a cancelled
+        # attempt, which could prolong the stop forever.
         step: tuple[str, str] | None = None
         if isinstance(report, protocol.Done | protocol.Part):
             context = self.jobs[report.job].attempt.context
             if isinstance(report, protocol.Done):
                 step = context.run_id, context.path
-            elif not context.pulse.cancelled:  # Otherwise its parts could prolong a stop forever.
+            elif not context.pulse.cancelled:
                 step = context.run_id, f"{context.path}, part {report.part}"
         self._unacknowledged.append(step)
         if delay_s:
@@ -191,6 +207,7 @@ class Link:
         """Release the slot of a job whose code has stopped."""
         del self.jobs[job.number]
         self._used_at = self.loop.time()
+        # A probe, which only consults the database row of a transactional step, takes no slot.
         if not job.attempt.is_probe:
             self.taker.running[job.pool] -= 1
             self._just_freed[job.pool] += 1
@@ -200,11 +217,13 @@ class Link:
     def backlog(self, pool: bool) -> tuple[int, int]:
         """Return how many more jobs the owner has for a pool, and when the oldest was requested."""
         size, since = self._news.backlog[pool]
+        # Count nothing for an owner that does not respond, so that the other owners get the free slots.
         is_stalled = self.loop.time() - self._exchanging_since > STALLED_S
         return 0 if is_stalled else max(0, size - self.reserved[pool]), since
 
     # -------------------------------------------------------------- the lease
     async def _watch(self) -> None:
+        """Check the leases of the session and of its jobs' permits: when the next one ends, and every `TICK_S`."""
         while True:
             now = self.clock()
             ends = [self._until, *(each.permitted_until for each in self.jobs.values())]
@@ -267,6 +286,8 @@ class Link:
                 self.send(protocol.Checked(order.job, found))
             elif (job := self.jobs.get(order.job)) is not None:
                 job.handle(order)
+            # The job has not started here. An order of any other kind is then about one that has exited, and is
+            # ignored.
             elif isinstance(order, protocol.Known):
                 self._known[order.job][order.part] = order.event
             elif isinstance(order, protocol.Run):
@@ -274,6 +295,7 @@ class Link:
         return news.has_orders
 
     def _start(self, order: protocol.Run, permitted_until: float) -> None:
+        """Start the job of an order. Its permit lasts until ``permitted_until``."""
         taker, known = self.taker, self._known.pop(order.job, {})
         activity = taker.activities[order.request.activity]
         # This taker is stopping, or the job's permit has expired on the way. Return the job unstarted.
@@ -312,12 +334,13 @@ class Link:
             if state == "closed":
                 return
             self._exchanging_since = math.inf
+            # With more orders to come, jobs may be among them, so keep the slots reserved.
             if not self._receive(response, sent_at):
                 self.reserved = (0, 0)
             self.taker.wake()
 
     async def _declare(self) -> None:
-        """Say which activities may be attempted again, for the steps that call them by name."""
+        """Tell the owner which activities are safe to repeat. It may know them only by name."""
         repetitions = {name: Repetition.of(each) for name, each in self.taker.activities.items()}
         if any(repetitions.values()):
             await self._call("declare", protocol.Declare(self.session, repetitions))
@@ -330,6 +353,7 @@ class Link:
         reports, take = self._send_buffer.take(), (0, 0)
         # A job that is given but did not fit into the last response still has its reservation.
         has_orders = self._news.has_orders or any(self.reserved)
+        # Ask for new jobs only when all reports have fitted, and no earlier request is still being filled.
         if not (self._send_buffer.size or any(self.reserved)):
             take = self.reserved = self.taker.share_for(self, self._just_freed)
         # After the last job has ended, its run's next step is likely to follow, so the owner may wait for that.
@@ -338,6 +362,7 @@ class Link:
             "draining" if self.taker.is_draining else "open"
         )
         is_idle = not self.jobs and self.loop.time() - self._used_at > self.taker.idle_s
+        # Close the session only when nothing more is to be sent or expected.
         if (self.is_leaving or is_idle) and not (self._send_buffer.size or has_orders or any(take)):
             state = "closed"
         if reports or any(take) or has_orders or state != last_state:
@@ -346,12 +371,14 @@ class Link:
 
     async def _listen(self) -> None:
         """Repeat the long poll. If the owner keeps responding at once without news, pause between the requests."""
+        # The first request does not wait, so that the taker learns of the owner's jobs at once.
         wait_s, empty_responses = 0.0, 0
         while True:
             before = self._news
             response, sent_at = await self._call("wait", protocol.Wait(self.session), wait_s)
             self._receive(response, sent_at)
             self.taker.wake()
+            # The owner numbers its responses. If one was skipped, an exchange has had a response meanwhile.
             has_news = self._news.has_orders or self._news.serial > before.serial + 1
             is_early = self.clock() - sent_at < POLL_S
             is_unchanged = not has_news and self._news.backlog == before.backlog

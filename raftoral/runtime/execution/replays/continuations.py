@@ -1,8 +1,8 @@
 """Finds out whether a run can continue as new on another version now, later or never.
 
-A subscription loops for years: it bills, sleeps for a month, and continues as new when `HistoryIsLong` is true. Version
-2 has other steps, so it cannot replay the run's history, and a plain migration fails. `raftoral migrate --as-new` makes
-the run continue as new instead, which starts an empty history on version 2:
+A subscription loops for years: it bills, sleeps for a month, and continues as new when its call of `HistoryIsLong`
+returns true. Version 2 has other steps, so it cannot replay the run's history, and a plain migration fails. `raftoral
+migrate --as-new` makes the run continue as new instead, which starts an empty history on version 2:
 
     now     The run has only waited since its last `HistoryIsLong`, so no work is dropped if that call is taken
             to have been true. One command ends the old history and starts the new one.
@@ -54,7 +54,10 @@ LISTED_MAX: Final = 200
 
 
 class Continuation:
-    """The trials for the move of one run to ``new``. ``reader`` returns the current state of its group."""
+    """Finds out how the run ``cached`` can move to the version ``new``.
+
+    ``reader`` returns the current state of the run's group, which may change during each ``await``.
+    """
 
     def __init__(
         self,
@@ -67,14 +70,21 @@ class Continuation:
         self._port, self._trials, self._reader = port, trials, reader
         self._cached, self._run, self._new = cached, cached.core.run, new
         self._sealer = port.sealer() if self._run.encrypted else None
+        """What encrypts and decrypts the run's values, if it is encrypted."""
         self._stays = f"run {self._run.id} stays on version {self._run.version}"
 
     async def prepare(self) -> tuple[MoveView, list[bytes]]:
-        """Return what would happen, and `Migrate.events` if the run can move now. Raises `RunConflict` if never."""
+        """Return what would happen, and the events that move the run now; none if it can only move later.
+
+        The first event ends the old history, and the others follow the start of the new one. Raises `RunConflict` if
+        the run can never move.
+        """
         run, own, new = self._run, self._cached.definition, self._new
         if self._port.newest(run)[0] != new:
             activate = f"raftoral versions activate {new.name}@{new.version}"
             raise self._refusal(f"a new run with its id would not take {new}; use `{activate}`")
+        # A *parked* run has stopped, as for a bug in its code. One that only waits to be resumed after a restore from a
+        # backup is healthy.
         is_stuck = (
             run.status == runs.PARKED
             and park_kinds.of_reason(run) not in park_kinds.AWAITING_RESUME
@@ -93,23 +103,29 @@ class Continuation:
                 raise self._refusal(plan.refusal)
             why_later, events = await self._first_events(plan, own)
         except CannotTell as error:
+            # `quoting` marks the part of a message that may contain the run's values.
             raise RunConflict(self._stays).quoting(str(error)) from None
         view = self._open_work(plan)
         return replace(view, when="next", reason=why_later) if why_later else view, events
 
     def _refusal(self, why: str) -> Exception:
+        """Return the error for a run that can never move. ``why`` must quote none of its values."""
         return RunConflict(f"{self._stays}: {why}").quoting("")
 
     async def _first_events(
         self, plan: idle_loops.Plan, own: Definition
     ) -> tuple[str, list[bytes]]:
-        """Return why the run can only move later, or else the events that move it."""
+        """Return (why the run can only move later, []), or else ("", the events that move it now).
+
+        ``own`` is the run's current version.
+        """
         run, new = self._run, self._new
         # `started` would be the first event of the new history, with the input that the old code passes on.
         if plan.started is None:
             return plan.why_later, []
         start = [encode(plan.started, floats=True)]
         unread = trial_inputs.unread_messages(self._sealer, self._reader, run)
+        # Check that the new code accepts that input, and the messages that the run has not read yet.
         verdict = await self._trials.check(
             Move(run.id, start), new, own, replays_own=False, messages=unread, is_new_input=True
         )
@@ -119,6 +135,7 @@ class Continuation:
             return why_later, []
         if verdict.warnings:  # Unlike a plain migration, this one never leaves a message unread.
             raise self._refusal(verdict.warnings[0])
+        # If the run is sleeping, its timer must carry over, so that the month does not start again.
         ahead = runs.clock_ahead(self._reader(), run)
         first = await self._trials.inspect(
             run.id, new, start, lambda replay: idle_loops.first_events(replay, plan.waits, ahead)
@@ -131,6 +148,7 @@ class Continuation:
         last = ContinuedAsNew(plan.started.input, migrated=True)
         events = [encode(each, floats=True) for each in (last, *first)]
         if run.encrypted or self._port.encrypts_all():
+            # The checkpoints by which runs are searched may stay in plaintext.
             searched = self._trials.loader.search(new)
             events = [await self._port.sealer().seal_event(each, searched) for each in events]
         if sum(map(len, events)) > SETTLE_BYTES_MAX:
@@ -143,7 +161,7 @@ class Continuation:
         if queued_runs.lacks_permit(run):
             return "it waits in its queue"
         # A retried run may have yet to reach steps of its earlier history. Those must keep their idempotency keys,
-        # which a new generation would change.
+        # which would change if it continued as new.
         is_retracing = run.retried and (
             any(histories_to_reuse(reader, run))
             or any(stalls.is_due(each, reader, run.id, now) for each in plan.waits)
@@ -164,7 +182,10 @@ class Continuation:
 
 
 async def make_continue(port: Port, run: runs.Run) -> None:
-    """Set `Run.must_continue`. Raises `Unavailable` if the run has changed its version or generation."""
+    """Mark a run so that its next `HistoryIsLong` is true.
+
+    Raises `Unavailable` if the run has meanwhile changed its version, or started a new history.
+    """
     done: Future[Result | RaftoralError] = Future()
     command = MarkRun(run.id, run.generation, run.version, mark="must_continue", value=True)
     port.submit(command.encode(), lambda each: None if done.done() else done.set_result(each))

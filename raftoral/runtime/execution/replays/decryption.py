@@ -1,4 +1,4 @@
-"""Prepares encrypted runs for their owners, by decrypting everything that they will read.
+"""Decrypts ahead of time everything that an encrypted run will read next.
 
 A signal arrives for an encrypted run. The run's state machine is synchronous, and reads the signal's payload as soon as
 it is called. But the application's codec may have to await a key service. So before each call, the executor asks
@@ -9,8 +9,8 @@ The plaintext is kept in each run's `raftoral.runtime.execution.replays.vault.Va
 decrypted: the history before a replay is built, new events before they are fed, and what the run's pending steps (its
 *waits*) may read next, such as the oldest message in a mailbox.
 
-A run's *owner* is the node that runs its activities. Its *backlog* holds the committed events that wait for
-decryption. A *sealed* value is an encrypted one, and a *sealer* wraps the cluster's codec.
+Committed events that wait for decryption are the vault's *backlog*. A *sealed* value is an encrypted one, and a
+*sealer* wraps the cluster's codec. ``cached.core`` is the run's state machine.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Decryptor:
     def load(self, cached: CachedRun) -> None:
         """Give a newly cached run its vault and start building its replay.
 
-        If this node lacks the codec, record that as an obstacle instead, which stops the run on this node.
+        If this node lacks the codec, record that instead as the reason why the run must go to another node.
         """
         core = cached.core
         try:
@@ -72,13 +72,15 @@ class Decryptor:
             return
         on_decrypted = partial(self._on_decrypted, cached.id)
         core.decrypted = cached.vault = Vault(sealer, core.run, on_decrypted)
+        # A run may have become encrypted by a retry. The calls that it recorded before stay in plaintext.
         cached.vault.readable = readable_calls.of_run(self._port.reader, core.run)
         self._replayer.build(cached)
 
     def catch_up(self, cached: CachedRun, vault: Vault) -> bool:
-        """Feed a run its decrypted events. Return whether everything that its owner may read is decrypted."""
+        """Feed a run its decrypted events. Return whether everything that it may read next is decrypted."""
         core, reader = cached.core, self._port.reader
-        # There is no replay yet. `ensure_decrypted(())` is true once no decryption is in progress, so try again.
+        # There is no replay yet, perhaps because the history was not decrypted. Unless the replay has failed, try again
+        # once no decryption is in progress, which is what `ensure_decrypted(())` tests.
         if (
             core.replay is None
             and not core.obstacles.prevents_replay
@@ -86,10 +88,12 @@ class Decryptor:
         ):
             self._replayer.build(cached)
         if core.replay is None and cached.definition is not None:
-            # Other versions may have to be checked against the history.
+            # Even if its own code cannot replay the history, another version may have to be checked against it.
             vault.ensure_decrypted(runs.live_history(reader, cached.id))
         if vault.backlog and not self._feed_backlog(cached, vault):
             return False
+        # What the run reads next is known only once its code has processed all events. If one time slice is not enough,
+        # have the run processed again.
         if (replay := core.replay) is not None and replay.unfed:
             self._replayer.advance(cached, replay)
             if replay.unfed or cached.is_aborted:
@@ -113,7 +117,10 @@ class Decryptor:
                 plain = Committed(item.run, item.base, [*map(vault.event, item.events)])
                 core.step(plain)
             else:
+                # The news that the run was stopped or released. It has no events, and has only waited to keep its
+                # order.
                 core.step(item)
+        # Free the plaintext of heartbeats and the like, which are not read again.
         vault.release(fed)
         return True
 
@@ -149,6 +156,7 @@ def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
         *outcomes.events_of(reader, run),
         *earlier_children.events_of(reader, run),
     )
+    # The tokens of callbacks and the calls of steps that a retry has dropped are encrypted on their own.
     tokens = filter(None, map(stored_tokens.ciphertext, outcomes.tokens_of(reader, run)))
     calls = [*reuse.sealed_calls(reader, run), *tokens]
     return vault.ensure_decrypted([*runs.live_history(reader, cached.id), *others, *calls])
@@ -167,7 +175,10 @@ def plain_history(reader: Reader, cached: CachedRun) -> list[bytes]:
 async def wait_until_replayed(
     run_id: RunId, cache: Mapping[RunId, CachedRun], problem: Callable[[RunId], str]
 ) -> None:
-    """Wait briefly until an encrypted run's replay is up to date, or the run has a ``problem``."""
+    """Wait briefly until an encrypted run's replay is up to date, so that a view can show it.
+
+    Return at once if ``problem`` has a reason why the run cannot continue here.
+    """
     for _ in range(REPLAY_POLLS_MAX):
         cached = cache.get(run_id)
         if cached is None or cached.vault is None or problem(run_id):

@@ -3,10 +3,13 @@
 A collection of 200 ms may start in any workflow's step. `guard` would blame that workflow and delay its runs, so it
 subtracts `seconds_since` the step's start.
 
-The callback consists only of C functions. Python would run signal handlers inside a Python function, and the collector
-discards what its callbacks raise, such as the `KeyboardInterrupt` of the host application. The collector calls
-``callback(phase, info)``, which here is ``getattr(_Phases(), phase, info)``. That reads the property `start` or `stop`,
-whose getter advances an endless iterator, which appends ``(phase, time.monotonic())`` to `_recent`.
+The obvious way is a small Python function in `gc.callbacks`. But Python may run a signal handler inside that function,
+and the collector discards what its callbacks raise. So the application's Ctrl-C could get lost. The callback therefore
+consists only of C functions, in which no handler runs.
+
+The collector calls ``callback(phase, info)``, which here is ``getattr(_Phases(), phase, info)``. That reads the
+property `start` or `stop`, whose getter advances an endless iterator, which appends ``(phase, time.monotonic())`` to
+`_recent`.
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ _recent: Final[deque[tuple[str, float]]] = deque(maxlen=64)
 
 def _recording(phase: str) -> property:
     """Return a property that appends to `_recent` whenever it is read."""
+    # `iter(function, None)` calls the function for each item, without end. Below, the getter is `next(iterator,
+    # instance)`: the instance only serves as an unused default.
     records = zip(repeat(phase), iter(time.monotonic, None))
     return property(partial(next, map(_recent.append, records)))
 

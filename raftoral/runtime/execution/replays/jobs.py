@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ABORTS_MAX: Final = 3
-"""A thread that survives this many aborts is blocked in C or catches them. Nothing waits for it any longer."""
+"""A thread that survives this many aborts is blocked in C code, or catches them. The caller then stops waiting for
+it."""
 
 
 class TooSlow(Exception):
@@ -40,10 +41,14 @@ class TooSlow(Exception):
 
 
 class JobWatchdog(Watchdog):
-    """Limits each step of one job. The whole job is watched, so a ``with`` block in it only restarts the limit."""
+    """Limits each step of one job, such as the code between two events of a replay.
+
+    The whole job is watched, so a ``with`` block in it only restarts the limit (`pace`).
+    """
 
     blocked_s = 10.0
     min_conversion_s = 10.0
+    """A job delays no heartbeat, so it gets more time than the loop for blocking, and for converting large values."""
 
     def __enter__(self) -> None:
         self.pace()
@@ -54,6 +59,7 @@ class JobWatchdog(Watchdog):
 
 def run_here(job: Callable[[Watchdog], T], watchdog: Watchdog) -> T:
     """Run a job in the thread that ``watchdog`` watches. Raises `TooSlow`, even if the job catches its abort."""
+    # Replays inside the job call this between their steps.
     token = pacing.set(watchdog.pace)
     try:
         # The base class's method starts the watch. That of `JobWatchdog` would only restart the limit.
@@ -69,7 +75,7 @@ def run_here(job: Callable[[Watchdog], T], watchdog: Watchdog) -> T:
 
 
 def start_thread(job: Callable[[Watchdog], T], watchdog: JobWatchdog) -> asyncio.Future[Any]:
-    """Start a job. The future gets a pair: its result and its exception."""
+    """Start a job. The future gets (its result, None) or (None, its exception)."""
     loop = asyncio.get_running_loop()
     ended = loop.create_future()
 

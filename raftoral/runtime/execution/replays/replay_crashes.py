@@ -1,13 +1,14 @@
 """Finds the run whose workflow code ends this node's process, for example by exhausting its memory.
 
-Each next owner replays the run, so one such run would end all nodes in turn, again at each start. A node therefore
-keeps a file in its data folder, and removes it when it stops cleanly. A process that finds the file knows that the last
-one crashed, and from then on notes in it which run it is replaying. The file is mapped into memory, so a note
-survives the process and needs no system call.
+When a node dies, another takes its runs over and replays them. So one such run would end all nodes in turn, again at
+each start. A node therefore keeps a file in its data folder, and removes it when it stops cleanly. A process that finds
+the file knows that the last one crashed, and from then on notes in it which run it is replaying. The file is mapped
+into memory, so a note survives the process and needs no system call.
 
 A *suspect* is a run that was noted when a process ended. A run that was noted in `CRASHES_MAX` crashes in a row is no
-longer replayed, and its owner parks it. Other application code, such as a validator, is noted as a *call* for one run.
-Such a call is refused for `REFUSED_S`. If jobs were running beside the loop, all of them become suspects.
+longer replayed, and is *parked*: it stops until an operator acts. Other application code, such as a validator, is noted
+as a *call* for one run. Such a call is refused for `REFUSED_S`. Slow code is repeated in threads, as *jobs*. If any
+were running during the crash, all of them become suspects too.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ SURVIVED_S: Final = 3.0
 """A suspect is cleared once the process has survived its replay by this long."""
 
 _SLOT_BYTES: Final = 4_200
-"""Enough for the longest run id. The slots hold the current replay, the last heavy one, the suspects and the jobs."""
+"""The file has slots of this size, which is enough for the longest run id. In order, they hold the current replay, the
+last heavy one, the suspects and the jobs. Each has one line, such as ``1 0:0:3fa9c2d41b07 order-1``; see `_Note`."""
 _CURRENT, _HEAVY, _SUSPECTS = range(3)
 _JOBS: Final = _SUSPECTS + SUSPECTS_MAX
 _SLOTS: Final = _JOBS + JOBS_MAX
@@ -50,7 +52,10 @@ _CALL: Final = "call"
 
 
 class _Note(NamedTuple):
-    """A run in a slot. ``state`` changes when the run is resumed, restarts or gets other code."""
+    """A run in a slot, with the number of ``crashes`` in which it was noted.
+
+    ``state`` changes when the run is resumed, starts a new history or gets other code.
+    """
 
     crashes: int
     state: str
@@ -60,7 +65,8 @@ class _Note(NamedTuple):
 def _note_of(subject: Run | str) -> _Note:
     if not isinstance(subject, str):
         return _Note(crashes=0, state=_state_of(subject), run_id=subject.id)
-    # The description has names from a request, which may not have been checked yet.
+    # The description has names from a request, which may not have been checked yet. It must be one line, and leave room
+    # in the slot for the other fields.
     description = subject.encode("unicode_escape").decode()[: _SLOT_BYTES - 100]
     return _Note(crashes=0, state=_CALL, run_id=description)
 
@@ -79,7 +85,9 @@ class ReplayCrashes:
         """Whether the last process did not stop cleanly. Only then must replays be noted."""
         self._suspects = _read_suspects(self._path.read_bytes()) if self.has_crashed else {}
         self._survived_at: dict[str, float] = {}
+        """For each suspect that this process has replayed, when that was done."""
         self._heavy_at: float | None = None
+        """When the slot of the heavy replay was written, unless it is empty."""
         self._opened_at = time.monotonic()
         self._free_job_slots = [*range(_JOBS, _SLOTS)]
         file = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -94,7 +102,11 @@ class ReplayCrashes:
         self._store_suspects()
 
     def refusal(self, run: Run, *, is_owner: bool) -> str:
-        """Return why this node must not replay a run, or an empty string. The owner tries again after a change."""
+        """Return why this node must not replay a run, or an empty string.
+
+        The node that executes the run (``is_owner``) tries again after the run's state has changed, since an operator
+        may have removed the cause.
+        """
         note = self._suspects.get(run.id)
         if (
             note is None
@@ -113,11 +125,13 @@ class ReplayCrashes:
     @contextmanager
     def noting(self, subject: Run | str, *, is_job: bool = False) -> Iterator[None]:
         """Note a run while its workflow code is running, or the description of a call during that call."""
+        # A job runs in another thread, so this thread's CPU time would not show it.
         clock = time.monotonic if is_job else time.thread_time
         note, started_at = _note_of(subject), clock()
         slot = self._free_job_slots.pop() if is_job else _CURRENT
         self._write(slot, note)
-        if is_job:  # Surviving an aborted first try has proved nothing.
+        # The job repeats a try that was aborted on the loop. Surviving that has proved nothing.
+        if is_job:
             self._survived_at.pop(note.run_id, None)
         try:
             yield
@@ -128,11 +142,12 @@ class ReplayCrashes:
             self._write(slot, None)
             if is_job:
                 self._free_job_slots.append(slot)
+            # A call has run completely once it returns. A replay may take many of these blocks.
             if note.state == _CALL:
                 self.replayed(note.run_id)
 
     def replayed(self, run_id: str) -> None:
-        """Record that a run's whole history was replayed."""
+        """Record that a run's whole history was replayed. If it is a suspect, `tick` clears it a little later."""
         if run_id in self._suspects:
             self._survived_at.setdefault(run_id, time.monotonic())
 
@@ -167,9 +182,11 @@ def _read_suspects(data: bytes) -> dict[str, _Note]:
     """Return the suspects in the file of a crashed process, counting that crash."""
     notes = [_read_note(data[at * _SLOT_BYTES :][:_SLOT_BYTES]) for at in range(_SLOTS)]
     suspects = {each.run_id: each for each in notes[_SUSPECTS:_JOBS] if each is not None}
+    # What was running at the crash: the current replay or else the last heavy one, and all jobs.
     last_notes = notes[_CURRENT] or notes[_HEAVY], *notes[_JOBS:]
     running = {each.run_id: each for each in last_notes if each is not None}
-    if not running:  # That crash had another cause.
+    # That crash had another cause. It ends the series of each suspect that has not reached the limit.
+    if not running:
         return {run_id: each for run_id, each in suspects.items() if each.crashes >= CRASHES_MAX}
     for name, last in running.items():
         suspects[name] = last._replace(crashes=suspects.pop(name, last).crashes + 1)
@@ -178,6 +195,7 @@ def _read_suspects(data: bytes) -> dict[str, _Note]:
             name if last.state == _CALL else f"workflow code of run {name}",
             extra={} if last.state == _CALL else {"run": name},
         )
+    # Keep the most recent ones.
     return dict([*suspects.items()][-SUSPECTS_MAX:])
 
 

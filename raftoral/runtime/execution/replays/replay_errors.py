@@ -1,6 +1,7 @@
 """Formats the reasons why a node cannot replay a run.
 
-Such a reason is stored with the run when it parks, and is what an operator reads. Two causes are worded here:
+If no node can replay a run, it *parks*: it stops, and an operator reads the reason that is stored with it. Two causes
+are worded here:
 
 - A *divergence*: the workflow's code yields other steps than its history records, as after an edit that swaps two
   calls.
@@ -33,7 +34,7 @@ _COMMANDS: Final = "to investigate: "
 def describe_divergence(error: NonDeterminismError, divergence: Divergence | None = None) -> str:
     """Describe how this node's code diverges from a history, with the commands to investigate it."""
     run_id = error.run_id
-    # Parked runs are counted by the start of their reason, so that must not name the run.
+    # Parked runs are grouped and counted by the start of their reason, so that must not name the run.
     lines = [str(error).removeprefix(f"run {run_id}").lstrip(":, ")]
     if divergence is not None:
         lines += [divergence.words, *(f"  {each}" for each in divergence.differences)]
@@ -50,7 +51,8 @@ def without_commands(reason: str) -> str:
 
 def report_exception(run_id: RunId, error: BaseException) -> str:
     """Log an exception in a trial (a replay that changes nothing), and return it as the reason for no result."""
-    name, message, _ = failure_of(error)  # First, so that no log handler is aborted in `__str__`.
+    # Call the exception's `__str__` first. If it loops, the abort then comes here, and not inside a log handler.
+    name, message, _ = failure_of(error)
     log.error("run %s", run_id, exc_info=error)
     return f"the replay failed: {name!s}: {message!s}"
 
@@ -59,7 +61,8 @@ def log_and_describe(run: Run, error: BaseException, guard: Guard) -> str:
     """Log an exception of a live run, and return its name and message. Its `__str__` is application code."""
 
     def describe() -> str:
-        format_exception(error)  # As the log's handlers will, which must not be aborted.
+        # The log's handlers will do the same below, outside the guard. If it loops, find that out here.
+        format_exception(error)
         name, message, _ = failure_of(error)
         return f"{name!s}: {message!s}"
 

@@ -1,7 +1,8 @@
 """Writes the `Log` events of runs, and the warnings about them, to the node's log.
 
 A workflow's code is replayed many times, but each of its log lines should appear once. So the `Log` that it yields
-becomes an event of its history, and the run's owner writes the line when that event commits.
+becomes an event of its history, and the node that executes the run, its *owner*, writes the line when that event
+commits.
 
 Warnings take the same way. The group's state machine notices, say, that a history is getting long. It runs on every
 member, so it only reports that, and the owner writes it.
@@ -36,6 +37,7 @@ def write_log(run: Run, cached: CachedRun | None, data: bytes) -> None:
     line = decode(data)
     assert isinstance(line, Logged)
     replay = None if cached is None else cached.core.replay
+    # The event has no source location. The replay has noted it, by the step's path.
     location = None if replay is None else replay.logged_at.pop(line.path, None)
     if log.isEnabledFor(logging.INFO):
         file, line_number = location or (run.name, 0)
@@ -45,11 +47,15 @@ def write_log(run: Run, cached: CachedRun | None, data: bytes) -> None:
 
 
 def write_warning(warning: Warned, cached: CachedRun | None) -> None:
-    """Write a warning of the group. A long history needs none if the run's code uses `HistoryIsLong`."""
+    """Write a warning of the group.
+
+    A long history needs none if the run's code calls `HistoryIsLong`, and so is prepared to continue as new.
+    """
     replay = None if cached is None else cached.core.replay
     if warning.is_about_length and replay is not None and replay.checks_length:
         return
-    # With encryption, `PrivateLogs` hides the last argument of a message that ends with ": %s".
+    # Only the detail may quote the run's values. With encryption, the log filter `PrivateLogs` hides the last argument
+    # of a message that ends with ": %s". So a message without a detail must not end like that.
     message = "run %s: %s: %s" if warning.detail else "run %s: %s%s"
     level = logging.ERROR if warning.is_error else logging.WARNING
     log.log(

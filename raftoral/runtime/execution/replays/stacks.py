@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from types import CodeType, FrameType
 
 _PACKAGE: Final = f"{Path(__file__).parents[3]}{os.sep}"
+"""The folder of the package `raftoral`."""
 _STANDARD_LIBRARY: Final = f"{Path(os.__file__).parent}{os.sep}"
 _CONVERTERS: Final = tuple(
     _PACKAGE + each.replace("/", os.sep)
@@ -35,6 +36,7 @@ _CONVERTERS: Final = tuple(
 _LOCK_METHODS: Final = frozenset(
     {"__enter__", "__exit__", "acquire", "release", "_acquireLock", "_releaseLock"}
 )
+"""The names of methods that may take or release a lock."""
 
 IMPORT: Final = "_find_and_load"
 LOG_HANDLERS: Final = "Logger.handle"
@@ -42,7 +44,8 @@ LOG_HANDLERS: Final = "Logger.handle"
 BOUNDARIES: Final = frozenset(
     {"Watchdog.__enter__", "Watchdog.__exit__", "Watchdog.after_conversion"}
 )
-"""An exception in these would hit the node's own code, or leave the block open, so that a later abort would."""
+"""The watchdog's own methods that a watched thread calls. An exception in these would hit the node's own code. Or it
+would leave the watched block open, so that a later abort would hit that code."""
 
 
 def frames_of(thread: int) -> list[FrameType]:
@@ -51,15 +54,15 @@ def frames_of(thread: int) -> list[FrameType]:
 
 
 def protected_calls(frames: list[FrameType]) -> set[str]:
-    """Return the functions in a stack for which an abort waits."""
+    """Return which of `IMPORT`, `LOG_HANDLERS` and `BOUNDARIES` are in a stack. The watchdog avoids aborts there."""
     return {frame.f_code.co_qualname for frame in frames} & {IMPORT, LOG_HANDLERS, *BOUNDARIES}
 
 
 def may_keep_lock(frames: list[FrameType], *, in_methods: bool) -> bool:
     """Return whether an exception could fall outside the block that releases a lock.
 
-    That is so on a line that takes a lock, and ``in_methods`` that wrap one. The jump of a loop counts as safe, so
-    that every loop can be aborted.
+    That is so on a line that takes a lock. With ``in_methods``, it is also assumed inside any of `_LOCK_METHODS`. The
+    jump of a loop counts as safe, so that every loop can be aborted.
     """
     code = frames[0].f_code
     if "JUMP" in dis.opname[code.co_code[frames[0].f_lasti]]:
@@ -93,6 +96,7 @@ def is_converting(frames: list[FrameType]) -> bool:
 def _is_application(frame: FrameType) -> bool:
     """Return whether a frame may be the application's, which may be installed like any package."""
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    # Conversions call these libraries, so their time belongs to the conversion.
     return _distance(frame) < 2 and package not in ("pydantic", "pydantic_core", "msgspec")
 
 
@@ -103,7 +107,10 @@ def application_line(frames: list[FrameType]) -> str:
 
 
 def _distance(frame: FrameType) -> int:
-    """Rank a frame: the application, an installed package (which may be the application), or neither."""
+    """Rank a frame: 0 for the application, 1 for an installed package (which may be the application), else 2.
+
+    2 is for Raftoral, the standard library, and generated code, whose file name starts with "<".
+    """
     file = frame.f_code.co_filename
     if file.startswith((_PACKAGE, "<")):
         return 2

@@ -32,18 +32,27 @@ _functions: dict[int, list[CodeType]] = {}
 
 
 def set_trap(thread: int, error: type[BaseException], is_safe: IsSafe) -> bool:
-    """Raise ``error`` once, in a function that a thread is running now. Return False if no tool id is free."""
+    """Have a thread raise ``error`` once, at its next loop or call entry where ``is_safe`` accepts its stack.
+
+    Only the functions that the thread is running now are trapped. Returns False if no tool id of `sys.monitoring` is
+    free.
+    """
     if not _tool():
         return False
     _traps[thread] = error, is_safe
     for frame in stacks.frames_of(thread):
         _functions.setdefault(thread, []).append(frame.f_code)
+        # The events are bit flags.
         sys.monitoring.set_local_events(_tool(), frame.f_code, sum(_events()))
     return True
 
 
 def remove_trap(thread: int) -> None:
-    """Remove a thread's trap. Another thread in the same functions needs a new one."""
+    """Remove a thread's trap.
+
+    Events are set for a function and not for a thread. So this also disarms another thread's trap in the same
+    functions, and the watchdog must set that one again.
+    """
     _traps.pop(thread, None)
     for code in _functions.pop(thread, ()):
         sys.monitoring.set_local_events(_tool(), code, 0)
@@ -59,8 +68,9 @@ def _events() -> tuple[int, ...]:
 
 @cache
 def _tool() -> int:
-    """Claim one of the tool ids that Python does not reserve. Return 0 if there is none."""
+    """Take a tool id that Python does not reserve, and register the callback. Return 0 if none is free."""
     for tool in (4, 3):
+        # Another tool uses this id.
         with suppress(ValueError):
             sys.monitoring.use_tool_id(tool, "raftoral")
             for event in _events():
@@ -70,6 +80,7 @@ def _tool() -> int:
 
 
 def _on_event(_code: CodeType, offset: int, jumps_to: int = 0) -> None:
+    """Raise the error of this thread's trap, if it has one and is at a safe place. Python calls it at each event."""
     # Only a backward jump is a loop. An entry passes no `jumps_to`, and always counts.
     if jumps_to <= offset and (thread := threading.get_ident()) in _traps:
         error, is_safe = _traps[thread]

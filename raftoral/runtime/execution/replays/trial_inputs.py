@@ -50,7 +50,10 @@ async def plain_histories(
 async def unread_messages(
     sealer: Sealer | None, state: Callable[[], Reader], run: Run
 ) -> AsyncIterator[Message]:
-    """Yield the kind, name and payload of each signal and update that is unread when the iteration starts."""
+    """Yield the kind, name and payload of each signal and update that is unread when the iteration starts.
+
+    ``state`` returns the current state of the run's group.
+    """
     # Read them all first, since the mailboxes may change during an `await`.
     for noun, name, stored in [*mail.unread_messages(state(), run)]:
         yield noun, name, stored if sealer is None else await sealer.open(stored)

@@ -1,4 +1,4 @@
-"""Decrypts a run's events and encrypts its settlements.
+"""Decrypts the stored events of one encrypted run, and encrypts its new ones.
 
 The group stores only the ciphertext of an encrypted run, and the run's state machine (`RunOwner`) works only on
 plaintext. That machine is synchronous, but the application's codec may have to await a key service. So each such run
@@ -66,7 +66,7 @@ class Vault:
     def __init__(self, sealer: Sealer, run: Run, on_decrypted: Callable[[], None]) -> None:
         """``on_decrypted`` is called when a background decryption ends, to prompt another `ensure_decrypted`."""
         self.backlog: deque[Committed | Parked] = deque()
-        """Inputs for the run's owner that are waiting for their events to be decrypted."""
+        """The inputs for the run's state machine that wait, in order, until their events are decrypted."""
         self.problem = ""
         """The codec's last error message; empty once it works again."""
         self.sealer = sealer
@@ -75,12 +75,17 @@ class Vault:
         self._run = run
         self._on_decrypted = on_decrypted
         self._plain: dict[bytes | Sealed, Any] = {}
+        """The plaintext of each stored event (bytes) or single encrypted value (`Sealed`) that has been decrypted."""
         self._unsealed: deque[tuple[Settle, Callable[[Settle | RaftoralError], None]]] = deque()
+        """The settlements that wait for `_seal_all`, each with its callback."""
         self._proposed: dict[bytes, bytes] = {}
-        """The plaintext of the events that were encrypted here, kept until they are committed."""
+        """The plaintext of the events that were encrypted here, by their ciphertext. When they come back as committed,
+        they need no decryption."""
         self._tips: dict[bytes, bytes] = {}
-        """Maps the digest of the plaintext history after the last settlement to that of the encrypted history."""
+        """At most one item: the hash of the history after the last settlement, from its plaintext form to its encrypted
+        one."""
         self._opening: asyncio.Task[None] | None = None
+        """The decryption in the background, if any. There is one at a time."""
         self._sealing: asyncio.Task[None] | None = None
 
     @property
@@ -137,6 +142,7 @@ class Vault:
 
         Returns None in any other case, or if earlier events still wait in the backlog.
         """
+        # `is_beside`: the event is stored outside the history, as a heartbeat is; see `release`.
         if self.backlog or len(stored) != 1 or is_beside(stored[0]):
             return None
         if (plain := self._proposed.pop(stored[0], None)) is None:
@@ -154,6 +160,7 @@ class Vault:
         self._on_decrypted()
 
     async def _decrypt(self, missing: list[bytes | Sealed], sealer: Sealer) -> bool:
+        """Decrypt these items into ``_plain``. Returns True, which `_run_inline` can tell from its own None."""
         for item in missing:
             if isinstance(item, Sealed):
                 self._plain[item] = await sealer.open(item)
@@ -163,6 +170,7 @@ class Vault:
         return True
 
     async def _back_off(self, error: RaftoralError) -> None:
+        """Note and log a codec's error, unless it is the same as last time, and wait before the next try."""
         if self.problem != str(error):
             self.problem = str(error)
             log.warning("run %s is blocked on this node: %s", self._run.id, error)
@@ -185,10 +193,11 @@ class Vault:
     def token(self, stored: str) -> str:
         """Return the plaintext of a callback's token that has been decrypted."""
         sealed = stored_tokens.ciphertext(stored)
+        # The token is the second item of the encrypted value.
         return stored if sealed is None else str(self._plain[sealed][1])
 
     def stored_reason(self, plain: str) -> str:
-        """Return the reason of one of the run's cancellations as its history has it."""
+        """Return the encrypted form that the history has of a cancellation's reason, or "" if it has none such."""
         for stored, event in self._plain.items():
             is_cancel = type(stored) is bytes and is_kind(stored, CancelRequested)
             if is_cancel and cast("CancelRequested", decode(event)).reason == plain:
@@ -196,13 +205,16 @@ class Vault:
         return ""
 
     def call(self, plain: bytes) -> bytes:
-        """Return the keyed digest by which the group identifies a packed call. `VALUE_KINDS` stay in plaintext."""
+        """Return the keyed digest by which the group identifies a packed call, without seeing its arguments.
+
+        Two kinds stay as they are: `VALUE_KINDS` such as "now", which have no arguments, and the ``readable`` calls.
+        """
         if plain in map(str.encode, VALUE_KINDS) or (self.readable and self.readable.has(plain)):
             return plain
         return self.sealer.bare(plain)
 
     def plain_call(self, stored: bytes) -> bytes:
-        """Return the plaintext of one of the decrypted `reuse.sealed_calls`, or of a call that is stored plain."""
+        """Return the plaintext of the stored call of a step that a retry has dropped; empty if there is none."""
         if self.readable and self.readable.has(stored) and not may_be_sealed(stored):
             return stored
         sealed: Any = unpack_trusted(stored) if may_be_sealed(stored) else None
@@ -211,6 +223,7 @@ class Vault:
     # -------------------------------------------------------------- encryption
     def seal_inline(self, settle: Settle) -> Settle | None:
         """Encrypt a settlement synchronously. Return None if it needs `seal`, which also reports errors."""
+        # It must not overtake the settlements that wait.
         if self._sealing is not None:
             return None
         return self._run_inline(self._encrypt, settle, len(settle.events))
@@ -229,6 +242,7 @@ class Vault:
                 sealed = await self._encrypt(settle, self.sealer)
             except CodecFailed as error:
                 await self._back_off(error)
+                # This error makes the run build its settlement again.
                 done(ProposalDropped(str(error)))
             except RaftoralError as error:
                 done(error)
@@ -240,7 +254,7 @@ class Vault:
         """Return a settlement with its events encrypted, and its history digest (``chain``) translated to match."""
         search, calls = self._run.search, self.readable
         events = [await sealer.seal_event(data, search, calls) for data in settle.events]
-        # This settlement does not follow the last one that was encrypted here.
+        # If this settlement does not follow the last one that was encrypted here, its `chain` is used as it is.
         if settle.chain not in self._tips:
             # Leftovers were rejected, or else are decrypted like any other event.
             self._proposed.clear()
@@ -262,7 +276,10 @@ class Vault:
 
 
 async def with_sealed_input(sealer: Sealer, settle: Settle) -> Settle | RaftoralError:
-    """Return the settlement with which a plain run continues as new, with the next generation's input encrypted."""
+    """Encrypt the last event of a settlement with which an unencrypted run continues as new.
+
+    That event has the input of the next history, which will be encrypted. An error is returned and not raised.
+    """
     *others, last = settle.events
     try:
         return replace(settle, events=[*others, await sealer.seal_event(last, ())])

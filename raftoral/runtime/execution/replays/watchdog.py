@@ -10,8 +10,8 @@ Sound code must not be aborted:
 
 - Elapsed time is counted in checks, so it omits the time for which the process was suspended.
 - The code must also have used the limit in CPU time, unless it is blocked for much longer. Waiting for a processor or
-  for the GIL is not computing. A caller that can repeat the code in a thread (a *job*) waives this with
-  `checks_allowed`.
+  for the GIL is not computing. A caller that can repeat the code in a thread (a *job*) loses little by an abort, and
+  asks for an early one with `checks_allowed`.
 - The time in which the library converts a large value has an allowance of its own.
 
 An abort must leave no lock taken. So it is raised only at a safe instruction (`stacks`, `traps`), and code that is in a
@@ -48,10 +48,11 @@ IMPORT_S: Final = 10.0
 """The extra time for an import, which an exception could leave broken for good."""
 
 ABORT_TRIES: Final = 20
-"""How often one abort looks for a safe instruction."""
+"""How often one abort looks for a safe instruction, if it cannot use a trap."""
 
 CAREFUL_ABORTS: Final = 10
-"""After so many aborts of one block, a method such as ``__enter__`` is taken to be the slow code itself."""
+"""An abort avoids methods such as ``__enter__``, which may hold a lock. After so many aborts of one block, such a
+method is taken to be the slow code itself."""
 
 CONVERSION_LIMITS: Final = 4
 """How many further time limits a step may use while it converts values."""
@@ -95,16 +96,19 @@ class Watchdog:
         self.keep_alive: Callable[[], None] = lambda: None
         """Called after long work in the watched thread, to send the node's overdue heartbeats."""
         self._context = copy_context()
+        """The context in which `keep_alive` runs."""
         self._lock = threading.Lock()
         self._checks: int | None = None
         """The number of checks that have seen the current step. None between steps."""
         self._conversions_s = 0.0
         """The time of the current step that was put down to conversions."""
         self._cpu_time: Callable[[], float] = time.process_time
+        """Returns the CPU time of the watched thread, or of the process where the system cannot tell that."""
         self._cpu_at_first_check = self._cpu_at_last_check = 0.0
         self._has_seen_record = False
-        """Whether the last check saw log handlers, and no record was created since."""
+        """Whether the last check found the thread in a log handler, and it has created no log record since."""
         self._aborts_at_record = False
+        """Whether an abort is due, which `_before_record` raises when the thread next logs something."""
         self._watched = 0
         """The id of the watched thread."""
         self._step_started = threading.Event()
@@ -117,6 +121,7 @@ class Watchdog:
         self._watched, _local.watchdog = threading.get_ident(), self
         if hasattr(time, "pthread_getcpuclockid"):
             self._cpu_time = partial(time.clock_gettime, time.pthread_getcpuclockid(self._watched))
+        # This installs the hook for log records, which calls `record_hooks`.
         mute_replays()
         record_hooks.append(self._before_record)
         self._thread.start()
@@ -144,7 +149,10 @@ class Watchdog:
             self._step_started.set()
 
     def __exit__(self, kind: object = None, *_: object) -> None:
-        """Stop timing. Code that has caught its abort took a path that no replay would, so it has no result either."""
+        """Stop timing, and raise `StepTooLong` if the block was aborted, even if its code has caught that.
+
+        Code that has caught its abort took a path that no replay would, so its result must not count.
+        """
         with self._lock:
             self._checks, self.checks_allowed = None, 0
             if not self.aborts:
@@ -179,7 +187,12 @@ class Watchdog:
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._watched), None)
 
     def pace(self) -> bool:
-        """Restart the limit within a block. Returns False, so that a replay can use it as its check for a pause."""
+        """Restart the limit within a block.
+
+        A replay calls a hook between its steps to ask whether it should pause. This returns False, to serve as that
+        hook.
+        """
+        # Outside a block it is None, and must stay so.
         if self._checks:
             self._checks = 0
         self._conversions_s = 0.0
@@ -188,7 +201,8 @@ class Watchdog:
     def after_conversion(self) -> None:
         """Send the overdue heartbeats, and restart the limit, since the size of a value is not the code's fault.
 
-        A call that can be repeated as a job is still aborted early. No abort is raised in this method.
+        The watched thread calls this after it has converted a large value. A call that can be repeated as a job is
+        still aborted early. No abort is raised in this method.
         """
         if self.aborts:
             return
@@ -201,6 +215,7 @@ class Watchdog:
         self._context.copy().run(self.keep_alive)
 
     def _has_conversion_time(self) -> bool:
+        """Return whether the current step has some of its allowance for conversions left."""
         allowed_s = max(CONVERSION_LIMITS * self.limit_s, self.min_conversion_s)
         return self._conversions_s <= allowed_s
 
@@ -220,6 +235,7 @@ class Watchdog:
             yield item
 
     def _watch(self) -> None:
+        """The watchdog thread: check at each interval while a step is running, and sleep otherwise."""
         while not self._stop.wait(self.interval_s):
             self._step_started.clear()
             # `stop` may have set the event just before we cleared it, and nothing would set it again.
@@ -243,10 +259,14 @@ class Watchdog:
             is_same_record, self._has_seen_record = is_logging and self._has_seen_record, is_logging
             used_s = self._cpu_at_last_check - earlier_cpu
             if is_same_record and used_s < self.interval_s / 10:
-                return True  # A handler waits for its reader, which is not the step's fault.
+                # The thread has been blocked in a handler for one record, as on a full pipe. That is not the step's
+                # fault.
+                return True
             is_converting = self._is_converting(frames)
             if is_converting and not self.checks_allowed:
-                self._conversions_s += max(used_s, self.interval_s / 10)  # It may be blocked.
+                # Charge the allowance, and leave this time out of the step's own. A conversion that is blocked uses no
+                # CPU time, so charge a minimum, or it would never be aborted.
+                self._conversions_s += max(used_s, self.interval_s / 10)
                 self._cpu_at_first_check += used_s
                 return True
             checks = self._checks = self._checks + 1
@@ -257,6 +277,8 @@ class Watchdog:
             if frames and not self.aborts and not is_converting:
                 self.line = stacks.application_line(frames)
             if frames and self._must_abort(checks, calls):
+                # Code that keeps logging is aborted at its next record, where no handler's lock is taken. The same is
+                # the fallback if no safe instruction is found now.
                 is_new_record = is_logging and not is_same_record
                 self._aborts_at_record = is_new_record or not self._abort(calls)
             return True
@@ -285,6 +307,7 @@ class Watchdog:
         self._count_abort()
         if self._watched == threading.get_ident():  # In virtual time.
             raise StepTooLong
+        # Prefer a trap, which lets the thread itself raise the exception at a safe place.
         if traps.set_trap(self._watched, StepTooLong, partial(self._is_safe, calls)):
             return True
         for _ in range(ABORT_TRIES):
@@ -294,7 +317,11 @@ class Watchdog:
         return False
 
     def _is_safe(self, calls: set[str], frames: list[FrameType]) -> bool:
-        """Return whether a stack can be aborted, if it may be in these protected calls."""
+        """Return whether a thread can be aborted at this stack.
+
+        ``calls`` are the protected calls, such as an import, that it was in when the abort was decided. It must not
+        have entered another since.
+        """
         keeps_lock = stacks.may_keep_lock(frames, in_methods=self.aborts <= CAREFUL_ABORTS)
         return not keeps_lock and stacks.protected_calls(frames) <= calls
 
@@ -306,7 +333,8 @@ class Watchdog:
         frame, instruction = frames[0], frames[0].f_lasti
         if not self._is_safe(calls, frames):
             return False
-        # The thread may have run meanwhile. It cannot get the GIL between the last comparison and the call.
+        # The thread may have run meanwhile, so check that it is still at the same instruction. It cannot get the GIL
+        # between this comparison and the call below.
         if sys._current_frames()[self._watched] is not frame or frame.f_lasti != instruction:  # noqa: SLF001
             return False
         set_exception(thread, error)
@@ -314,6 +342,7 @@ class Watchdog:
 
     def _must_abort(self, checks: int, calls: set[str]) -> bool:
         """Return whether to abort a step that has lasted so many checks, and is in these protected calls."""
+        # The step began some time before its first check; assume half an interval.
         overtime_s = (checks - 0.5) * self.interval_s - self.limit_s
         if calls & stacks.BOUNDARIES:
             return False
@@ -331,6 +360,7 @@ class Watchdog:
 
 
 def _after_conversion() -> None:
+    """Tell this thread's watchdog, if it has one, that the library has converted a large value."""
     if (watchdog := getattr(_local, "watchdog", None)) is not None:
         watchdog.after_conversion()
 

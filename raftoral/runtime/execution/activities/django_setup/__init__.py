@@ -20,8 +20,9 @@ It holds the database names, because a test runner changes them.
 class ProjectNotImported(UsageError):
     """The project's modules cannot be imported, so their signal receivers would miss what activities do."""
 
-    # Stored failures name the module of their class.
+    # Stored failures name the module of their class, so this name must stay although the class is defined here.
     __module__ = "raftoral.runtime.execution.activities.django_context"
 
     outcome = "unknown"
-    """A probe that ends with this error has not found out whether its step has committed."""
+    """Before a transactional step fails, a call of its activity checks whether it has committed after all. If that call
+    ends with this error, it has not found out."""

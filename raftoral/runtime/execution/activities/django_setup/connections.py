@@ -23,14 +23,19 @@ if TYPE_CHECKING:
 log = OwnLogger("raftoral.activities")
 
 KEEPING_THREADS_MAX: Final = 16
-"""How many threads may keep their connections between attempts, if ``CONN_MAX_AGE`` allows that."""
+"""How many threads may keep their connections between attempts, if ``CONN_MAX_AGE`` allows that. Each activity has its
+own pool of threads, so there may be very many."""
 
 _keeping: set[threading.Thread] = set()
+"""The threads that do so now."""
 _keeping_lock = threading.Lock()
 
 
 def with_request_cleanup(call: Callable[[], Any]) -> Callable[[], Any]:
-    """Wrap an activity call in the cleanup of a request, and in the surroundings of a management command."""
+    """Wrap an activity call in the cleanup of a request.
+
+    The call also gets its `surroundings`: the imports, the language and the caches that a management command has.
+    """
 
     async def on_loop(work: Callable[[], Any] = call) -> Any:
         from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
@@ -38,6 +43,7 @@ def with_request_cleanup(call: Callable[[], Any]) -> Callable[[], Any]:
         if not surroundings.is_imported:
             await asyncio.to_thread(surroundings.import_project_once)
         with surroundings.Surroundings():
+            # As in an ASGI request, all of the attempt's calls of the ORM share one thread of their own.
             async with ThreadSensitiveContext() as context:
                 try:
                     return await work()
@@ -68,7 +74,8 @@ def _limit_kept_connections() -> None:
     is_open = db is not None and any(
         each.connection is not None for each in db.connections.all(initialized_only=True)
     )
-    # `when_idle` registers the cleanup for the time when this thread has no more work.
+    # `when_idle` registers the cleanup for the time when this thread has no more work. It returns False for a thread
+    # that is in none of our pools, such as the main thread of an activity process.
     if not is_open or not threads.when_idle(_give_connections_back):
         return
     with _keeping_lock:
@@ -79,6 +86,7 @@ def _limit_kept_connections() -> None:
 
 
 def _give_connections_back() -> None:
+    """Close the connections of this thread, which has become idle, and let another thread keep its own."""
     _clean_up(thread_ends=True)
     _keeping.discard(threading.current_thread())
 

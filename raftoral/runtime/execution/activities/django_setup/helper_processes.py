@@ -14,7 +14,7 @@ from typing import Final
 from raftoral.runtime.execution.activities.django_setup import DATABASES_VARIABLE, overrides
 
 _TEST_SETTINGS: Final = "_RAFTORAL_DJANGO_TEST"
-"""Environment variable with `overrides.changed_settings`."""
+"""The environment variable with the settings that a test has changed, as `overrides.changed_settings` packs them."""
 
 
 def environment(changed_settings: str = "") -> dict[str, str] | None:
@@ -37,6 +37,7 @@ def set_up() -> None:
     import django
     from django.conf import settings
 
+    # The names are JSON, such as `{"default": "test_shop"}`.
     names = os.environ[DATABASES_VARIABLE]
     if changed_settings := os.environ.get(_TEST_SETTINGS):
         overrides.apply(changed_settings)
@@ -45,4 +46,5 @@ def set_up() -> None:
         if alias in settings.DATABASES:
             settings.DATABASES[alias]["NAME"] = name
     django.setup()
+    # The variable also says that the set-up is still due. So remove it only after that has succeeded.
     del os.environ[DATABASES_VARIABLE]

@@ -2,6 +2,9 @@
 
 A test sets ``@override_settings(PAYMENT_URL=...)``, and starts a run whose activity has ``process=True``. That activity
 runs in a *helper process*, which imports the settings module again, and would call the real service.
+
+So the node packs the changed settings into a string (`changed_settings`), and the helper process applies them
+(`apply`).
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ def changed_settings() -> str:
     # Django's `setup_test_environment` sets this attribute.
     if not hasattr(state, "saved_data"):
         return ""
+    # Skip the settings that are no plain data, or that do not fit any more.
     encoded, room = {}, SETTINGS_BYTES_MAX
     for name, value in _changes().items():
         if (data := _encode(value)) is None or len(data) > room:
@@ -56,17 +60,19 @@ def _changes() -> dict[str, Any]:
         if (value := getattr(current, name, original)) is not original:
             changes[name] = value
     changes.pop("SETTINGS_MODULE", None)
+    # If the project uses Raftoral's Django app, pass on the data folder of the test's node.
     app = sys.modules.get("raftoral.django.project")
     if app is not None and (data := app.options().get("data")):
-        # An activity that calls `node` reaches the test's node.
+        # An activity that calls `node` then reaches that node.
         changes["RAFTORAL"] = {**getattr(current, "RAFTORAL", {}), "data": data}
     return changes
 
 
 def _encode(value: object) -> bytes | None:
-    """Return a setting's canonical bytes, or None if they would not give it back."""
+    """Return a setting's packed value, or None if it has objects, which the helper process could not rebuild."""
     try:
         stored = EXACT_VALUES.encode(value)
+        # It cannot be stored at all.
         return None if holds_objects(stored) else pack(stored, floats=True)
     except Exception:
         return None

@@ -32,7 +32,7 @@ IDLE_CACHES_MAX: Final = 64
 """How many sets of cache backends are kept, with their connections, while no attempt uses them."""
 
 _idle_caches: Final[deque[tuple[object, dict[str, Any]]]] = deque(maxlen=IDLE_CACHES_MAX)
-"""Each set by alias, with the settings that it was built from."""
+"""The sets that no attempt uses: (the ``CACHES`` setting from which it was built, its backends by alias)."""
 
 _activations: Final[list[Callable[[], None]]] = []
 """The calls that activate what `record` has found."""
@@ -41,15 +41,20 @@ _cache_options: Final[dict[str, dict[str, Any]]] = {}
 
 _importing: Final = threading.RLock()
 is_imported = False
+"""Whether the URLconf and the template tags are imported, or `import_project` is importing them."""
 
 
 def import_project() -> None:
-    """Import what Django's system checks import, in the host's own thread, once the apps are ready."""
+    """Import what Django's system checks import, once the apps are ready.
+
+    This is called outside any attempt, by the thread that starts the node or the activity process.
+    """
     global is_imported
     from django.apps import apps
 
     if not is_imported and apps.ready:
-        # No attempt may wait for this import, since one of those modules may wait for a run.
+        # Set the flag first, so that no attempt waits for this import. One of those modules may itself wait for a run,
+        # which would be a deadlock.
         is_imported = True
         try:
             _import_modules()
@@ -66,6 +71,7 @@ def can_import_project() -> bool:
     if not apps.ready:
         return False
     urlconf = sys.modules.get(getattr(settings, "ROOT_URLCONF", ""))
+    # A URLconf that is still being imported is in `sys.modules`, but has no `urlpatterns` yet.
     return urlconf is None or "urlpatterns" in vars(urlconf)
 
 
@@ -75,7 +81,8 @@ def import_before_requests() -> None:
     from django.urls import get_script_prefix, set_script_prefix
 
     earlier_prefix = get_script_prefix()
-    # Django keeps `STATIC_URL` and `MEDIA_URL` with the prefix of their first use. gunicorn reads this variable.
+    # Django caches `STATIC_URL` and `MEDIA_URL` with the prefix of their first use, which may be in those modules. So
+    # use the prefix that requests will have. gunicorn takes it from the variable `SCRIPT_NAME`.
     set_script_prefix(settings.FORCE_SCRIPT_NAME or os.environ.get("SCRIPT_NAME") or earlier_prefix)
     try:
         import_project()
@@ -87,7 +94,7 @@ def import_before_requests() -> None:
 
 
 def import_project_once() -> None:
-    """Import the same from an attempt, if the host has not. Other attempts wait for that."""
+    """Like `import_project`, but from an attempt, if nobody has done it yet. Other attempts wait for that."""
     global is_imported
     from django.apps import apps
 
@@ -136,6 +143,7 @@ def record() -> None:
     if (urlconf := get_urlconf()) is not None:
         _activations.append(partial(set_urlconf, urlconf))
     if (language := translation.get_language()) != settings.LANGUAGE_CODE:
+        # None means that translation is turned off.
         activate = (
             partial(translation.activate, language) if language else translation.deactivate_all
         )
@@ -169,12 +177,14 @@ class Surroundings:
         if (caches := getattr(sys.modules.get("django.core.cache"), "caches", None)) is None:
             return
         self._settings: object = None
+        # No set may be idle. Then a new one is built below.
         with suppress(IndexError):
             self._settings, self._backends = _idle_caches.pop()
         if self._settings is not caches.settings:  # A test may have overridden them.
             self._settings, self._backends = caches.settings, _create_backends(caches)
         for alias, backend in self._backends.items():
             caches[alias] = backend
+        # Remember the attributes, so that `__exit__` can undo what the attempt changes.
         self._attributes = {alias: {**vars(each)} for alias, each in self._backends.items()}
 
     def __exit__(self, *_: object) -> None:
@@ -185,6 +195,7 @@ class Surroundings:
 
 
 def _create_backends(caches: Any) -> dict[str, Any]:
+    """Return a new backend for each cache alias, with the attributes that the project's set-up has given it."""
     backends = {}
     for alias in caches:
         with suppress(Exception):  # The attempt that uses a misconfigured cache gets the error.
@@ -201,6 +212,7 @@ def _as_before(backend: Any, before: dict[str, Any]) -> Any:
     since the code that has changed it may keep using it.
     """
     now = vars(backend)
+    # What the backend has set up on first use, such as its client. That is worth keeping.
     created = {
         key: value
         for key, value in now.items()
