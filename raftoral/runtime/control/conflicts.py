@@ -58,7 +58,7 @@ async def is_repeated_start(
     run_id, name = op.id or "", op.workflow
     with suppress(RaftoralError):
         group = await starts.routing.find_group(RunId(run_id))
-        page = await histories.public_page(group, RunId(run_id), 0, 0)
+        page = await histories.public_page(group, RunId(run_id), generation=0, position=0)
         # Only generation 0, the run's first history, has the input that it was started with.
         started = decode(page.events[0]) if page.events and not page.generation else None
         if isinstance(started, RunStarted) and started.name == name:
@@ -111,9 +111,8 @@ def _lacks_only_lost_fields(value: Value, stored: Value, kinds: list[Any]) -> bo
     """Return whether ``value`` is ``stored`` without some fields that the classes in ``kinds`` cannot omit."""
     if not (lacked := lacked_fields(value, stored)):
         return False
-    parts = (part for kind in kinds for part in parts_of(kind, declared_types))
-    # A stored object has a tag that names its class. ``lacked`` and ``optional`` hold pairs of a tag and a field.
-    layouts = [*filter(None, (layout_of(part) for part in parts if isinstance(part, type)))]
+    nested = (each for kind in kinds for each in parts_of(kind, declared_types))
+    layouts = [*filter(None, (layout_of(each) for each in nested if isinstance(each, type)))]
     optional = {(each.tag, name) for each in layouts for name in each.optional_keys()}
     known = {each.tag for each in layouts}
     return all(tag in known for tag, _ in lacked) and optional.isdisjoint(lacked)

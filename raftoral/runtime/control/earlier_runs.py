@@ -62,7 +62,8 @@ class EarlierRuns:
             ids = by_input.setdefault(run.input_hash, [])
             ids.append(run_id)
             # This digest is of the input as it was sent, so it survives encryption and a new default.
-            if sent := deduplication.input_digest(runs.split_start(run.request)[1]):
+            _, start_digest = runs.split_start(run.request)
+            if sent := deduplication.input_digest(start_digest):
                 by_input.setdefault(sent, ids)
 
     def _is_alone(self) -> bool:

@@ -126,5 +126,10 @@ def _is_redelivery(op: Operation[Any]) -> bool:
     """Return whether an outbox sends ``op`` for a row from before the restore."""
     if isinstance(op, runs.Start):
         # An outbox marks such a row in the id of its request or signal. The second item is that mark.
-        return lineage.split_request(op.request or "")[1]
-    return isinstance(op, runs.Signal) and bool(split_resent(op.id or "")[1])
+        _, is_restored = lineage.split_request(op.request or "")
+        return is_restored
+    if not isinstance(op, runs.Signal):
+        return False
+    # The id of such a signal contains the time at which it was first sent.
+    _, first_sent_at = split_resent(op.id or "")
+    return bool(first_sent_at)

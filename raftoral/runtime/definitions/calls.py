@@ -179,7 +179,9 @@ class CallChecks:
                 [each for each in definitions if each.kind == "rwf"], trusts_peers=trusts_peers
             )
             in_use = await self._in_use({name for name, _ in changed})
-            others = [each for each in in_use if (each[0].name, each[0].version) not in arriving]
+            others = [
+                (code, live) for code, live in in_use if (code.name, code.version) not in arriving
+            ]
             callers = await self._with_calls(others)
             warnings += await self._compare(callers, given, changed.__contains__)
         except Unavailable as error:
@@ -329,14 +331,10 @@ class CallChecks:
                 if each[at] is not None
             ]
             is_draft = catalog.state_of(self._routing.topology, *call.target).state == catalog.DRAFT
+            # No node has this workflow's code. That is expected of a draft, which waits for enough nodes to get it.
             if not known and is_complete and not is_draft and call.verb != "compute":
-                known = [
-                    [
-                        Caution(
-                            "no node has its code, so those runs park; keep that version in the registry"
-                        )
-                    ]
-                ]
+                text = "no node has its code, so those runs park; keep that version in the registry"
+                known = [[Caution(text)]]
             results[call] = max(known, key=len, default=[])
         return results
 

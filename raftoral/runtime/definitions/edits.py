@@ -78,7 +78,7 @@ class Edits:
 
     async def check_live_runs(self, old: Definition, new: Definition) -> Edit:
         """Replay the live runs of a version on its new code, and sort them by compatibility."""
-        edit = Edit(old, new, [], [])
+        edit = Edit(old, new, compatible=[], incompatible=[])
         for run_id, stored in [*self._live_runs(new)]:
             history = (
                 await self._routing.encryption.decrypt_events(stored)

@@ -58,10 +58,11 @@ class Refusals:
 
     async def total(self, name: str, version: int, since: int) -> Refused:
         """Return the refusals of all nodes that respond, for the share that was set at ``since``."""
-        rows = [
-            row for row in (await self._count_method.on_all(name, version, since)).values() if row
+        responses = await self._count_method.on_all(name, version, since)
+        counts = [
+            Refused(starts, example) for starts, example, *_ in filter(None, responses.values())
         ]
-        return Refused(sum(row[0] for row in rows), rows[0][1] if rows else "")
+        return Refused(sum(each.starts for each in counts), counts[0].example if counts else "")
 
     async def _serve_count(self, name: str, version: int, since: int) -> list[Any]:
         """Return the fields of this node's `Refused`, or nothing if it has counted none."""

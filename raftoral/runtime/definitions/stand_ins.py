@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 def retirements(topology: Reader) -> list[bytes]:
     """Return the commands that retire the stand-ins among the drafts."""
     return [
-        SetStanding(each.name, each.version, catalog.RETIRING, "", NOTE).encode()
+        SetStanding(each.name, each.version, catalog.RETIRING, by="", note=NOTE).encode()
         for each in catalog.drafts(topology)
         if is_unreleased(topology, each.name, each.version)
     ]
@@ -54,17 +54,20 @@ class StandIns:
 
     def can_add(self, stand_in: Definition) -> bool:
         """Return whether the catalog lacks a stand-in, and would accept it."""
-        key = self._routing.topology, stand_in.name, stand_in.version
-        state = catalog.state_of(*key)
+        topology, name = self._routing.topology, stand_in.name
+        state = catalog.state_of(topology, name, stand_in.version)
         is_free = state.state != catalog.REMOVED or state.meaning_hash == stand_in.meaning_hash
-        return is_free and stand_in.version > max(catalog.version_numbers(*key[:2]), default=0)
+        return is_free and stand_in.version > max(
+            catalog.version_numbers(topology, name), default=0
+        )
 
     async def add(self, stand_ins: Iterable[Definition]) -> None:
         """Add the stand-ins of one workflow as drafts, unless another node has just deployed a version of it."""
         if new := [*filter(self.can_add, stand_ins)]:
             current = catalog.for_new_runs(self._routing.topology, new[0].name)
             expected = [current.meaning_hash if current else ""] * len(new)
-            command = DeployAll([each.encode() for each in new], expected, "", NOTE)
+            encoded = [each.encode() for each in new]
+            command = DeployAll(encoded, checked_against=expected, by="", note=NOTE)
             with suppress(DefinitionRefused):
                 await self._routing.propose(MANAGEMENT, command.encode())
 
@@ -111,24 +114,29 @@ class StandIns:
 
     async def _free_number(self, new: Definition, share: Share) -> None:
         """Give a stand-in the code of ``new`` and remove it, since only the removed code may have its number again."""
-        key = self._routing.topology, new.name, new.version
+        topology, name, version = self._routing.topology, new.name, new.version
+        key = topology, name, version
         state = catalog.state_of(*key)
         # The stand-in has been removed with its own hash. Add it again, so that it can get the new one.
         if state.state == catalog.REMOVED and state.meaning_hash != new.meaning_hash:
             empty = Interface().encode()
-            await self.add([Definition(*key[1:], "python", state.meaning_hash, "", "", empty)])
+            # Only its name, number and hash matter, so its other fields are empty.
+            await self.add([Definition(name, version, "python", state.meaning_hash, "", "", empty)])
         await self.retire_drafts()
+        # Each step reads the catalog again, since another node may be doing the same. To amend is to replace the code.
         if (old := catalog.find(*key)) and is_unreleased(*key):
             await self._routing.propose(
                 MANAGEMENT, AmendVersion(new.encode(), old.meaning_hash).encode()
             )
         # The numbers come newest first, so this asks whether all higher stand-ins are gone.
-        if catalog.version_numbers(*key[:2])[:1] == [new.version] and is_unreleased(*key):
+        if catalog.version_numbers(topology, name)[:1] == [version] and is_unreleased(*key):
             with suppress(DefinitionRefused):
-                await self._remove(new.name, new.version)
+                await self._remove(name, version)
         # It could not be removed, because runs need it or a higher one. So it becomes the release in place.
         if catalog.find(*key) and is_unreleased(*key):
-            command = SetStanding(*key[1:], catalog.ACTIVE, "", "", share.percent, [*share.limit])
+            command = SetStanding(
+                name, version, catalog.ACTIVE, by="", percent=share.percent, limit=[*share.limit]
+            )
             await self._routing.propose(MANAGEMENT, command.encode())
 
     async def _remove(self, name: str, version: int) -> None:

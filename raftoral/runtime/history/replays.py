@@ -115,17 +115,18 @@ class Replays:
 
     async def _schemas(self, definition: Definition) -> Schemas:
         """Return a workflow's JSON schemas, which the application's models may compute."""
-        if self._last_schemas is None or self._last_schemas[0] != definition:
-            key = (SCHEMA, definition.name, definition.version)
-            function = partial(self._loader.schemas, definition)
-            try:
-                schemas = await self._guard.call(
-                    key, function, CONVERSION_S, run_id="its description"
-                )
-            except TooSlow as error:
-                raise UsageError(f"a JSON schema of {definition} {error.reason}") from None
-            self._last_schemas = definition, schemas
-        return self._last_schemas[1]
+        if self._last_schemas is not None:
+            cached_for, schemas = self._last_schemas
+            if cached_for == definition:
+                return schemas
+        key = (SCHEMA, definition.name, definition.version)
+        function = partial(self._loader.schemas, definition)
+        try:
+            schemas = await self._guard.call(key, function, CONVERSION_S, run_id="its description")
+        except TooSlow as error:
+            raise UsageError(f"a JSON schema of {definition} {error.reason}") from None
+        self._last_schemas = definition, schemas
+        return schemas
 
     def _process_for(self, definition: Definition, schemas: Schemas) -> _Process:
         """Return a process with ``definition`` loaded. Changed code needs a new process, as modules import once."""

@@ -67,9 +67,19 @@ def build_history_view(
     run_id: str, code: Definition, events: Sequence[bytes], times: Sequence[int]
 ) -> HistoryView:
     """Build a history view, including its code, from events that were recorded without a cluster."""
-    head = run_id, code.name, code.version, code.meaning_hash, 1
-    digest = hashlib.sha256(b"".join(events)).hexdigest()
-    return HistoryView(*head, [*events], [*times], digest, code.kind, code.source, code.ir)
+    return HistoryView(
+        run_id,
+        code.name,
+        code.version,
+        code.meaning_hash,
+        node=1,
+        events=[*events],
+        times=[*times],
+        sha256=hashlib.sha256(b"".join(events)).hexdigest(),
+        kind=code.kind,
+        source=code.source,
+        ir=code.ir,
+    )
 
 
 def write_rhx(view: HistoryView) -> bytes:
@@ -87,7 +97,7 @@ def write_rhx(view: HistoryView) -> bytes:
 def _fields(view: HistoryView) -> list[Any]:
     """Return the field values to write, with the events in their encrypted form if there is one."""
     if view.stored:
-        view = with_events(view, view.stored, [])
+        view = with_events(view, view.stored, stored=[])
     return [getattr(view, name) for name in NAMES]
 
 

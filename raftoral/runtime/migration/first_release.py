@@ -134,7 +134,8 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
             if size >= BATCH_BYTES or len(new.machine.writes) >= BATCH_KEYS:
                 flush()
                 size = 0
-    new.set_hard_state(old.initial_state()[0])
+    hard_state, _ = old.initial_state()
+    new.set_hard_state(hard_state)
     end = Index(old.last_index() + 1)
     while (first := Index(new.last_index() + 1)) < end:
         new.append([*map(_wrap_as_legacy, old.entries(first, end, BATCH_BYTES))])
@@ -146,6 +147,6 @@ def _wrap_as_legacy(entry: Entry) -> Entry:
     """Wrap an entry's command in `Legacy`, which marks it as being in the old format. Its timestamp is kept."""
     if entry.kind is EntryKind.CONF or not entry.data:
         return entry
-    command = split_timestamp(entry.data)[1]
+    _, command = split_timestamp(entry.data)
     stamp = entry.data[: len(entry.data) - len(command)]
     return entry._replace(data=stamp + Legacy(command).encode())

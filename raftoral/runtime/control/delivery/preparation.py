@@ -90,7 +90,7 @@ class Preparation(Generic[T]):
         # A message is behind a delayed one, or needs its first attempt, or has been prepared in the background, or
         # needs another attempt there. Otherwise its attempt is still running.
         for number, run_id in targets.items():
-            if self._hold(run_id, number):
+            if self._delay_if_behind(run_id, number):
                 continue
             if number in self._postponed or number not in self._delayed.get(run_id, ()):
                 fresh.append(number)
@@ -107,9 +107,11 @@ class Preparation(Generic[T]):
             else:
                 delay(number, unfinished.get(number))
         # Check the order again: an earlier message to the same run may just have been delayed.
-        return [ready[each] for each in sorted(ready) if not self._hold(targets[each], each)]
+        return [
+            ready[each] for each in sorted(ready) if not self._delay_if_behind(targets[each], each)
+        ]
 
-    def _hold(self, run_id: str, number: int) -> bool:
+    def _delay_if_behind(self, run_id: str, number: int) -> bool:
         """Delay a message if an earlier one to its run is delayed, and return whether that is the case."""
         delayed = self._delayed.get(run_id)
         if not delayed or min(delayed) >= number:

@@ -363,7 +363,7 @@ class _Lane:
         """The messages that may have to follow their run's id to a later group, by that run."""
         self._unchecked: dict[str, None] = {}
         """The runs among them to look up before the next batch."""
-        self._was_fenced = False
+        self._has_seen_moved = False
         """Whether the group has refused a message as moved, so that the next look-up needs its latest state."""
         self._has_grown = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(self._send_all())
@@ -440,7 +440,7 @@ class _Lane:
         deliveries = await self._prepare_all(batch)
         sent = [each for each in deliveries if isinstance(each, Delivered)]
         finished = [each for each in deliveries if isinstance(each, _Finished)]
-        responses = await self._deliver([*map(self._fenced, sent)] if self.routes else sent)
+        responses = await self._deliver([*map(self._with_target, sent)] if self.routes else sent)
         state = self._source.routing.state(self._source.group)
         first_starts = cache(partial(earlier_children.first_starts, state))
         rejected: dict[int, RaftoralError] = {}
@@ -454,7 +454,7 @@ class _Lane:
                 continue
             code = refusal_code(response)
             if code == heirs.MOVED and self._waiting[delivery.number] in self.routes:
-                self._unchecked[self._waiting[delivery.number]], self._was_fenced = None, True
+                self._unchecked[self._waiting[delivery.number]], self._has_seen_moved = None, True
                 del batch[delivery.number]  # It keeps its place until it is forwarded.
             elif code == "result_expired" and _is_resumed(message):
                 # An earlier request for the child may have yet to start it.
@@ -479,7 +479,7 @@ class _Lane:
     async def _forward(self) -> None:
         """Pass on the messages that have left this lane's group."""
         source, unchecked, self._unchecked = self._source, self._unchecked, {}
-        confirm = Confirm.ALWAYS if self._was_fenced else Confirm.NEVER
+        confirm = Confirm.ALWAYS if self._has_seen_moved else Confirm.NEVER
         try:
             left = await source.routing.locator.left(self._to, [*unchecked], confirm)
             routes = dict(pair for each in left for pair in self.routes.get(each, {}).items())
@@ -488,7 +488,7 @@ class _Lane:
             self._unchecked |= unchecked
             raise
         finally:
-            self._was_fenced = False
+            self._has_seen_moved = False
         for number in leaving:
             source.preparation.forget(self._waiting[number], number)
             source.rejections.pop(number, None)
@@ -510,7 +510,7 @@ class _Lane:
             if not send_queue.is_pending(routing.state(group), number):
                 del batch[number]
 
-    def _fenced(self, delivery: Delivered) -> Delivered:
+    def _with_target(self, delivery: Delivered) -> Delivered:
         """Return a delivery that the group refuses as moved if its run's id has left. An `Ask` has its own check."""
         route = self.routes.get(self._waiting[delivery.number], {}).get(delivery.number)
         return (

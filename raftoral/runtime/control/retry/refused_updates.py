@@ -50,13 +50,14 @@ def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
     for at in cut.dropped:
         if at in repeated:
             last_repeated = at
-        # The reason for a refusal is gone in two cases. Either clean-up code refused the update because the run was
-        # ending. Or the refusal follows, in its branch, a repeated failure, and a step has failed since the update was
-        # accepted.
-        elif (refusal := refusals.get(at)) and (
-            (refusal.cleanup and at not in cut.ordinary)
-            or (at in after_repeated and accepted[refusal.accepted] < last_repeated)
-        ):
+            continue
+        if not (refusal := refusals.get(at)):
+            continue
+        # The reason for a refusal is gone in two cases. In the first, clean-up code refused the update only because the
+        # run was ending. `cut.ordinary` has the events that would have happened without that end.
+        is_due_to_end = refusal.cleanup and at not in cut.ordinary
+        # In the second, the refusal follows a repeated failure, and a step has failed since the update was accepted.
+        if is_due_to_end or (at in after_repeated and accepted[refusal.accepted] < last_repeated):
             return (
                 f"it has refused the update of step `{refusal.accepted}` ({refusal.update_id}), and a retry could do "
                 "that work although the sender keeps the refusal. Check the senders of its refused updates; "

@@ -49,16 +49,15 @@ def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetrySt
         return [RetryStepView(path, "failed", unknown=path in unknown) for path in failed]
     children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
     last_of_step, kept = {path_of(event): at for at, event in enumerate(events)}, {*cut.kept}
-    return [
-        RetryStepView(path, reason, children.get(path, ""), path in unknown)
-        for path, at in last_of_step.items()
-        if (
-            reason := _why_open(events[at])
-            or (None if at in kept else _why_repeated(events[at], at, cut))
-        )
+    steps = []
+    for path, at in last_of_step.items():
+        is_kept = at in kept
+        reason = _why_open(events[at]) or (None if is_kept else _why_repeated(events[at], at, cut))
         # A dropped compensation is not listed, since the retried run may never need it.
-        and (at in kept or not path.startswith(UNDO))
-    ]
+        if reason and (is_kept or not path.startswith(UNDO)):
+            child = children.get(path, "")
+            steps.append(RetryStepView(path, reason, child, unknown=path in unknown))
+    return steps
 
 
 def _why_open(last: Event) -> RetryReason | None:

@@ -37,13 +37,16 @@ if TYPE_CHECKING:
 
 READS_AT_ONCE: Final = 200
 
+_NO_HOLDER: Final = Holder(id="", generation=0)
+"""Deletes a record, so that the run itself holds the steps again."""
+
 _GONE: Final = (
     "It is gone, and may have undone that step. Check that, and undo it by hand if it has not. "
     "Then start a new run, which does the work again"
 )
 
 
-class _Held(NamedTuple):
+class _ChainEnd(NamedTuple):
     """Some steps, and the last run of their chain."""
 
     run: RunView
@@ -65,13 +68,14 @@ class SagaHolders:
     async def passing(self, source: RunView, steps: list[str], fork_id: str) -> AsyncIterator[None]:
         """Make a fork the holder of ``steps`` while the block starts it. Raises `UsageError` if another run is."""
         try:
-            held = await self._follow(source, steps, fork_id) if steps else []
+            ends = await self._follow(source, steps, fork_id) if steps else []
         except UsageError as error:
             advice = f"{error}, or fork before that step"
             raise UsageError(f"run {source.id} cannot be forked there: {advice}") from None
-        passed: list[_Held] = []
+        passed: list[_ChainEnd] = []
         try:
-            for each in held:
+            for each in ends:
+                # A fork starts with the generation after its source's.
                 await self._pass(each, Holder(fork_id, source.generation + 1))
                 passed.append(each)
             yield
@@ -79,7 +83,7 @@ class SagaHolders:
             # After `Unavailable`, the fork may have started, so it keeps the steps. After any other error it has not.
             for each in () if isinstance(error, Unavailable) else passed:
                 with suppress(RaftoralError):
-                    await self._pass(each, Holder("", 0), former=fork_id)
+                    await self._pass(each, _NO_HOLDER, former=fork_id)
             raise
 
     async def why_taken(self, run: RunView) -> str:
@@ -109,12 +113,12 @@ class SagaHolders:
                 await self._pass(each, Holder(run.id, run.generation + 1))
         for former in {each.id for each in own.values()}:
             steps = [path for path, each in own.items() if each.id == former]
-            await self._pass(_Held(run, steps), Holder("", 0), former=former)
+            await self._pass(_ChainEnd(run, steps), _NO_HOLDER, former=former)
 
     async def _follow(
-        self, run: RunView, steps: Collection[str], taker: str, seen: Collection[str] = ()
-    ) -> list[_Held]:
-        """Return the last run of each step's chain, from which the run ``taker`` can take that step.
+        self, run: RunView, steps: Collection[str], receiver: str, seen: Collection[str] = ()
+    ) -> list[_ChainEnd]:
+        """Return the last run of each step's chain, from which the run ``receiver`` can take that step.
 
         Raises `UsageError` if a holder on the way was not discarded. ``seen`` has the runs that the search has passed.
         """
@@ -122,16 +126,16 @@ class SagaHolders:
         for path in steps:
             holder = holders.get(path)
             # A chain leads back to one of its runs if a retry was interrupted while it took the steps back.
-            is_last = holder is None or holder.id == taker or holder.id in seen
+            is_last = holder is None or holder.id == receiver or holder.id in seen
             by_holder[None if is_last else holder].append(path)
-        held = []
+        ends = []
         for holder, paths in by_holder.items():
             if holder is None:
-                held.append(_Held(run, paths))
+                ends.append(_ChainEnd(run, paths))
             else:
                 discarded = await self._discarded(holder, paths[0])
-                held += await self._follow(discarded, paths, taker, [*seen, run.id])
-        return held
+                ends += await self._follow(discarded, paths, receiver, [*seen, run.id])
+        return ends
 
     async def _discarded(self, holder: Holder, path: str) -> RunView:
         """Return a holder that was terminated before it undid anything. Raises `UsageError` for any other."""
@@ -150,9 +154,10 @@ class SagaHolders:
                 advice = "Continue with that run, or discard it with `raftoral terminate`"
         raise UsageError(f"{saga_holders.explain(path, holder.id)}. {advice}")
 
-    async def _pass(self, held: _Held, holder: Holder, former: str = "") -> None:
-        run = held.run
-        command = PassSteps(RunId(run.id), run.generation, held.steps, *holder, former)
+    async def _pass(self, end: _ChainEnd, holder: Holder, former: str = "") -> None:
+        """Record the holder of some steps. The group refuses if they have another holder than that or ``former``."""
+        run = end.run
+        command = PassSteps(RunId(run.id), run.generation, end.steps, *holder, former)
         await self.routing.propose_for_run(command.run_id, command.encode())
 
     @rerouted

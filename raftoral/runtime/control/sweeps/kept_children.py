@@ -35,12 +35,14 @@ class KeptChildren:
     def __init__(self, routing: Routing, log_time: Callable[[GroupId], Millis]) -> None:
         self._routing = routing
         self._log_time = log_time
-        self._live_method = routing.serve_plain("run.live_keys", self._serve_live_keys)
+        self._live_method = routing.serve_plain("run.live_keys", self._serve_live_generations)
 
     async def command(self, group: GroupId, limit: int) -> Forget:
         """Return the next purge of a local group. A child whose ancestors cannot be read is left for a later one."""
         due = retention.due_children(self._routing.state(group), self._log_time(group), limit)
-        known = await self._live_keys({run_id for each in due.values() for run_id, _ in each})
+        known = await self._live_generations(
+            {run_id for each in due.values() for run_id, _ in each}
+        )
         kept: list[RunId] = []
         released: list[RunId] = []
         for child, ancestors in due.items():
@@ -51,7 +53,7 @@ class KeptChildren:
                 released.append(child)
         return Forget(limit, spares_children=True, kept=kept, released=released)
 
-    async def _live_keys(self, run_ids: Iterable[RunId]) -> dict[RunId, int | None]:
+    async def _live_generations(self, run_ids: Iterable[RunId]) -> dict[RunId, int | None]:
         """Return `Run.key_generation` of each live run, and None for the others. Unreadable runs are omitted."""
         by_group: defaultdict[GroupId, list[RunId]] = defaultdict(list)
         found: dict[RunId, int | None] = {}
@@ -72,7 +74,9 @@ class KeptChildren:
         await asyncio.gather(*(fetch(*each) for each in by_group.items()))
         return found
 
-    async def _serve_live_keys(self, group: GroupId, run_ids: list[RunId]) -> list[int | None]:
+    async def _serve_live_generations(
+        self, group: GroupId, run_ids: list[RunId]
+    ) -> list[int | None]:
         self._routing.check_here([group])
         await self._routing.barrier(group)
         self._routing.check_here([group])

@@ -58,12 +58,16 @@ class ParkedStarts:
         self._calls = calls
         self._noted: set[bytes] = set()
         """The `Run.parent` of the parked starts that have been reported to their parents."""
-        # Whether `on_parked` wants a pass, and whether a group may have parked runs whose calls can be corrected.
-        self._has_news = self._has_parked = False
+        self._has_news = False
+        """Whether `on_parked` has asked for a pass."""
+        self._has_parked = False
+        """Whether a group may have parked runs whose calls can be corrected."""
         self._routing = routing
         self._starts = starts
         self._led: set[GroupId] = set()
-        self._due_at = self._rests_until = 0.0
+        self._due_at = 0.0
+        self._rests_until = 0.0
+        """Until when `on_parked` causes no pass, so that passes take only a small share of the time."""
         self._checked_index = 0
         """The applied index of group 0 when a pass was last considered."""
         self._resends_due = 0
@@ -189,7 +193,8 @@ class ParkedStarts:
         except (InvalidInput, UnknownDefinition) as error:
             start = replace(request, refusal=parked_starts.refusal_of(error))
         # Report a refusal to the parent only once, but always report before the child starts.
-        if not (start.refusal and run.parent in noted) and not await self._note(run.parent, start):
+        is_reported = bool(start.refusal) and run.parent in noted
+        if not is_reported and not await self._note(run.parent, start):
             return None
         self._noted.add(run.parent)
         return None if start == request else StartParked(run.generation, start.encode())

@@ -88,7 +88,8 @@ class StalledParents:
         ):
             return None
         # The wait is as old as the event that led to it.
-        position = Position(min(replay.wait_location(wait.path)[1], run.length - 1))
+        _, waiting_from = replay.wait_location(wait.path)
+        position = Position(min(waiting_from, run.length - 1))
         since = runs.settled_at(self._routing.state(group), run, position)
         return wait if since + OVERDUE_MS <= cached.core.now() else None
 
@@ -112,9 +113,8 @@ class StalledParents:
             child = await self._lookup.show(wait.id)
         except UnknownRun, ResultExpired:
             # While the parent's group has any undelivered message, that may be the child's start.
-            is_starting = not self._routing.is_here(group) or send_queue.count(
-                self._routing.state(group)
-            )
+            is_here = self._routing.is_here(group)
+            is_starting = not is_here or send_queue.count(self._routing.state(group))
             return "" if is_starting else f"it waits for child {wait.id}, which does not exist"
         if child.ended_at is not None and child.ended_at + OVERDUE_MS <= now:
             return f"it waits for child {wait.id}, whose end has not reached it"
