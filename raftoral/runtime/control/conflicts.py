@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 FIELDS_MAX: Final = 5
 """How many of the differing fields an error names."""
 _UNROUNDED: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
+"""A context for decimals in which removing trailing zeros rounds off no other digit."""
 
 
 async def is_repeated_start(
@@ -53,7 +54,8 @@ async def is_repeated_start(
 ) -> bool:
     """Return whether a refused start repeats the run's first input. False if that input cannot be read.
 
-    Also adds the fields that differ to ``error``, as quoted data of the run, which callers may not be allowed to see.
+    ``given`` is the new input. The names of the fields that differ are added to ``error``, marked as data of the run,
+    so that they can be hidden from a caller who may not see that.
     """
     run_id, name = op.id or "", op.workflow
     with suppress(RaftoralError):
@@ -62,11 +64,13 @@ async def is_repeated_start(
         # Only generation 0, the run's first history, has the input that it was started with.
         started = decode(page.events[0]) if page.events and not page.generation else None
         if isinstance(started, RunStarted) and started.name == name:
+            # Convert the new input to the form in which the run's version would store it.
             command = await starts.command(
                 RunId(run_id), name, started.version, given, parameters=op.parameters
             )
             now = unpack_trusted(command.input)
-            # If the inputs are the same, the conflict has another cause, and the last comparison must not hide that.
+            # If the inputs are the same, the conflict has another cause. The comparison at the end would then find them
+            # equivalent, and wrongly report a repetition.
             is_other = any(_differences("input", normalize(started.input), normalize(now)))
             now, stored = _trim_zeros(now), _trim_zeros(started.input)
             fields = _differences("input", normalize(stored), normalize(now))
@@ -87,10 +91,13 @@ async def repeated_payload(starts: Starts, histories: Histories, update: Update)
     with suppress(RaftoralError):
         now = _trim_zeros(await starts.to_portable(update.payload, update.update))
         history = await histories.history(update.run_id, local=False)
+        # A fast path: decode only the events whose bytes contain the id.
         update_id = (update.id or "").encode()
         for event in (decode(data) for data in history.events if update_id in data):
             if isinstance(event, UpdateAnswered | UpdateAccepted) and event.update_id == update.id:
                 stored = _trim_zeros(event.value)
+                # Collect the classes that the payload may have: those that the workflow declares for this update, if
+                # this node has its code, and those of the caller's objects.
                 mailboxes = starts.loader.registry.mailboxes.get((history.name, history.version))
                 declared = mailboxes.accepted("update").kinds if mailboxes else {}
                 kinds = [*declared.get(update.update, ()), *_classes_of(update.payload)]
@@ -109,18 +116,22 @@ def _classes_of(given: object) -> set[type]:
 
 def _lacks_only_lost_fields(value: Value, stored: Value, kinds: list[Any]) -> bool:
     """Return whether ``value`` is ``stored`` without some fields that the classes in ``kinds`` cannot omit."""
+    # ``lacked`` and ``optional`` hold pairs of a class's tag and a field's name. A stored object has a tag that names
+    # its class.
     if not (lacked := lacked_fields(value, stored)):
         return False
     nested = (each for kind in kinds for each in parts_of(kind, declared_types))
     layouts = [*filter(None, (layout_of(each) for each in nested if isinstance(each, type)))]
     optional = {(each.tag, name) for each in layouts for name in each.optional_keys()}
     known = {each.tag for each in layouts}
+    # Without the class of a tag, this node cannot tell whether the field is lost or was only omitted.
     return all(tag in known for tag, _ in lacked) and optional.isdisjoint(lacked)
 
 
 def _trim_zeros(value: Any) -> Any:
     """Return a copy of a stored value whose decimals have no trailing zeros. Its containers keep their tags."""
     if isinstance(value, Decimal):
+        # The `or` turns -0 into 0.
         return value.normalize(_UNROUNDED) or Decimal(0)
     if isinstance(value, Money):
         return Money(_trim_zeros(value.amount), value.currency)
@@ -135,9 +146,11 @@ def _differences(path: str, old: Any, new: Any) -> Iterator[str]:
     """Yield the paths at which two plain values differ, such as ``input.items[2].price``."""
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:
+            # `...` stands for a missing key, which differs from a key with None.
             yield from _differences(f"{path}.{key}", old.get(key, ...), new.get(key, ...))
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for index, pair in enumerate(zip(old, new, strict=True)):
             yield from _differences(f"{path}[{index}]", *pair)
+    # Compare the texts, since 2 == 2.0 and True == 1.
     elif repr(old) != repr(new):
         yield path

@@ -3,8 +3,9 @@
 A script calls ``node.run(newsletter, issue)`` without an id, and ends at a typo. Its run stays live. Once the typo is
 fixed, the next start continues that run, and the same call would start a second one: every mail is sent twice.
 
-So the only node of a cluster notes its unfinished runs when it starts, before any of them can end. It refuses the first
-equal call, and names the run. A later equal call is accepted, since a server may well mean to repeat its work.
+So if a node is the only one of its cluster, it notes its unfinished runs when it starts, before any of them can end. It
+refuses the first call with the same workflow and input, and names the run. A later equal call is accepted, since a
+server may well mean to repeat its work.
 """
 
 from __future__ import annotations
@@ -37,11 +38,19 @@ class EarlierRuns:
         self._unread: dict[GroupId, int] = {}
         """The groups that have yet to apply the log that they started with, each with its last index."""
         self._ids: dict[str, dict[bytes | str, list[RunId]]] = {}
-        """The ids by workflow, and by each digest of an input. Equal inputs share their list."""
+        """The ids of the unfinished runs, such as ``{"newsletter": {digest of the input: [run id]}}``.
+
+        An input has up to two digests, as it is stored and as it was sent. Both keys refer to the same list.
+        """
         self._room = RUNS_MAX
+        """How many more runs may be read."""
 
     def on_start(self, last_indexes: dict[GroupId, int]) -> None:
-        """Note the runs of the stored groups. After a crash, the latest starts and ends are only in their logs."""
+        """Note the runs of the stored groups. ``last_indexes`` has the index at which each group's log ends.
+
+        After a crash, the latest starts and ends of runs are only in the log. So a group is read once it has applied
+        that index.
+        """
         if self._is_alone():
             self._unread = last_indexes
             for group in [*last_indexes]:
@@ -61,7 +70,8 @@ class EarlierRuns:
             by_input = self._ids.setdefault(run.name, {})
             ids = by_input.setdefault(run.input_hash, [])
             ids.append(run_id)
-            # This digest is of the input as it was sent, so it survives encryption and a new default.
+            # The stored input changes with encryption, or if a parameter gains a default. The input as the caller sent
+            # it does not, so note its digest too.
             _, start_digest = runs.split_start(run.request)
             if sent := deduplication.input_digest(start_digest):
                 by_input.setdefault(sent, ids)
@@ -70,14 +80,19 @@ class EarlierRuns:
         return len([*management.nodes(self._routing.topology)]) == 1
 
     async def check(self, op: Start, command: StartRun) -> None:
-        """Raise `RunConflict` for the first `run` without an id that equals an earlier run. A `start` only warns."""
+        """Check a start whose caller has given no id against the runs that were unfinished when this node started.
+
+        If workflow and input are equal, the first `Node.run` raises `RunConflict`. A `Node.start` only gets a warning.
+        """
+        # Wait until these groups have applied their logs, which makes `on_applied` note their runs.
         for group in [*self._unread]:
             await self._routing.barrier(group)
         if not (by_input := self._ids.get(command.name)):
             return
         as_sent = deduplication.input_digest(command.sent)
         ids = by_input.get(as_sent) or by_input.get(starting.input_hash(command))
-        # A client may be sending the earlier run's own start again.
+        # If the start's generated id is among them, a client is only sending the earlier run's own start again. And if
+        # other nodes have joined since, this node is no lone script.
         if not ids or command.run_id in ids or not self._is_alone():
             return
         quoted = json.dumps(ids[0], ensure_ascii=False)
@@ -87,6 +102,7 @@ class EarlierRuns:
             "Unless it was stopped, such a run continues by itself, so"
         )
         result = f"To get its result, add `id={quoted}` to this call"
+        # Only `Node.run` sets this flag.
         if not op.awaits_new_id:
             op.screening.warn([f"{problem} this start without an id repeats its work. {result}"])
             return

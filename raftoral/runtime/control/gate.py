@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 log = OwnLogger("raftoral.node")
 
+# A lane is a class of requests. `WORK` and `CONTROL` have the starts, messages, cancellations and the like.
 _CHANGES: Final = {
     *(kind for kind, lane in lanes.LANES.items() if lane in (lanes.WORK, lanes.CONTROL)),
     runs.Migrate,
@@ -44,7 +45,10 @@ _CHANGES: Final = {
     schedules.BackfillSchedule,
     deletion.Delete,
 } - {schedules.PutSchedule, runs.BeatCallback}
-"""The operations that change runs. Services declare workflows, schedules and queues when they start, so those pass."""
+"""The operations that change runs, and so are refused.
+
+`PutSchedule` passes, because services declare their schedules when they start. A callback's heartbeat passes too.
+"""
 
 _CLOSED: Final = (
     f"{CLUSTER_CLOSED}: steps, timers and schedules wait, and applications can only read"
@@ -60,13 +64,14 @@ class Gate:
     def __init__(self, routing: Routing, receipts: Receipts) -> None:
         self._routing, self._receipts = routing, receipts
         self.is_open = False
-        """False also while a joining node does not know."""
+        """Whether the cluster is known to be open. False also while a joining node has yet to receive group 0."""
         self.refresh()
         if reopening.read(routing.topology).is_closed:
             log.warning("%s. %s", _CLOSED, _WAY_ON)
 
     def refresh(self) -> bool:
         """Read group 0 again, and return whether a closed cluster has just been reopened."""
+        # An open cluster does not close again while its nodes run. A joining node has nothing to read yet.
         if self.is_open or management.cluster(self._routing.topology) is None:
             return False
         state = reopening.read(self._routing.topology)
@@ -76,9 +81,11 @@ class Gate:
 
     async def check(self, op: Operation[Any]) -> None:
         """Raise `Unavailable` if the cluster is closed to ``op``."""
+        # An operation `is_command` if an operator sends it, by the command line or the console.
         if type(op) not in _CHANGES or op.is_command or _is_redelivery(op):
             return
-        await self._routing.barrier(MANAGEMENT)  # Another node may have reopened it.
+        # Wait until this node's replica of group 0 has caught up, since another node may have reopened the cluster.
+        await self._routing.barrier(MANAGEMENT)
         if reopening.read(self._routing.topology).is_closed and not await self._only_joins(op):
             raise Unavailable(
                 f"{CLUSTER_CLOSED}, so it takes no changes from applications. {_WAY_ON}"
@@ -88,7 +95,7 @@ class Gate:
         """Return whether ``op`` is the start of an existing run, which a service may send at each of its own starts."""
         if not isinstance(op, runs.Start) or not op.id or op.policy != JOIN:
             return False
-        # The lineage is empty if there is no such run.
+        # A run's `lineage` tells it from other runs that have had its id. It is empty if there is no such run.
         return bool((await self._receipts.receipt(op.id)).lineage)
 
     async def reopen(self) -> bool:
@@ -100,6 +107,7 @@ class Gate:
         if not closed_warnings(self._routing.topology):
             return False
         await self._routing.propose(MANAGEMENT, Reopen().encode())
+        # Wait until this node has applied the command, so that it takes the caller's next request.
         await self._routing.barrier(MANAGEMENT)
         return True
 
@@ -125,7 +133,7 @@ def closed_warnings(topology: Reader) -> list[WarningView]:
 def _is_redelivery(op: Operation[Any]) -> bool:
     """Return whether an outbox sends ``op`` for a row from before the restore."""
     if isinstance(op, runs.Start):
-        # An outbox marks such a row in the id of its request or signal. The second item is that mark.
+        # An outbox marks such a row in the id of its request.
         _, is_restored = lineage.split_request(op.request or "")
         return is_restored
     if not isinstance(op, runs.Signal):

@@ -5,8 +5,9 @@ If the new run sent ``order-7`` once more, the provider would return the old cha
 *spent*, and the new run must send ``order-7/redo-1`` (`raftoral.machines.starts.renewed_keys`).
 
 The refund may have been made by a child or by an earlier fork. Those *relatives* can be in any Raft group, and a group
-cannot read another while it applies its log. So the node that gets the request walks the family, and the start carries
-the result. Each *entry* of that has a key's digest, and how often the key was spent.
+cannot read another while it applies its log. So the node that gets the request walks the family, and the command that
+starts the new run carries the result. That is a list of strings, the *entries*: each has a key's digest, and how often
+the key was spent.
 """
 
 from __future__ import annotations
@@ -49,19 +50,21 @@ class SpentKeys:
         return sorted(entries)
 
     async def note_fork(self, source_id: RunId, fork_id: RunId) -> None:
-        """Make a fork one of its source's family. Call it before the fork starts."""
+        """Record in a run that it has a fork, so that `of_family` finds the fork. Call it before the fork starts."""
         await self._routing.propose_for_run(source_id, NoteFork(source_id, fork_id).encode())
 
     @rerouted
     async def _read(self, run_id: str) -> list[list[str]]:
+        """Return the result of `_read_here` from a member of the run's group."""
         group = await self._routing.find_group(runs.check_known_id(run_id))
         return await self._method.on_group(group, run_id)
 
     async def _read_here(self, run_id: str) -> list[list[str]]:
-        """Return a run's entries and its relatives."""
+        """Return ``[entries, ids of relatives]`` for a run of which this node has a replica."""
         checked_id, routing = runs.check_known_id(run_id), self._routing
         group = await routing.find_group(checked_id)
         routing.check_here([group])
+        # Wait until this replica has caught up. The group may leave this node meanwhile, hence the second check.
         await routing.barrier(group)
         routing.check_here([group])
         state = routing.state(group)

@@ -4,9 +4,10 @@ An order waits until 12:00 for the event ``paid``. That is published at 11:59:59
 topic's key. The hub is in another Raft group, whose message needs a moment to reach the order's mailbox. Without this
 code the timer would win, although the payment was acknowledged in time.
 
-So before such a timer fires, the order's owner (`raftoral.owner.barrier`) asks each hub's group for its last
-undelivered event for that run. It then waits until the mailbox has that event. A hub's events arrive in order, so the
-earlier ones are there too. Later events do not extend the wait.
+So before such a timer fires, the node that executes the order calls `UndeliveredEvents.wait` (from
+`raftoral.owner.barrier`). That asks each hub's group for its last undelivered event for the order, and waits until the
+mailbox has that event. A hub's events arrive in order, so the earlier ones are there too. Later events do not extend
+the wait.
 """
 
 from __future__ import annotations
@@ -42,10 +43,12 @@ class UndeliveredEvents:
         Raises `Unavailable` if a group cannot tell.
         """
         routing = self._routing
+        # This raises if the group has left this node, which can happen during each wait.
         routing.check_here([group])
         own = subscriptions.of_run(routing.state(group), run_id)
         by_group: defaultdict[GroupId, list[str]] = defaultdict(list)
         for hub_id, each in own.items():
+            # A subscription's `token` is the number of the message that has requested it.
             await self._wait_for_request(group, each.token)
             by_group[await routing.find_group(hub_id)].append(hub_id)
         for hub_group, ids in by_group.items():
@@ -53,13 +56,15 @@ class UndeliveredEvents:
                 await self._wait_for_hubs(
                     group, run_id, hub_group, ids[start : start + HUBS_PER_CALL]
                 )
-        # Another replica may have applied a delivery, and so ended it, before this one.
+        # A hub stops reporting an event once another replica of the run's group has applied its delivery. This replica
+        # may lag behind that, so wait until it has caught up.
         await routing.barrier(group)
 
     async def _wait_for_request(self, group: GroupId, number: int) -> None:
         """Wait until a hub has got the request for a subscription, which is the outgoing message ``number``.
 
-        A recovery renews each subscription, and no step waits for that.
+        Normally the step `Subscribe` has waited for that. But a cluster that is rebuilt from surviving disks sends each
+        request again, and no step waits for those.
         """
         pause_s = PAUSE_FIRST_S
         self._routing.check_here([group])
@@ -71,10 +76,12 @@ class UndeliveredEvents:
         self, group: GroupId, run_id: RunId, hub_group: GroupId, hub_ids: list[str]
     ) -> None:
         """Wait for the last event that each hub has sent by now, and not for later ones, which may never cease."""
+        # The id of the last undelivered event, by hub.
         awaited = await self._method.on_group(hub_group, hub_group, run_id, hub_ids)
         pause_s = PAUSE_FIRST_S
         while awaited := self._without_arrived(group, run_id, awaited):
             await asyncio.sleep(pause_s := min(2 * pause_s, PAUSE_MAX_S))
+            # A hub that has nothing undelivered any more is done too, even if this replica does not show the event yet.
             pending = await self._method.on_group(hub_group, hub_group, run_id, [*awaited])
             awaited = {hub_id: each for hub_id, each in awaited.items() if hub_id in pending}
 
@@ -89,9 +96,10 @@ class UndeliveredEvents:
         }
 
     async def _serve(self, group: int, run_id: str, hub_ids: list[str]) -> dict[str, str]:
-        """Return `hubs.undelivered` for those hubs of a local group that have such an event."""
+        """Return the id of the last undelivered event for a run, from each of these local hubs that has one."""
         routing, checked = self._routing, GroupId(group)
         routing.check_here([checked])
+        # Wait until this replica has applied all that is committed, so that it misses no acknowledged event.
         await routing.barrier(checked)
         routing.check_here([checked])
         found = {each: hubs.undelivered(routing.state(checked), each, run_id) for each in hub_ids}

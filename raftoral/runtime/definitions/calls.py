@@ -9,7 +9,11 @@ A version is *in use* if it gets a share of the new runs, has a schedule or live
 The cluster stores no types of Python workflows and activities. Only a node with their code knows those, so other nodes
 send it the calls to compare.
 
-A difference refuses new code that makes the call. A *caution*, such as that no node has the target's code, only warns.
+A *difference* between a call and its target refuses new code that makes the call. A *caution*, such as that no node has
+the target's code, only warns.
+
+Group 0, which is on every node, has the `catalog` of deployed versions; its state is the ``topology``. A version's
+``ir`` is its compiled code.
 """
 
 from __future__ import annotations
@@ -96,14 +100,18 @@ class CallChecks:
         return found
 
     def _earlier_children(self, caller: Caller) -> set[Key]:
-        """Return the children that a version called before its code was replaced. Live runs may have that code."""
+        """Return the children that a version called before it was *amended*, which replaces its code.
+
+        Its live runs may still have that earlier code. ``amends`` lists the hashes of the earlier revisions.
+        """
         key = self._routing.topology, caller.name, caller.version
         amended = catalog.find(*key) if caller.live_runs else None
         revisions = (catalog.revision(*key, each) for each in (amended.amends if amended else ()))
         return {child for each in revisions if each for child in children_of(each.ir)}
 
     async def _in_use(self, names: Collection[str]) -> list[tuple[Definition, int]]:
-        """Return the `.rwf` versions in use that may call one of these workflows, with their live runs."""
+        """Return the `.rwf` versions in use that may call one of these workflows, each with its number of live runs."""
+        # A topic is a workflow whose name has a prefix. A source names the topic without it.
         written = (each.removeprefix(topic_ids.PREFIX) for each in names)
         topology, mention = self._routing.topology, re.compile("|".join(map(re.escape, written)))
         code = {
@@ -126,12 +134,16 @@ class CallChecks:
         for each in counts:
             if each.status in runs.LIVE:
                 live[each.workflow, each.version] += each.runs
+        # The versions that are in use by themselves: for live runs, a schedule, or a share of the new runs.
         roots = {*live, *((each.spec.name, each.spec.version or 0) for each in schedules)}
         roots.update(key for key, _ in catalog.encoded_in_use(topology))
+        # Following their calls to other versions is needed only if some relevant version is no root.
         used = roots if roots.issuperset(relevant) else _reached(roots, code.get)
         return [(code[key], live[key]) for key in relevant if key in used]
 
     async def _with_calls(self, versions: Sequence[tuple[Definition, int | None]]) -> list[Caller]:
+        """Read the calls of some versions. Each comes with its number of live runs, or None if that is not known."""
+
         def read(version: tuple[Definition, int | None]) -> Caller:
             code, live = version
             return Caller(code.name, code.version, calls_of(code.ir, code.source), live)
@@ -139,12 +151,11 @@ class CallChecks:
         return await _compiled(read, versions)
 
     async def _in_job(self, function: Callable[[T], R], items: Sequence[T]) -> list[R]:
-        """Map a function in a thread, since it may evaluate the application's annotations."""
+        """Map a function in a thread and under a time limit, since it may evaluate the application's annotations."""
         if not items:
             return []
-        await preload(
-            "raftoral.registry.child_calls"
-        )  # The limit on time is for the application's code.
+        # Import this first, so that the import does not count against that limit.
+        await preload("raftoral.registry.child_calls")
         try:
             return await self._guard.run_job(
                 (TRIAL, "", 0), lambda watchdog: [*map(function, watchdog.each(items))]
@@ -163,6 +174,7 @@ class CallChecks:
         """
         given = {(each.name, each.version): each for each in definitions}
         topology, warnings = self._routing.topology, list[CallWarningView]()
+        # The `.rwf` versions whose code is new. The meaning hash identifies a version's code.
         changed = {
             key
             for key, each in given.items()
@@ -170,6 +182,7 @@ class CallChecks:
             and each.meaning_hash != getattr(catalog.find(topology, *key), "meaning_hash", "")
         }
         try:
+            # First the calls that the new code makes, and those of the versions that it starts.
             arriving = _reached(given, lambda key: given.get(key) or catalog.find(topology, *key))
             callers = await self._with_calls([(each, None) for each in arriving.values()])
             warnings += await self._compare(
@@ -178,6 +191,7 @@ class CallChecks:
             warnings += await self._compare_activities(
                 [each for each in definitions if each.kind == "rwf"], trusts_peers=trusts_peers
             )
+            # Then the calls that the other versions in use make of the changed ones.
             in_use = await self._in_use({name for name, _ in changed})
             others = [
                 (code, live) for code, live in in_use if (code.name, code.version) not in arriving
@@ -194,11 +208,13 @@ class CallChecks:
         """Compare the activities that `.rwf` workflows declare with this node's functions, or else a peer's."""
 
         def read(code: Definition) -> Caller:
+            # A comment in the source can allow a declaration to differ.
             calls = activity_calls(unit_of(code.ir), allowed_in(code.source, ACTIVITY_DIFFERS))
             return Caller(code.name, code.version, [*calls])
 
         callers = await _compiled(read, definitions)
         distinct = [*{call: None for caller in callers for call in caller.calls}]
+        # Each call's differences; None if this node lacks its activity.
         results = dict(zip(distinct, await self._in_job(self._compare_here, distinct), strict=True))
         of_peers = await self._ask_peers([call for call in distinct if results[call] is None])
         results |= of_peers
@@ -211,7 +227,10 @@ class CallChecks:
         ]
 
     def on_start(self) -> None:
-        """Log how the calls in use differ from the Python workflows, except those that the release check compares."""
+        """Log, in the background, how the `.rwf` calls in use differ from the Python workflows that they call.
+
+        The workflows that this node starts with are left out, since the check of its code has compared those.
+        """
         if self._routing.node not in self._routing.storage_only:
             self._guard.spawn(self._log_python_targets())
 
@@ -242,12 +261,13 @@ class CallChecks:
         *,
         trusts_peers: bool = True,
     ) -> list[CallWarningView]:
-        """Return the warnings for the calls whose targets are selected. ``given`` replaces deployed code."""
+        """Return the warnings for the calls whose targets ``select`` accepts. ``given`` replaces deployed code."""
         topology = self._routing.topology
         calls = [
             (caller, self._pinned(each, given))
             for caller in callers
             for each in caller.calls
+            # A comment in the source has allowed this call to differ.
             if not each.is_allowed
         ]
         distinct = [*{call: None for _, call in calls if select(call.target)}]
@@ -255,18 +275,20 @@ class CallChecks:
             each.target: given.get(each.target) or catalog.find(topology, *each.target)
             for each in distinct
         }
+        # The names from which the message for an unknown target can suggest one.
         known = [*given]
         if None in targets.values():
             known += ((each.name, each.version) for each in catalog.all_definitions(topology))
 
         def compare(call: Call) -> list[str] | None:
+            """Return a call's differences; None if a peer with the target's Python code must compare it."""
             from raftoral.registry import child_calls
 
             if (target := targets[call.target]) is None:
                 return [child_calls.unknown_target(call, known, "the cluster")]
             if target.kind == "rwf":
                 return child_calls.differences(call, unit_of(target.ir))
-            # Only the sender of a new Python definition has its code.
+            # For a Python definition that is about to be deployed, only the caller of the deploy has the code.
             return [] if call.target in given else self._compare_here(call)
 
         results = dict(zip(distinct, await self._in_job(compare, distinct), strict=True))
@@ -295,6 +317,7 @@ class CallChecks:
         from raftoral.registry.child_calls import differences
 
         registry = self._loader.registry
+        # The verb "compute" calls an activity, and any other a workflow.
         is_here = (
             call.name in registry.activities
             if call.verb == "compute"
@@ -303,7 +326,11 @@ class CallChecks:
         return differences(call, registry) if is_here else None
 
     async def _serve_calls(self, calls: list[Any]) -> Any:
-        """Return the result of each comparison, and then the positions of those that have only cautions."""
+        """Compare calls for a peer, and return ``[differences of each call..., positions of the cautions]``.
+
+        A call's item is None if this node lacks its target. Cautions travel as plain strings, so the last item says
+        which results consist only of those.
+        """
         from raftoral.registry.child_types import are_cautions
 
         found = await self._in_job(
@@ -313,18 +340,20 @@ class CallChecks:
         return [*(each and [*map(str, each)] for each in found), cautions]
 
     async def _ask_peers(self, calls: Sequence[Call]) -> dict[Call, list[str]]:
-        """Compare calls on the nodes that have their targets. While a node is silent, it may have a missing one."""
+        """Compare calls on the nodes that have their targets, and return the longest result for each."""
         if not calls:
             return {}
         from raftoral.registry.child_types import Caution
 
         responses = await self._calls_method.on_all([*map(asdict, calls)])
+        # A node that has not responded may have a target that the others lack.
         is_complete = len(responses) == len(self._routing.nodes())
         # A response has one item for each call, None if that node lacks the target. The positions of the cautions
         # follow.
         cautions = {node: each[len(calls)] for node, each in responses.items()}
         results: dict[Call, list[str]] = {}
         for at, call in enumerate(calls):
+            # The result of each node that has the target.
             known: list[list[str]] = [
                 [*map(Caution, each[at])] if at in cautions[node] else each[at]
                 for node, each in responses.items()
@@ -347,6 +376,7 @@ async def _compiled(read: Callable[[T], R], items: Sequence[T]) -> list[R]:
 def _view(
     target: str, caller: Caller, call: Call, found: list[str], *, is_doubtful: bool
 ) -> CallWarningView:
+    """Return the warning for a call's findings. It refuses the caller, unless they are doubtful or only cautions."""
     from raftoral.registry.child_types import are_cautions
 
     is_refused = not (is_doubtful or are_cautions(found))

@@ -42,6 +42,7 @@ class Drafts:
         self._tasks = BackgroundTasks(host)
         self._checked_index = -1
         self._drafts: list[Definition] = []
+        """The drafts in the catalog, as of the applied index `_checked_index` of group 0."""
         self._ticks = 0
 
     def tick(self) -> None:
@@ -50,24 +51,27 @@ class Drafts:
         if not group_zero.raw.is_leader:
             return
         self._ticks += 1
+        # Poll at once after a change of group 0, which may have added a draft.
         if group_zero.store.applied != self._checked_index:
             self._checked_index = group_zero.store.applied
             self._drafts = catalog.drafts(group_zero.state)
         elif self._ticks % POLL_EVERY_TICKS:
             return
         if self._drafts:
+            # This starts no poll while the previous one is running.
             self._tasks.once(MANAGEMENT, "drafts", self._activate_ready_drafts)
 
     async def _activate_ready_drafts(self) -> None:
         """Ask all nodes which drafts they have the code for, and propose activating those with a majority."""
         drafts, group_zero = self._drafts, self._host.groups[MANAGEMENT]
-        # A stand-in, the placeholder for an earlier version, is a draft only until the node that added it retires it.
-        # That node may have died.
+        # A *stand-in* is the placeholder for an earlier version that this cluster has never had. It is added as a
+        # draft, and must never be activated. The node that added it retires it, but may have died, so retire it here.
         if commands := retirements(group_zero.state):
             await asyncio.gather(
                 *(self._host.propose(MANAGEMENT, each, timeout=2.0) for each in commands)
             )
             return
+        # `nodes` maps each node to the reason why it cannot execute the draft, which is empty if it can.
         for draft, nodes in zip(drafts, await self._versions.missing(drafts), strict=True):
             with_code = [NodeId(node) for node, reason in nodes.items() if not reason]
             if _has_majority(group_zero.state, with_code, self._host.storage_only):
@@ -82,8 +86,13 @@ class Drafts:
 def _has_majority(
     topology: Reader, with_code: Collection[NodeId], storage_only: set[NodeId]
 ) -> bool:
-    """Return whether ``with_code`` includes a majority of each group's replicas, or all its application nodes."""
+    """Return whether enough members of each group are among the nodes ``with_code``.
+
+    That is a majority of the configured number of replicas. A group with fewer members that run the application needs
+    all of those. The nodes in ``storage_only`` run none.
+    """
     majority = management.replicas(topology) // 2 + 1
+    # A learner is a member without a vote, which can still execute runs.
     learners = management.learners(topology)
     for group, members in management.groups(topology).items():
         replicas = {*members, *learners.get(group, ())} - storage_only

@@ -1,8 +1,11 @@
 """Development mode: replaces the code of a deployed version when it is edited.
 
-Reports what changed, and which live runs are compatible with the new code. Incompatible `.rwf` runs keep their
-old code; incompatible Python runs are parked until the code is compatible again. This happens only in a
-single-node cluster, so that it never changes the code of a production cluster.
+A developer saves a change to `checkout` without raising its version. A production cluster would refuse other code under
+a known version. In development, the new code replaces the old, and the log says what changed and which live runs are
+compatible with it.
+
+Incompatible `.rwf` runs keep their old code. Incompatible Python runs are *parked* (blocked) until the code is
+compatible again. This happens only in a single-node cluster, so that it never changes the code of a production cluster.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class Edit(NamedTuple):
     incompatible: list[RunId]
 
     def log_summary(self) -> None:
-        """Log what changed and how it affects the live runs. The executor logs why a run is incompatible."""
+        """Log what changed and how it affects the live runs. The code that executes a run logs why it does not fit."""
         changed = (
             describe_changes(self.old, self.new)
             if self.old.kind == self.new.kind == "python"
@@ -70,7 +73,10 @@ class Edits:
         self._trials = trials
 
     def replaced_by(self, new: Definition) -> Definition | None:
-        """Return the deployed definition that ``new`` would replace, or None."""
+        """Return the deployed definition that ``new`` would replace.
+
+        The result is None if the cluster has several nodes, or if that version is not deployed with other code.
+        """
         topology = self._routing.topology
         if len([*management.nodes(topology)]) > 1 or not catalog.conflict(topology, new):
             return None
@@ -79,12 +85,15 @@ class Edits:
     async def check_live_runs(self, old: Definition, new: Definition) -> Edit:
         """Replay the live runs of a version on its new code, and sort them by compatibility."""
         edit = Edit(old, new, compatible=[], incompatible=[])
+        # Read all histories first, since the runs change during the waits below.
         for run_id, stored in [*self._live_runs(new)]:
             history = (
                 await self._routing.encryption.decrypt_events(stored)
                 if is_encrypted(stored)
                 else stored
             )
+            # A trial is a replay that executes and stores nothing. It checks only the recorded history, and not what
+            # the code does after it.
             move = Move(run_id, history, replay_only=True)
             fits = not self._trials.why_missing(new) and (await self._trials.check(move, new)).fits
             (edit.compatible if fits else edit.incompatible).append(run_id)

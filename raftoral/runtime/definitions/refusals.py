@@ -36,6 +36,7 @@ class _Count:
     since: int
     starts: int = 0
     ids: dict[str, None] = field(default_factory=dict)
+    """The run ids of the refused starts, as an ordered set, oldest first."""
 
 
 class Refusals:
@@ -44,6 +45,7 @@ class Refusals:
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
         self._counts: dict[tuple[str, int], _Count] = {}
+        """The counts by workflow and version."""
         self._count_method = routing.serve_plain("version.refusals", self._serve_count)
 
     def add(self, name: str, version: int, since: int, run_id: str) -> None:

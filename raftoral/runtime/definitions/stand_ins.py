@@ -2,15 +2,19 @@
 
 A Python function serves versions 1 to 3 of `invoice`, and a `.rwf` workflow calls ``invoice@2``. A new cluster would
 only ever get version 3, so that call would find nothing. The deploy therefore adds versions 1 and 2 as *stand-ins*:
-retired versions whose hash depends only on their name and number (`raftoral.registry.earlier_served`).
+placeholders that are *retired*, which means that they take no new runs unless a start names them. The hash of a
+stand-in depends only on its name and number (`raftoral.registry.earlier_served`).
 
 Stand-ins need no commands of their own. Each is added as a *draft*, a version that takes no runs yet, and a second
 command retires it. If the node dies between the two, the leader of group 0 retires the draft, and never activates it
 (`raftoral.runtime.definitions.drafts`).
 
-Later, real code may be released under a stand-in's number. The catalog has two rules against that: version numbers only
-grow, and a removed number can be used again only by the code that had it. So `StandIns.make_room` removes the higher
-stand-ins, gives this one the new code, and removes it too. The deploy then succeeds as usual.
+Later, real code may be released under a stand-in's number. The *catalog* of versions, which group 0 stores, has two
+rules against that: version numbers only grow, and a removed number can be used again only by the code that had it. So
+`StandIns.make_room` removes the higher stand-ins, gives this one the new code, and removes it too. The deploy then
+succeeds as usual.
+
+A number is *unreleased* if only a stand-in has had it. `NOTE` marks the changes that this module makes.
 """
 
 from __future__ import annotations
@@ -64,6 +68,7 @@ class StandIns:
     async def add(self, stand_ins: Iterable[Definition]) -> None:
         """Add the stand-ins of one workflow as drafts, unless another node has just deployed a version of it."""
         if new := [*filter(self.can_add, stand_ins)]:
+            # The command names the version that new runs take now. It is refused if a concurrent deploy changes that.
             current = catalog.for_new_runs(self._routing.topology, new[0].name)
             expected = [current.meaning_hash if current else ""] * len(new)
             encoded = [each.encode() for each in new]
@@ -77,6 +82,7 @@ class StandIns:
             at for at, each in enumerate(definitions) if not is_stand_in(each) or self.can_add(each)
         ]
         kept.sort(key=lambda at: definitions[at].version)
+        # These two lists run parallel to the definitions, but may be shorter.
         checks, checked = dict(enumerate(command.checks)), dict(enumerate(command.checked_against))
         return replace(
             command,
@@ -98,7 +104,9 @@ class StandIns:
         topology, name = self._routing.topology, new.name
         if is_stand_in(new):
             return
+        # Whether a stand-in has this number.
         is_taken = is_unreleased(topology, name, new.version)
+        # The versions come newest first. If this one or a later one is released, there is no room to make.
         if (newest := next(released_versions(topology, name), 0)) >= new.version:
             if is_taken:
                 raise DefinitionRefused(catalog.older_refusal(new, newest))
@@ -109,7 +117,8 @@ class StandIns:
                 if is_unreleased(topology, name, version):
                     await self._remove(name, version)
         if is_taken:
-            with suppress(DefinitionRefused):  # Another node has come first.
+            # The catalog refuses if another node has freed the number first.
+            with suppress(DefinitionRefused):
                 await self._free_number(new, share)
 
     async def _free_number(self, new: Definition, share: Share) -> None:

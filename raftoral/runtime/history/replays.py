@@ -9,7 +9,8 @@ which must not compete with the node's loop. So the node sends the work to a pro
     stops    a range of events                                       the run's state after each
 
 The process starts on the first request, runs at low priority, and exits with its node or after five idle minutes. It
-caches the last few histories, so only new events are sent to it.
+caches the last few histories, so only new events are sent to it. A further request, ``describe``, returns a workflow's
+diagram. Each message is one frame: a length, and a packed record.
 """
 
 from __future__ import annotations
@@ -60,14 +61,17 @@ class Replays:
         guard: Guard,
     ) -> None:
         self._guard = guard
+        """Runs the application's code under a time limit."""
         self._working_folder = working_folder
         self._lookup = lookup
         self._histories = histories
         self._definitions = definitions
         self._loader = loader
         self._lock = asyncio.Lock()
+        """Keeps the requests of one replay together, since the process works on the run that was opened last."""
         self._process: _Process | None = None
         self._last_schemas: tuple[Definition, Schemas] | None = None
+        """The cache of `_schemas`, which has one entry."""
         self._closed = False
 
     async def describe(self, name: str, version: int | None) -> WorkflowView:
@@ -88,6 +92,7 @@ class Replays:
         Events are counted from 1, and the default is only the newest. With ``whole``, the values at the first
         position are truncated to 20,000 characters instead of 200.
         """
+        # With `or_copy`, this node's replica will do if the run's group has no majority.
         run = await self._lookup.show(run_id, or_copy=True)
         first = first or last or run.events
         last = last or first
@@ -96,6 +101,7 @@ class Replays:
                 f"request 1 to {WINDOW_MAX} events, counted from 1, not {first} to {last}"
             )
         definition = await self._definitions.show(run.name, run.version, run.meaning_hash)
+        # A retry starts a new history (`generation`), and a later run may have the same id, so both are in the key.
         key = [_name_of(definition), run.id, run.generation, run.started_at]
         schemas = await self._schemas(definition)
         async with self._lock:
@@ -169,7 +175,11 @@ class Replays:
 
 
 def _name_of(definition: Definition) -> str:
-    """Return a definition's name in the process, which can hold several revisions of a `.rwf` version."""
+    """Return a definition's name in the process.
+
+    The code of a `.rwf` version can be replaced, and the process can hold several revisions, so its name has the code's
+    hash.
+    """
     return f"{definition} {definition.meaning_hash if definition.kind == 'rwf' else ''}"
 
 
@@ -178,6 +188,7 @@ class _Process:
 
     def __init__(self, working_folder: str) -> None:
         self._loop = asyncio.get_running_loop()
+        # With `-P`, Python does not put the current folder on the import path.
         command = python_command("raftoral_repl.serving", "-P")
         self._socket, child_socket = socket.socketpair()
         self._socket.setblocking(False)
@@ -193,6 +204,7 @@ class _Process:
             )
         self.definitions: dict[str, Definition] = {}
         self._unsent = encode_frame("path", import_paths(working_folder))
+        """The frames for the next exchange. The first tells the process where to import the application from."""
         self._idle_timer = self._loop.call_later(IDLE_S, self.close)
         self._request_task: asyncio.Task[bytes] | None = None
 
@@ -206,6 +218,7 @@ class _Process:
 
     async def request(self, *record: Any) -> bytes:
         """Send a request and return the response, which is read completely even if the caller is cancelled."""
+        # A cancelled caller may have left its request in flight. Its response must not be taken for this one's.
         if self._request_task is not None:
             await asyncio.wait([self._request_task])
         self.send_later(*record)
@@ -244,6 +257,7 @@ class _Process:
         self._idle_timer.cancel()
         self._process.kill()
         self._process.wait()
+        # A request in flight is still reading from the socket, and will fail now.
         if self._request_task is None or self._request_task.done():
             self._socket.close()
         else:

@@ -5,8 +5,9 @@ release may append fields with defaults, and still reads files without them. If 
 histories follow in one more field. A test saves the run's earlier generations there, under the run's own id.
 Reading verifies the digest, which detects a damaged file.
 
-Callback tokens are stored without their secrets (`history.without_secrets`). Every occurrence is changed in the
-same way, so the history still replays unless the workflow slices or hashes a token.
+The token of a callback lets its holder complete a step, so tokens are stored without their secrets
+(`history.without_secrets`). Every occurrence is changed in the same way, so the history still replays unless the
+workflow slices or hashes a token.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ FIELDS_MIN: Final = 11
 
 @dataclass(frozen=True, slots=True)
 class Export(HistoryView):
-    """A history together with those of its descendants or its earlier generations (``below``)."""
+    """A history, with those of the run's descendants or its own earlier ones (*generations*) in ``below``."""
 
     below: list[HistoryView] = field(default_factory=list)
 
@@ -52,6 +53,7 @@ def child_requests(view: HistoryView) -> Iterator[ChildRequested]:
 def with_children(view: HistoryView, fetch: Callable[[str], HistoryView | None]) -> HistoryView:
     """Return a history with the histories of its descendants, as far as ``fetch`` finds them by id."""
     histories = [view]
+    # The list grows during the loop, so this reaches all descendants.
     for history in histories:
         histories.extend(filter(None, [fetch(each.id) for each in child_requests(history)]))
     return with_below(view, histories[1:])
@@ -108,7 +110,8 @@ def open_private(path: str | os.PathLike[str], mode: str = "wb") -> IO[bytes]:
         descriptor = os.open(name, flags, 0o600)
         try:
             status = os.fstat(descriptor)
-            if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:  # It existed before.
+            # A file that existed before keeps its mode, which may let other users read it.
+            if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
                 Path(name).chmod(0o600)
         except OSError:
             os.close(descriptor)
@@ -121,17 +124,21 @@ def open_private(path: str | os.PathLike[str], mode: str = "wb") -> IO[bytes]:
 def read_rhx(data: bytes) -> HistoryView:
     """Decode an `.rhx` file. Raises `CorruptionError` if the data is not a valid export."""
     try:
+        # Look for the marker first, so that another kind of file is not reported as a damaged export.
         record = unpack_record(data) if b"rhx" in data[:8] else []
     except CorruptionError:
         raise CorruptionError("the export is truncated or damaged; export the run again") from None
     match record:
         case ["rhx", int(number), *_] if number != FORMAT:
             raise CorruptionError(f"the export has format {number}; this release reads {FORMAT}")
+        # A legacy file, without `times`.
         case ["rhx", _, *values] if len(values) == FIELDS_MIN - 1:
             values.insert(NAMES.index("times"), [])
             return _upgrade_legacy(_decode_view(values))
+        # One history.
         case ["rhx", _, *values] if FIELDS_MIN <= len(values) <= len(NAMES):
             return _decode_view(values)
+        # One history, and those below it.
         case ["rhx", _, *values, list(below)] if len(values) == len(NAMES):
             return with_below(_decode_view(values), [*_read_descendants(below)])
         case _:
@@ -154,6 +161,7 @@ def _upgrade_legacy(view: HistoryView) -> HistoryView:
     from raftoral.replay import legacy  # Lazy import: few files need it.
 
     events = [*map(legacy.upgrade_event, view.events)]
+    # Raise if an event is malformed.
     for data in events:
         check(decode(data))
     digest = hashlib.sha256(b"".join(events)).hexdigest()

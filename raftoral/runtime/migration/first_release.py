@@ -1,8 +1,11 @@
 """Migrates a data folder from the legacy layout (of release 0.1.0) when its node starts.
 
-Each node migrates its own folder, independently of its peers. It converts its applied state and keeps its term,
-its vote and the log entries after that state, so Raft's guarantees still hold (`raftoral.machines.legacy`).
-`raftoral.storage.legacy` makes the change atomic.
+Release 0.1.0 stored its state in a layout that the present code cannot use. So each node converts its own folder,
+independently of its peers. It converts its applied state, and keeps its term, its vote and the log entries after that
+state, so Raft's guarantees still hold (`raftoral.machines.legacy`).
+
+The new data is written to a *draft* beside the old store. `raftoral.storage.legacy` then *commits* the draft by an
+atomic step, and *finishes* by moving it into place. After a crash, the next start begins again or only finishes.
 """
 
 from __future__ import annotations
@@ -80,11 +83,13 @@ def _build_draft(folder: Path, claim: Claim, report: Callable[[str], None]) -> N
         closing(FolderStore(legacy.new_draft(folder), engine=old.engine)) as new,
     ):
         groups = old.groups()
+        # Count the runs for the progress report. Group 0 (`MANAGEMENT`) has the cluster's metadata, and no runs.
         counts = (listing.counts(old.group(g).machine) for g in groups if g != MANAGEMENT)
         progress = _Progress(sum(sum(each.runs.values()) for each in counts), report)
         for group in groups:
             _copy_group(old.group(group), new, progress)
         progress.log()
+        # The node was removed from its cluster, and must stay so.
         if old.is_retired:
             new.retire()
         identity = old.identity()
@@ -136,6 +141,7 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
                 size = 0
     hard_state, _ = old.initial_state()
     new.set_hard_state(hard_state)
+    # Copy the log entries that follow the applied state.
     end = Index(old.last_index() + 1)
     while (first := Index(new.last_index() + 1)) < end:
         new.append([*map(_wrap_as_legacy, old.entries(first, end, BATCH_BYTES))])
@@ -145,6 +151,7 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
 
 def _wrap_as_legacy(entry: Entry) -> Entry:
     """Wrap an entry's command in `Legacy`, which marks it as being in the old format. Its timestamp is kept."""
+    # Changes of membership and the empty entries of new leaders have no command.
     if entry.kind is EntryKind.CONF or not entry.data:
         return entry
     _, command = split_timestamp(entry.data)

@@ -37,17 +37,19 @@ class Route(NamedTuple):
     run_id: str
     chain: Sequence[GroupId]
     receipt: int = 0
-    """For an ask or its withdrawal, the number of the ask's message."""
+    """For an ask or its withdrawal, the number of the ask's message, under which its receipt is stored. Otherwise 0."""
 
 
 def route_of(routing: Routing, number: int, message: send_queue.Message) -> Route:
     """Return the route of a message. One for a group, a schedule or a queue follows no id."""
     to = send_queue.receiver_of(message)
+    # A `Say` is a message that carries a ready command.
     match commands.decode(message.command) if isinstance(message, send_queue.Say) else None:
-        # This command has a log index, which means something only in the group that it names.
+        # This command has a log index, which means something only in the group that it names. If it names none, that is
+        # the id's *founding* group, the first of its chain.
         case commands.DeleteDescendants(group=group):
             return Route(to, [GroupId(group) or routing.founding_group(to)])
-        # Schedules and queues stay in their founding group, the first of their chain.
+        # These commands are for a schedule or a queue, and those stay in their founding group.
         case (
             commands.ScheduledEnded()
             | commands.ScheduledLive()
@@ -55,6 +57,7 @@ def route_of(routing: Routing, number: int, message: send_queue.Message) -> Rout
             | commands.SuspendPermit()
         ):
             return Route(to, [routing.founding_group(to)])
+        # `withdraws` is the number of the ask that this message takes back, or 0.
         case commands.AskRun(withdraws=withdraws):
             return Route(to, routing.locator.chain(to), withdraws or number)
         case _:
@@ -62,10 +65,11 @@ def route_of(routing: Routing, number: int, message: send_queue.Message) -> Rout
 
 
 def is_known_to_leave(routing: Routing, group: GroupId, sender: GroupId, route: Route) -> bool:
-    """Return whether this node can tell without a peer that a message has left ``group``."""
-    # This node may have cached that the id has left. That is not enough for an ask, whose receipt may be there.
+    """Return whether this node can tell, without calling a peer, that a message from ``sender`` must skip ``group``."""
+    # This node may have cached that the id has left `group`. That is not enough for an ask, whose receipt may be there.
     if not route.receipt and group not in routing.locator.remaining(route.run_id):
         return True
+    # Otherwise it takes a replica of `group` on this node.
     return (
         routing.is_here(group)
         and heirs.has_left(routing.state(group), route.run_id)
@@ -83,7 +87,10 @@ class AskReceipts:
     async def without_receipt(
         self, group: GroupId, sender: GroupId, routes: Mapping[int, Route]
     ) -> list[int]:
-        """Return, in order, the numbers of the messages that follow their ids, which have all left ``group``."""
+        """Return, in order, the numbers of the messages that must pass on from ``group`` to the next one.
+
+        ``routes`` has messages by number, whose ids have all left ``group``. Only those with a receipt there stay.
+        """
         asks = [[route.run_id, route.receipt] for route in routes.values() if route.receipt]
         receipts = set()
         for start in range(0, len(asks), IDS_PER_CALL):
@@ -92,10 +99,11 @@ class AskReceipts:
         return sorted(number for number, route in routes.items() if route.receipt not in receipts)
 
     async def _serve_receipts(self, group: GroupId, sender: GroupId, asks: list[Any]) -> list[Any]:
-        """Return the receipts that a local group has for some asks, whose targets' ids have left it."""
+        """Return the receipts that a local group has for ``asks``, which are pairs of a target's id and a number."""
         routing = self._routing
         routing.check_here([group])
-        # No ask gets a receipt once its id has left, so a replica that shows that has them all.
+        # No ask gets a receipt once its id has left. So a replica that shows that the ids have left has all their
+        # receipts. Any other must first catch up.
         if not all(heirs.has_left(routing.state(group), run_id) for run_id, _ in asks):
             await routing.barrier(group)
         return [

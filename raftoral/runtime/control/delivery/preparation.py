@@ -49,9 +49,9 @@ class Preparation(Generic[T]):
 
     def __init__(self) -> None:
         self._delayed: dict[str, dict[int, Attempt[T] | None]] = {}
-        """The delayed messages by target run, each with its background task, if one has started."""
+        """The delayed messages, as ``{target run: {number: task}}``. The task is None until one has been started."""
         self._postponed: set[int] = set()
-        """The delayed messages that have only waited for earlier ones, and need no background task."""
+        """The delayed messages that have had no attempt of their own, since they only wait behind earlier ones."""
         self._has_reported = False
         """Whether a failure was logged since `_delayed` was last empty. Thousands may fail for one cause."""
 
@@ -63,14 +63,16 @@ class Preparation(Generic[T]):
     ) -> list[T]:
         """Return the prepared form of those messages that are ready, in order.
 
-        ``targets`` maps the messages to their runs, in ascending order. The caller passes the others again later;
-        ``on_ready`` is called with each one that has been prepared in the background.
+        ``targets`` maps the numbers of the messages to their runs, in ascending order. The caller passes the messages
+        that are not returned again later. ``on_ready`` is called with each one that has been prepared in the
+        background.
         """
 
         def attempt(number: int) -> Coroutine[None, None, T | None]:
             return self._try(prepare, number, targets[number])
 
         async def retry(number: int) -> T | None:
+            # The pause after a failure keeps the task running, so that no batch starts another attempt meanwhile.
             if (prepared := await attempt(number)) is None:
                 await asyncio.sleep(RETRY_MIN_S)
             return prepared
@@ -86,18 +88,21 @@ class Preparation(Generic[T]):
                 task.add_done_callback(partial(report, number))
 
         ready: dict[int, T] = {}
+        # The messages that get their first attempt in this call.
         fresh: list[int] = []
-        # A message is behind a delayed one, or needs its first attempt, or has been prepared in the background, or
-        # needs another attempt there. Otherwise its attempt is still running.
         for number, run_id in targets.items():
+            # It is behind a delayed message to the same run.
             if self._delay_if_behind(run_id, number):
                 continue
+            # It has had no attempt yet.
             if number in self._postponed or number not in self._delayed.get(run_id, ()):
                 fresh.append(number)
                 self.forget(run_id, number)
+            # It has been prepared in the background.
             elif (prepared := _result(task := self._delayed[run_id][number])) is not None:
                 ready[number] = prepared
                 self.forget(run_id, number)
+            # It needs another attempt in the background. Otherwise such an attempt is still running.
             elif task is None or task.done():
                 delay(number, asyncio.create_task(retry(number)))
         results, unfinished = await _attempt_all(attempt, fresh)
@@ -133,6 +138,8 @@ class Preparation(Generic[T]):
         try:
             return await prepare(number)
         except Exception as error:
+            # A group that is unavailable for a moment needs no warning. A failure of encryption does, but without a
+            # traceback.
             is_routine = isinstance(error, Unavailable) and not isinstance(error, CodecFailed)
             text = "a message to run %s is delayed, and others may be: %s"
             if is_routine or self._has_reported:
@@ -151,6 +158,7 @@ class Preparation(Generic[T]):
             task.cancel()
         if not self._delayed[run_id]:
             del self._delayed[run_id]
+        # Once nothing is delayed, the next failure is logged as a warning again.
         self._has_reported &= bool(self._delayed)
 
     def close(self) -> None:
@@ -168,7 +176,10 @@ def _result(task: Attempt[T] | None) -> T | None:
 async def _attempt_all(
     attempt: Callable[[int], Coroutine[None, None, T | None]], numbers: list[int]
 ) -> tuple[dict[int, T | None], dict[int, Attempt[T]]]:
-    """Return the results after at most `BATCH_WAIT_S`, and the attempts that are still running then."""
+    """Prepare some messages, for at most `BATCH_WAIT_S`.
+
+    Returns the results by number, with None for a failed or unfinished attempt, and the tasks that are still running.
+    """
     clock = asyncio.get_running_loop().time
     results: dict[int, T | None] = {}
     started_at = clock()
@@ -178,6 +189,7 @@ async def _attempt_all(
                 results[number] = await attempt(number)
                 if clock() - started_at > SEQUENTIAL_S:
                     break
+    # The rest get tasks, including one whose attempt the timeout above has cancelled.
     tasks = {each: asyncio.create_task(attempt(each)) for each in numbers[len(results) :]}
     if tasks:
         try:

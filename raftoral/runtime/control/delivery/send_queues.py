@@ -29,8 +29,9 @@ Invariants:
 - A message that is refused for now, such as the retry of a child that is still being cancelled, delays no other. Nor
   does one that cannot be prepared, except later ones to its run (`raftoral.runtime.control.delivery.preparation`).
 - An `Ask` is prepared only when all earlier starts of its target are delivered, since its validation reads that run.
-- After groups were added, a message may have to follow its run's id to a later group's lane. Messages to one run stay
-  in order when they do (`raftoral.runtime.control.delivery.forwarding`).
+- If groups are added to the cluster, some ids *leave* an older group for a newer one. A message then follows its run's
+  id to that group's lane. Messages to one run stay in order when they do
+  (`raftoral.runtime.control.delivery.forwarding`).
 """
 
 from __future__ import annotations
@@ -164,8 +165,9 @@ class SendQueues:
         if (led := self._led.get(group)) is not None:
             led.poll()
             for event in events:
-                # The child's cancellation or termination has been attached to its start, and is sent only when that
-                # start is done. So the start must not wait for `LAZY_DELAY_S`.
+                # A parent has cancelled or terminated a child whose start is delivered, but not marked as done. That
+                # request is attached to the start, and is sent only when the start is done. So the start must not wait
+                # for `LAZY_DELAY_S`.
                 if type(event) is SendQueueGrew and event.number in led.lazy:
                     led.is_lazy_due.set()
 
@@ -200,16 +202,20 @@ class _SendQueue:
         self.receipts = receipts
         self.preparation = Preparation[Delivered | _Finished]()
         self.rejections: dict[int, RaftoralError] = {}
-        """The permanent refusals by receivers. Such a message is prepared again, which records the refusal."""
+        """The permanent refusals, by message. Such a message goes to `_Lane._prepare` again, which records that."""
         self._last_seen = 0
+        """The number of the last message that `poll` has assigned to a lane."""
         self._lanes: dict[GroupId, _Lane] = {}
         last = send_queue.last_number(routing.state(group))
+        # A new leader does not know which receivers its predecessor has told, so it tells all of them.
         self._unreported = dict.fromkeys(routing.groups(), last) if last else {}
         """The last message number for each receiver that has not yet been sent a higher low-water mark."""
         self._has_grown = asyncio.Event()
+        """Set when a message arrives, to wake `_report_low_mark`."""
         self.lazy: dict[int, None] = {}
         """The messages that were delivered, and are not marked as done yet."""
         self.is_lazy_due = asyncio.Event()
+        """Set to have the lazy messages marked as done at once."""
         self._marker: asyncio.Task[None] | None = None
         self._reporter = asyncio.get_running_loop().create_task(self._report_low_mark())
 
@@ -222,7 +228,8 @@ class _SendQueue:
             try:
                 self.put(number, message)
             except Unavailable:
-                return  # Group 0 is not loaded yet after a start. `_report_low_mark` tries again.
+                # The node has just started, and does not know the cluster's groups yet. `_report_low_mark` tries again.
+                return
             self._last_seen = number
 
     def put(
@@ -237,9 +244,11 @@ class _SendQueue:
         """Assign a message to the lane of the group ``to``, or else to that of its target's group.
 
         ``left`` is the last group that the target's id is known to have left. A message that ``is_new`` is sent without
-        delay.
+        delay. Any other waits for the lane's next attempt.
         """
         run_id = send_queue.receiver_of(message)
+        # Groups were added, so an id may be in any group of a `chain`, oldest first. Otherwise it is in its founding
+        # group.
         if self.routing.locator.has_grown:
             route = forwarding.route_of(self.routing, number, message)
             to = to or self._next_group(route, left)
@@ -247,6 +256,7 @@ class _SendQueue:
             route, to = None, self.routing.founding_group(run_id)
         if to not in self._lanes:
             self._lanes[to] = _Lane(self, to)
+        # The last group of the chain is final. In any other, the message may have to move on.
         if route is not None and to != route.chain[-1]:
             self._lanes[to].add_route(number, route)
         if type(message) is Begin:
@@ -282,11 +292,13 @@ class _SendQueue:
         """Mark messages as done: lazily if all of them allow it, and otherwise at once, with their follow-ups."""
         state = self.routing.state(self.group)
         pending = [(each, send_queue.find(state, each.number)) for each in finished]
+        # A follow-up, such as the report of a refused start to its parent, must not wait.
         if len(self.lazy) >= LAZY_MAX or any(
             each.follow_ups or not _may_be_lazy(message) for each, message in pending
         ):
             await self._mark_done(finished)
             return
+        # A message is None if it has left the send queue already, as the start of a child does when that child ends.
         self.lazy.update({each.number: None for each, message in pending if message is not None})
         if self.lazy and self._marker is None:
             self._marker = asyncio.get_running_loop().create_task(self._mark_lazily())
@@ -334,6 +346,7 @@ class _SendQueue:
             self.poll()
             low = self.low() if self._unreported else 0
             for to, last in sorted(self._unreported.items()):
+                # A message to this receiver is still pending, so the mark has yet to pass it.
                 if low <= last:
                     continue
                 try:
@@ -341,6 +354,7 @@ class _SendQueue:
                 except RaftoralError as error:
                     log.debug("cannot send the low-water mark to group %d: %s", to, error)
                     continue
+                # A new message may have been assigned to this receiver during the proposal.
                 if self._unreported.get(to) == last:
                     del self._unreported[to]
 
@@ -352,9 +366,9 @@ class _Lane:
         self._source = source
         self._to = to
         self._waiting: dict[int, str] = {}
-        """The target run of each message."""
+        """The messages in this lane, by number, each with its target run. Each is also in `_refused` or in `_new`."""
         self.starts: defaultdict[str, set[int]] = defaultdict(set)
-        """The messages among them that start a run, by that run."""
+        """The numbers of the waiting messages that start a run, by that run."""
         self._refused: dict[str, set[int]] = {}
         """The messages that were refused for now or are not prepared yet, by target run."""
         self._new: dict[int, None] = {}
@@ -362,14 +376,14 @@ class _Lane:
         self.routes: dict[str, dict[int, forwarding.Route]] = {}
         """The messages that may have to follow their run's id to a later group, by that run."""
         self._unchecked: dict[str, None] = {}
-        """The runs among them to look up before the next batch."""
+        """The runs in `routes` for which the next batch must first look up whether their ids have left this group."""
         self._has_seen_moved = False
         """Whether the group has refused a message as moved, so that the next look-up needs its latest state."""
         self._has_grown = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(self._send_all())
 
     def put(self, number: int, run_id: str, *, is_new: bool) -> None:
-        """Queue a message for delivery. Before a new one, the refused messages to its run are sent again."""
+        """Queue a message. One that ``is_new`` is sent without delay, after the refused messages to the same run."""
         self._waiting[number] = run_id
         if is_new:
             self._new.update(dict.fromkeys([*sorted(self._refused.pop(run_id, ())), number]))
@@ -410,6 +424,7 @@ class _Lane:
             try:
                 if await self._send_batch():
                     delay_s = RETRY_FIRST_S
+                # Nothing was finished, and nothing new waits. Pause, unless a message arrives.
                 elif not self._new:
                     self._has_grown.clear()
                     with suppress(TimeoutError):
@@ -434,30 +449,36 @@ class _Lane:
         if self._unchecked:
             await self._forward()
         batch, locator = dict(self._next_batch()), self._source.routing.locator
-        # ``counts[0]`` is the number of founding groups, so a higher number is an added group.
+        # ``counts[0]`` is the number of groups that the cluster was founded with, so a higher number is an added group.
         if batch and locator.has_grown and self._to > locator.counts[0]:
             await self._drop_done(batch)
         deliveries = await self._prepare_all(batch)
         sent = [each for each in deliveries if isinstance(each, Delivered)]
         finished = [each for each in deliveries if isinstance(each, _Finished)]
+        # Preparing has made a command of each message (`sent`), or has found that it needs none (`finished`).
         responses = await self._deliver([*map(self._with_target, sent)] if self.routes else sent)
         state = self._source.routing.state(self._source.group)
+        # The number of the oldest pending start of each run. This reads the whole send queue, so do it only on demand.
         first_starts = cache(partial(earlier_children.first_starts, state))
         rejected: dict[int, RaftoralError] = {}
         for delivery, response in zip(sent, responses, strict=True):
             message = batch[delivery.number]
             if not is_refused(response):
+                # A start that has only joined an existing run reports that, so that a schedule does not count it as
+                # fired.
                 joined = value_of(response) == "joined"
                 finished.append(
                     _Finished(delivery.number, [NotBegun(delivery.number)] if joined else [])
                 )
                 continue
             code = refusal_code(response)
+            # The run's id has left this group.
             if code == heirs.MOVED and self._waiting[delivery.number] in self.routes:
                 self._unchecked[self._waiting[delivery.number]], self._has_seen_moved = None, True
                 del batch[delivery.number]  # It keeps its place until it is forwarded.
             elif code == "result_expired" and _is_resumed(message):
-                # An earlier request for the child may have yet to start it.
+                # A retried parent requests its child again, and the child is missing. It has expired, unless an earlier
+                # message has yet to start it. In that case, this one is sent again later.
                 if first_starts().get(message.run_id, delivery.number) == delivery.number:
                     finished.append(_finish_expired(delivery.number, message))
             elif refused_messages.is_obsolete(message, code):
@@ -470,6 +491,7 @@ class _Lane:
             self._remove(each.number)
             self._source.rejections.pop(each.number, None)
             del batch[each.number]
+        # Queue the rest again. Those that can make progress at once count as new, and the others wait for a pause.
         for number, message in batch.items():
             is_ready = self._source.preparation.is_ready(self._waiting[number], number)
             self._remove(number)
@@ -477,12 +499,16 @@ class _Lane:
         return bool(finished) or not batch
 
     async def _forward(self) -> None:
-        """Pass on the messages that have left this lane's group."""
+        """Pass the messages whose runs' ids have left this lane's group on to the lane of the next group."""
         source, unchecked, self._unchecked = self._source, self._unchecked, {}
+        # A stale replica is enough for a guess. But once the group has refused a message as moved, only its latest
+        # state shows the reason.
         confirm = Confirm.ALWAYS if self._has_seen_moved else Confirm.NEVER
         try:
             left = await source.routing.locator.left(self._to, [*unchecked], confirm)
             routes = dict(pair for each in left for pair in self.routes.get(each, {}).items())
+            # An `Ask` that this group has handled before has a receipt there. It stays, so that it is not handled
+            # twice.
             leaving = await source.receipts.without_receipt(self._to, source.group, routes)
         except RaftoralError:
             self._unchecked |= unchecked
@@ -501,8 +527,9 @@ class _Lane:
 
         This node may have been deposed without knowing it. Its successor may have delivered a start to the older group,
         where the child has since been purged. The added group knows nothing of that, and would start the child again.
-        While a message is pending, the older group keeps its run and its receipt. So a majority must confirm that it
-        still is.
+
+        While a message is pending, the older group keeps its run and its receipt. So it is enough that a majority of
+        the sending group confirms (`barrier`) that the message is still pending.
         """
         routing, group = self._source.routing, self._source.group
         await routing.barrier(group)
@@ -511,7 +538,10 @@ class _Lane:
                 del batch[number]
 
     def _with_target(self, delivery: Delivered) -> Delivered:
-        """Return a delivery that the group refuses as moved if its run's id has left. An `Ask` has its own check."""
+        """Name the target run in a delivery, so that the group refuses it as moved if that id has left.
+
+        An `Ask`, whose route has a ``receipt``, needs no target, since the group checks it in another way.
+        """
         route = self.routes.get(self._waiting[delivery.number], {}).get(delivery.number)
         return (
             delivery if route is None or route.receipt else replace(delivery, target=route.run_id)
@@ -528,13 +558,14 @@ class _Lane:
             if message is None:
                 self._source.preparation.forget(self._waiting[number], number)
                 self._source.rejections.pop(number, None)
-                self._remove(number)  # It is no longer needed.
+                self._remove(number)  # It has left the send queue, and so needs no delivery.
                 continue
             size += _size(message)
             if batch and size > BATCH_BYTES_MAX:
                 break
             batch.append((number, message))
-        # Refused messages take turns in the remaining space, but must still precede later ones.
+        # New messages were chosen first, and refused ones have filled the remaining space. But they are delivered in
+        # the order of their numbers.
         return sorted(batch, key=lambda pair: pair[0])
 
     async def _prepare_all(self, batch: dict[int, Message]) -> list[Delivered | _Finished]:
@@ -544,6 +575,7 @@ class _Lane:
             {
                 number: self._waiting[number]
                 for number in batch
+                # An `Ask` is validated against its target, so it waits until the target's start is delivered.
                 if type(batch[number]) is not Ask or not self._follows_start(number)
             },
             lambda number: self._prepare(number, batch[number], low),
@@ -570,6 +602,8 @@ class _Lane:
                 command = await topic_events.prepare(self._source.asks, self._source.group, message)
                 return Delivered(self._source.group, number, low, command)
             case Say(command=command):
+                # Two kinds of command are completed here: a queue's permit for a run is put into its current form, and
+                # a child's result is decrypted for a parent that is not encrypted.
                 command = await self._source.asks.for_parent(queued_runs.as_grant(command))
                 return Delivered(self._source.group, number, low, command)
             case Begin():
@@ -580,6 +614,7 @@ class _Lane:
     async def _prepare_start(self, number: int, begin: Begin, low: int) -> Delivered | _Finished:
         """Build the start command for a `Begin` message, or return its outcome if the run cannot be started."""
         routing = self._source.routing
+        # Whether a retried parent requests a child that it had started before. That child must not start from scratch.
         must_exist = earlier_children.must_exist(routing.state(self._source.group), begin)
         requested = begin.version
         # A retried parent calls this child differently than before, so the start replaces the earlier child.
@@ -609,17 +644,19 @@ class _Lane:
         routing = self._source.routing
         if begin.labels:
             start = replace(start, labels=begin.labels)
+        # The child's time limit, and whether a run with a time limit awaits it.
         if begin.cancel_after or begin.reports_waits:
             limit = Millis(begin.cancel_after)
             start = replace(start, cancel_after=limit, reports_waits=begin.reports_waits)
         if begin.queue:
             holder = await self._source.family.holder_of_queue(begin)
-            # An ancestor that waits for this child has a permit of the same queue, so both could wait forever. A child
-            # that has started already is only joined.
+            # An ancestor that waits for this child has a place in the same queue, so both could wait forever. That is
+            # no reason to refuse a start that only joins a child which has started already.
             if holder and not (begin.policy == JOIN and await self._version_of(begin.run_id)):
                 return await self._refuse(number, begin, children.held_queue_error(begin, holder))
             state = routing.state(self._source.group)
             start = await self._source.family.in_queue(start, begin, state)
+        # The parent was retried, and retries its failed child too. The `cut` says which of the child's events stay.
         if begin.policy in RETRYING_POLICIES:
             start = replace(start, cut=await self._source.cuts.child_plan(begin.run_id))
         start = self._with_ancestry(start, begin, must_exist=must_exist)
@@ -634,7 +671,8 @@ class _Lane:
             # An earlier delivery may have succeeded while another version was the newest.
             return _Finished(number)
         parked = parked_starts.command_for(begin, error, self._source.starts.rules())
-        # No deployed version accepts the child yet. It is created all the same, and waits for a deploy.
+        # No deployed version accepts the child yet. It is created all the same, as a *parked* run that waits for a
+        # deploy.
         if parked and not version:
             return await self._complete_start(number, begin, low, parked, must_exist=must_exist)
         # A retried parent needs its earlier child, which has expired, unless an earlier message has yet to start it.
@@ -643,7 +681,8 @@ class _Lane:
             if pending.get(begin.run_id, number) == number:
                 return _finish_expired(number, begin)
         if version and not begin.version:
-            # A retried parent needs its child, whether or not that version still takes new runs.
+            # The child exists, and the newest version has refused its input. A retried parent needs that child, so try
+            # the child's own version, whether or not that still takes new runs.
             return await self._prepare_start(number, replace(begin, version=version), low)
         return await self._refuse(number, begin, error)
 
@@ -651,15 +690,20 @@ class _Lane:
         """Add what the receiver must know of the parent and its calls."""
         routing = self._source.routing
         state = routing.state(self._source.group)
+        # The lineage tells the new run from other runs that have had its id.
         inherited = lineage.of_start(state, start)
+        # A child must not use the idempotency keys whose work its parent's family has compensated.
         if (parent := children.parent_of(begin.parent)) and parent.path:
             start = replace(start, renewed_keys=renewed_keys.of_run(state, parent.id))
+        # The parent was retried. The child's group needs to know when, and with which generation (number of a history)
+        # a child starts that replaces an expired one.
         if begin.policy != JOIN:
             start = replace(
                 start,
                 first_generation=earlier_children.first_generation(state, begin),
                 retried_at=earlier_children.retry_time(state, begin),
             )
+        # An heir is a group that was added after the cluster's founding.
         if routing.locator.has_grown and self._source.group > routing.locator.counts[0]:
             start = replace(start, from_heir=True)
         start = replace(
@@ -729,12 +773,14 @@ class _Finished(NamedTuple):
 def _may_be_lazy(message: Message | None) -> bool:
     """Return whether nothing waits for a delivered message to be marked as done. None stands for a removed one."""
     match message:
+        # Only the id of a child has a slash. `then` is a cancellation or termination that is sent once the start is
+        # done.
         case Begin(run_id, then=then, policy=policy):
             return "/" in run_id and policy == JOIN and not then
         case Forward():
             return True
         case Say(about=about):
-            return "/" in about  # Only the id of a child has a slash.
+            return "/" in about  # The message reports the end of a child.
         case _:
             return True
 
@@ -747,6 +793,7 @@ def _finish_refused(
         log.debug("message %d was rejected by %s: %s", number, message.to, error)
         return _Finished(number)
     log.warning("run %s cannot start: %s", message.run_id, error)
+    # The command that reports the failure to the parent, if there is one.
     follow_ups = children.start_rejected(message, failure_of(error))
     return _Finished(
         number, [NotBegun(number, cause), *([] if follow_ups is None else [follow_ups])]
@@ -754,6 +801,7 @@ def _finish_refused(
 
 
 def _is_resumed(message: Message) -> TypeGuard[Begin]:
+    """Return whether a message is a retried parent's request for a child that it has requested before."""
     return isinstance(message, Begin) and message.policy in (RESUME, RESUME_ANEW)
 
 
@@ -764,7 +812,7 @@ def _finish_expired(number: int, begin: Begin) -> _Finished:
 
 
 def _size(message: Message) -> int:
-    """Estimate the size of a message's delivery command, in bytes."""
+    """Estimate the size of a message's delivery command, in bytes. The constants allow for its other fields."""
     match message:
         case Ask(command=command, event=event):
             return len(command) + len(event) + 500

@@ -26,23 +26,30 @@ if TYPE_CHECKING:
 
 
 async def prepare(asks: Asks, group: GroupId, message: send_queue.Forward) -> bytes:
-    """Return the command that delivers an event. This needs no workflow code."""
+    """Return the command that delivers an event from ``group``. This needs no workflow code."""
     encryption = asks.routing.encryption
     payload = send_queue.shared_payload(asks.routing.state(group), message)
+    # The group drops a shared payload when the last message that needs it is done.
     if payload is None:
         raise Unavailable("another leader has delivered the event meanwhile")
     if encryption.is_on or message.encrypted:
         run_id = RunId(message.to)
-        # `Forward.encrypted` says whether the subscriber was encrypted when it subscribed.
+        # `message.encrypted` says whether the subscriber was encrypted when it subscribed. One that was plain may have
+        # been encrypted since, so `for_run` looks again before it decrypts the payload.
         if not (message.encrypted or await _waits_for_retry(asks, run_id)):
-            payload = await asks.for_run(run_id, payload)  # Checks whether it is still plain.
+            payload = await asks.for_run(run_id, payload)
+        # The subscriber is encrypted, or will be, and the payload is plain.
         elif sealed_in(unpack(payload)) is None:
             payload = await encryption.seal(payload)
     return message.command_with(payload)
 
 
 async def _waits_for_retry(asks: Asks, run_id: RunId) -> bool:
-    """Return whether only a retry, which will be encrypted, can read a run's mail."""
+    """Return whether a plain subscriber has ended, and would be encrypted by a retry.
+
+    Only that retry can read the event, so the payload must be encrypted. A retry encrypts a plain run if the cluster's
+    encryption `covers_all`.
+    """
     with suppress(UnknownRun, ResultExpired):
         return asks.routing.encryption.covers_all and (await asks.lookup.show(run_id)).ended
     return False

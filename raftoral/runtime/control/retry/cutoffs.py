@@ -30,9 +30,13 @@ if TYPE_CHECKING:
 
 
 def may_be_cutoff(events: Sequence[Event], cut: Cut) -> bool:
-    """Return whether only timers caused a run's end, and no later result could beat them in a retry."""
+    """Return whether only timers caused a run's end, and no later result could beat them in a retry.
+
+    ``cut.causes`` has the positions of the events that caused the end.
+    """
     if not cut.causes or not all(isinstance(events[at], TimerFired) for at in cut.causes):
         return False
+    # A step that succeeded after the first timer may win the race next time. Clean-up steps were in no race.
     later, cleanup = events[min(cut.causes) :], cleanup_steps(events)
     return not any(
         isinstance(each, StepEnd) and each.ok and each.path not in cleanup for each in later
@@ -44,9 +48,11 @@ def is_cutoff(reader: Reader, run_id: RunId, replay: Replay, timers: Sequence[st
 
     ``replay`` has stopped just before the first of them fired.
     """
+    # What the code waits for at each of these paths.
     waits = [replay.waits.get(path) for path in timers]
     sleeps = [each for each in waits if isinstance(each, TimerWait)]
-    # The timeout of a step is no sleep, and starts again. So does a sleep that is a time limit.
+    # A timer that is no sleep is the timeout of a step, which a retry starts again. So does a sleep that is a time
+    # limit.
     if len(sleeps) < len(waits) or any(replay.time_limits(sleeps)):
         return False
     # A message that has arrived since may win this time.

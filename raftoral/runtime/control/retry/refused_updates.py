@@ -7,8 +7,8 @@ it works. But a stored refusal never changes, so the customer is paid twice and 
 So such a retry is refused until the operator has checked the senders, and passes ``--new-key``. The `Cut` lists the
 positions of the events that the retry drops (`raftoral.machines.retry.truncation`).
 
-`raftoral.machines.retry.effectless` refuses a cut that drops a response before this check is reached. So this is a
-second guard, for a cut that goes back past work.
+Usually `raftoral.machines.retry.effectless` has refused such a cut already, since it drops a response. This is a second
+guard, for a cut that is allowed to drop completed work.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
     """Return why a retry with this cut needs the operator's consent; "" if it could overturn no refusal."""
+    # The refusals that the retry drops, by position.
     refusals = {
         at: event
         for at in cut.dropped
@@ -36,8 +37,10 @@ def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
     }
     if not refusals:
         return ""
+    # The position at which each update was accepted, by the path of its step. A refusal has that path in `accepted`.
     accepted = {each.path: at for at, each in enumerate(events) if isinstance(each, UpdateAccepted)}
-    # The failures that the retry attempts again.
+    # The positions of the failures that the retry attempts again: those that ended the run, and the dropped ones that
+    # the code has not handled.
     repeated = {
         *cut.causes,
         *(
@@ -46,6 +49,7 @@ def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
             if is_failure(end := events[at]) and end.path not in cut.handled
         ),
     }
+    # The positions that follow such a failure, and are not in a branch that ran beside it.
     after_repeated, last_repeated = following(lanes_of(events), repeated), 0
     for at in cut.dropped:
         if at in repeated:

@@ -34,11 +34,13 @@ async def inspect_run(
     read: Callable[[Replay], T],
     code: Definition | None = None,
 ) -> T:
-    """Replay events on a run's own code, or on the given ``code``, and ``read`` the replay.
+    """Replay the ``stored`` events on a run's own code, or on the given ``code``, and return ``read(replay)``.
 
-    Raises `UnknownDefinition` if this node lacks that code, and `RunConflict` if the trial cannot tell.
+    Raises `UnknownDefinition` if this node lacks that code, and `RunConflict` if the events do not replay on it.
     """
-    await starts.definitions.find(run.name, run.version)  # This node's catalog may lag.
+    # This node's list of deployed versions may lag. `find` waits for the version if it is missing there.
+    await starts.definitions.find(run.name, run.version)
+    # A version's code may have been replaced by a correction. The run's `meaning_hash` names the revision that it had.
     code = code or starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
     if code is None or trials.why_missing(code):
         raise UnknownDefinition(f"this node lacks the code of run {run.id}")
@@ -48,5 +50,6 @@ async def inspect_run(
     try:
         return await trials.inspect(run.id, code, events, read)
     except CannotTell:
-        # The reason may quote values, and the peer methods that call this are not encrypted.
+        # The original error may quote the run's values, and this one travels to other nodes unencrypted. So it is
+        # dropped, and `quoting("")` marks the new message as free of such data.
         raise RunConflict(f"run {run.id} does not replay on {code}").quoting("") from None

@@ -40,8 +40,12 @@ if TYPE_CHECKING:
 
 def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetryStepView]:
     """Return the steps of a history that run again if the code reaches them, in the order of their first events."""
+    # A step that was compensated is in no doubt any more.
     unknown = unknown_steps(events) - {*cut.undone}
+    # This kind of retry keeps every event, and only repeats the compensations that have failed. `cut.handled` has the
+    # steps whose failures the code has caught, which do not run again.
     if cut.retries_compensations:
+        # Whether each step's compensation has succeeded. `UNDO` is the prefix of a compensation's path.
         results = truncation.compensation_results(events)
         failed = [
             UNDO + path for path, ok in results.items() if not (ok or UNDO + path in cut.handled)
@@ -63,10 +67,13 @@ def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetrySt
 def _why_open(last: Event) -> RetryReason | None:
     """Return a reason if a step's ``last`` event shows that the end of the run has interrupted it."""
     if isinstance(last, ChildRequested):
-        # A detached child is not awaited. The run's end stops it, unless its policy is to abandon it.
+        # A detached child is not awaited. The run's end stops it, unless clean-up code has started it, or its policy is
+        # to abandon it.
         if last.detached and last.cleanup:
             return None
         return None if last.detached and last.close == "abandon" else "interrupted"
+    # Each of these events leaves its step open: a failed attempt that was to be retried, the start of an attempt, an
+    # activity's intermediate result, and a message to another run that has no reply.
     return (
         "interrupted"
         if isinstance(last, AttemptFailed | AttemptClaimed | Remembered | RunAsked)
@@ -82,9 +89,11 @@ def _why_repeated(last: Event, at: int, cut: truncation.Cut) -> RetryReason | No
     if path in cut.cleanup:
         return "cleanup"
     if isinstance(last, TimerFired):
+        # Any other timer has fired in the normal course of the run.
         return "timeout" if at in cut.causes else None
     if is_failure(last):
         return None if path in cut.handled else "failed"
+    # The activity returned after it had seen its cancellation, so its work may be incomplete.
     is_partial = (
         isinstance(last, ActivityEnded) and recorded_outcome(last) is AttemptOutcome.PARTIAL
     )

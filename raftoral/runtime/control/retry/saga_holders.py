@@ -8,7 +8,9 @@ fork it has passed a step (`raftoral.machines.starts.saga_holders`), and those r
 
 A further fork of order-7, or its retry, can take the charge only if every later run of the chain was *discarded*:
 terminated before it undid anything. The runs may be in different Raft groups, so this module follows the chain from
-outside, and changes its last record with the command `PassSteps`. `Holder("", 0)` in that command deletes a record.
+outside, and changes its last record with the command `PassSteps`.
+
+A record, a `Holder`, names the fork and its *generation*: the number of the history in which it got the step.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ _GONE: Final = (
 
 
 class _ChainEnd(NamedTuple):
-    """Some steps, and the last run of their chain."""
+    """The last run of the chain of some ``steps``. Its record is the one to change when the steps are passed on."""
 
     run: RunView
     steps: list[str]
@@ -55,7 +57,10 @@ class _ChainEnd(NamedTuple):
 
 @dataclass
 class SagaHolders:
-    """One node's way to the holders. ``has_undone`` tells whether a terminated run may have compensated anything."""
+    """Reads and changes the holders of steps, from one node.
+
+    ``has_undone`` tells whether a terminated run may have compensated anything.
+    """
 
     routing: Routing
     lookup: Lookup
@@ -66,7 +71,10 @@ class SagaHolders:
 
     @asynccontextmanager
     async def passing(self, source: RunView, steps: list[str], fork_id: str) -> AsyncIterator[None]:
-        """Make a fork the holder of ``steps`` while the block starts it. Raises `UsageError` if another run is."""
+        """Make a fork the holder of ``steps``, for a block that starts that fork. If the block fails, undo that.
+
+        Raises `UsageError` if another run holds one of the steps, and was not discarded.
+        """
         try:
             ends = await self._follow(source, steps, fork_id) if steps else []
         except UsageError as error:
@@ -95,7 +103,10 @@ class SagaHolders:
         return ""
 
     async def with_passed_steps(self, ids: list[str]) -> list[RunView]:
-        """Return those of the descendants of a retried run that need `take_back` before their own retry."""
+        """Return those descendants of a retried run, among ``ids``, that have passed steps on and are retried too.
+
+        Each needs `take_back` first.
+        """
         sources = []
         for batch in batched(ids, READS_AT_ONCE, strict=False):
             holders = await asyncio.gather(*map(self._read, batch))
@@ -122,10 +133,12 @@ class SagaHolders:
 
         Raises `UsageError` if a holder on the way was not discarded. ``seen`` has the runs that the search has passed.
         """
+        # Group the steps by the run that they were passed to. None stands for those whose chain ends here.
         holders, by_holder = await self._read(run.id) if steps else {}, defaultdict(list)
         for path in steps:
             holder = holders.get(path)
-            # A chain leads back to one of its runs if a retry was interrupted while it took the steps back.
+            # A chain also ends at a record that names the receiver, as after an earlier attempt of this request. And it
+            # leads back to one of its runs if a retry was interrupted while it took the steps back.
             is_last = holder is None or holder.id == receiver or holder.id in seen
             by_holder[None if is_last else holder].append(path)
         ends = []
@@ -146,6 +159,8 @@ class SagaHolders:
         except ResultExpired:
             advice = _GONE
         else:
+            # A holder with a later generation has been retried or has continued as new, so its history shows too
+            # little.
             is_untouched = run.generation == holder.generation
             if is_untouched and run.status == runs.TERMINATED and not await self.has_undone(run):
                 return run
@@ -162,6 +177,8 @@ class SagaHolders:
 
     @rerouted
     async def _read(self, run_id: str) -> dict[str, Holder]:
+        """Return the holders that a run has recorded, by the path of the step."""
+        # The cluster's format has no such records until its upgrade is finished.
         if not self.routing.supports("saga_holders"):
             return {}
         rows = await self._method.on_group(await self.routing.find_group(run_id), run_id)

@@ -4,8 +4,9 @@ A subscription runs for a year. Its child `setup` ended on the first day, and th
 week. The child is kept for as long as the subscription is live. But that run may be in another Raft group, which the
 child's group cannot read while it applies a purge (`raftoral.machines.runs.retention`).
 
-So the leader of the child's group reads the ancestors first. Its `Forget` command lists due children as ``kept`` or
-``released``. It does that only when the child's retention is over, so a parent that ends sooner costs nothing.
+So the leader of the child's group reads the ancestors first. The command that purges runs, `Forget`, then lists each
+due child as ``kept`` or as ``released`` for the purge. The ancestors are read only when the child's retention is over,
+so a parent that ends sooner costs nothing.
 """
 
 from __future__ import annotations
@@ -38,7 +39,12 @@ class KeptChildren:
         self._live_method = routing.serve_plain("run.live_keys", self._serve_live_generations)
 
     async def command(self, group: GroupId, limit: int) -> Forget:
-        """Return the next purge of a local group. A child whose ancestors cannot be read is left for a later one."""
+        """Return the command that purges up to ``limit`` runs of a local group.
+
+        A child whose ancestors cannot be read is in neither list, and is left for a later purge.
+        """
+        # Each due child with its ancestors, as `{"sub-1/0/setup": [("sub-1", 0)]}`. The number is the ancestor's
+        # *generation*, the number of the history that has started the child.
         due = retention.due_children(self._routing.state(group), self._log_time(group), limit)
         known = await self._live_generations(
             {run_id for each in due.values() for run_id, _ in each}
@@ -51,10 +57,14 @@ class KeptChildren:
                 kept.append(child)
             elif all(run_id in known for run_id, _ in ancestors):
                 released.append(child)
+        # With `spares_children`, the group purges a due child only if it is among the released ones.
         return Forget(limit, spares_children=True, kept=kept, released=released)
 
     async def _live_generations(self, run_ids: Iterable[RunId]) -> dict[RunId, int | None]:
-        """Return `Run.key_generation` of each live run, and None for the others. Unreadable runs are omitted."""
+        """Return the generation of each live run, and None for the others. Unreadable runs are omitted.
+
+        It is `Run.key_generation`, the one in the ids of children, which a retry does not change.
+        """
         by_group: defaultdict[GroupId, list[RunId]] = defaultdict(list)
         found: dict[RunId, int | None] = {}
 
@@ -78,6 +88,8 @@ class KeptChildren:
         self, group: GroupId, run_ids: list[RunId]
     ) -> list[int | None]:
         self._routing.check_here([group])
+        # Wait until this replica has caught up, or a live run could seem to be missing. The group may leave this node
+        # meanwhile, hence the second check.
         await self._routing.barrier(group)
         self._routing.check_here([group])
         found = (runs.find(self._routing.state(group), each) for each in run_ids)

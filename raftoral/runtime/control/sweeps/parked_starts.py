@@ -5,7 +5,7 @@ as a *parked start*: a blocked run without code or owner (`raftoral.machines.sta
 only group 0, which has the versions, so nothing in the child's group would wake it. That group's leader therefore makes
 a *pass* after each change of group 0, and regularly while such runs exist. A pass does three things:
 
-1. It corrects the calls that a release has changed instead, such as a misspelt child
+1. If the new release has changed the caller instead, as by correcting a misspelt child, it replaces the refused call
    (`raftoral.runtime.control.sweeps.refused_calls`).
 2. It builds each parked start again, and starts the child if a version accepts it. It reports to the parent first,
    whose group decides between this start and a correction.
@@ -57,7 +57,7 @@ class ParkedStarts:
     def __init__(self, routing: Routing, starts: Starts, calls: RefusedCalls) -> None:
         self._calls = calls
         self._noted: set[bytes] = set()
-        """The `Run.parent` of the parked starts that have been reported to their parents."""
+        """The parked starts that have been reported to their parents, each as its packed reference to that parent."""
         self._has_news = False
         """Whether `on_parked` has asked for a pass."""
         self._has_parked = False
@@ -87,11 +87,12 @@ class ParkedStarts:
         self._has_news = self._has_parked = True
 
     def tick(self) -> None:
-        """Start a pass if one is due, or if the catalog may have changed since the last one."""
+        """Start a pass if one is due, or if group 0 has changed since the last one, as by a deploy."""
         if not self._led or (self._task is not None and not self._task.done()):
             return
         if self._starts.loader.unchecked:
-            # This node's own code is not admitted yet. It would let a message pass that its target refuses.
+            # This node has new code that is still being checked against the live runs, and counts as missing until
+            # then. A pass would therefore let a message through unvalidated, although its target refuses it.
             return
         loop, index = asyncio.get_running_loop(), self._routing.applied(MANAGEMENT)
         if self._has_news and loop.time() >= self._rests_until:
@@ -99,11 +100,14 @@ class ParkedStarts:
         if loop.time() < self._due_at and index == self._checked_index:
             return
         if index != self._checked_index:
+            # The new code may correct calls that the old code did not.
             self._calls.futile.clear()
             self._has_parked = True
-            # A run may park just after the first pass, for a refusal from before the deploy.
+            # Step 3 is done in two passes, since a run may park just after the first, for a refusal from before the
+            # deploy.
             self._resends_due = 2
         self._due_at, self._checked_index = loop.time() + CHECK_EVERY_S, index
+        # Clear the flag once no run is parked, so that later ticks need not look.
         self._has_parked = self._has_parked and any(map(self._parked, self._led))
         if self._resends_due or self._has_parked or any(map(self._waiting, self._led)):
             self._task = loop.create_task(self._try_all(resends=self._resends_due > 0))
@@ -116,19 +120,22 @@ class ParkedStarts:
             self._task.cancel()
 
     def _waiting(self, group: GroupId) -> list[RunId]:
+        """Return the parked starts of a group; none if this node no longer leads it."""
         if group not in self._led or not self._routing.is_here(group):
             return []
         return [*runs.parked_start_ids(self._routing.state(group))]
 
     def _parked(self, group: GroupId) -> list[RunId]:
-        """Return the parked runs of a group, if their calls could be corrected."""
+        """Return all parked runs of a group; none if the cluster's format does not allow corrected calls yet."""
         if not (self._routing.is_here(group) and self._routing.supports("corrected_calls")):
             return []
         return [*runs.parked_ids(self._routing.state(group))]
 
     async def _try_all(self, *, resends: bool) -> None:
+        """Make one pass over all groups that this node leads."""
         clock = asyncio.get_running_loop().time
         started_at = clock()
+        # `_noted` is rebuilt in each pass, so that it forgets the starts that are no longer parked.
         noted, self._noted = self._noted, set()
         for group in sorted(self._led):
             await self._correct_all(group)
@@ -142,6 +149,7 @@ class ParkedStarts:
         self._due_at = max(self._due_at, self._rests_until)
 
     async def _correct_all(self, group: GroupId) -> None:
+        """Do step 1 for a group."""
         for number, run_id in enumerate(self._parked(group), 1):
             if number % BATCH_MAX == 0:
                 await asyncio.sleep(0)
@@ -152,6 +160,7 @@ class ParkedStarts:
                 log.debug("cannot correct the calls of run %s: %s", run_id, type(error).__name__)
 
     async def _resend_all(self, group: GroupId) -> None:
+        """Do step 3 for a group."""
         try:
             self._routing.check_here([group])
             for number, run_id in enumerate([*runs.parked_ids(self._routing.state(group))], 1):
@@ -164,6 +173,7 @@ class ParkedStarts:
             log.debug("cannot send the refused messages of group %d again: %s", group, error)
 
     async def _try(self, group: GroupId, run_id: RunId, noted: set[bytes]) -> None:
+        """Do step 2 for one run. ``noted`` has the starts that earlier passes have reported to their parents."""
         try:
             self._routing.check_here([group])
             if command := await self._command(group, run_id, noted):
@@ -174,11 +184,13 @@ class ParkedStarts:
     async def _command(
         self, group: GroupId, run_id: RunId, noted: set[bytes]
     ) -> StartParked | None:
-        """Return the command that starts a run, or changes its reason; None if nothing has changed."""
+        """Return the command that starts a parked child, or updates why it is refused; None if nothing has changed."""
         state = self._routing.state(group)
         run = runs.find(state, run_id)
+        # The run may have started or ended since it was listed. A paused one waits for its resume.
         if run is None or not (run.live and run.unstarted) or run.paused is not None:
             return None
+        # The start as it was refused, and the event that has its input.
         request, first = start_requests.get(state, run_id), decode(runs.event(state, run, 0))
         assert isinstance(first, RunStarted), "every history starts with RunStarted"
         try:
@@ -202,6 +214,7 @@ class ParkedStarts:
     async def _note(self, packed_parent: bytes, start: StartRun) -> bool:
         """Report to a parent whether its child starts. Return False if the parent has corrected the call meanwhile."""
         parent = parent_of(packed_parent)
+        # A scheduled run's parent is its schedule, which has no step's path, and no call to correct.
         if parent is None or not parent.path or not self._routing.supports("corrected_calls"):
             return True
         note = NoteChildStart(packed_parent, bool(start.refusal)).encode()
@@ -217,6 +230,7 @@ def _awaits_deploy(state: Reader, run_id: RunId) -> bool:
         return False
     if park_kinds.of_fault(run) is not park_kinds.Kind.TARGET_VERSION:
         return False
+    # An ask is a step that sends a message to another run.
     refused = (ask for ask in asks.open_asks(state, run_id).values() if ask.refusal)
     # `FITS_LATER` means that the target must be migrated, which no deploy does.
     return any(ask.value != asks.FITS_LATER for ask in refused)

@@ -1,8 +1,8 @@
 """Records the corrected calls of a run whose history no node's code replays any longer.
 
 A run calls the child `invoce`, a misspelt name, which no workflow accepts. The next release calls `invoice`. That code
-does not replay the recorded request, so no node can execute the run, and it loses its owner. But the refused call has
-had no effect, so it may be replaced (`raftoral.machines.runs.refused_calls`).
+does not replay the recorded request, so no node can execute the run, and it is left without an *owner*. But the refused
+call has had no effect, so it may be replaced (`raftoral.machines.runs.refused_calls`).
 
 The leader of the run's Raft group replays the history on its own code, takes the calls that this code makes at the
 refused steps, and proposes them. `raftoral.runtime.control.sweeps.parked_starts` decides when it tries.
@@ -35,29 +35,36 @@ class RefusedCalls:
     def __init__(self, routing: Routing, loader: Loader, guard: Guard) -> None:
         self._routing, self._loader, self._guard = routing, loader, guard
         self.futile: set[tuple[object, ...]] = set()
-        """The histories, each with its refused calls, that this code does not correct. Clear it after a deploy."""
+        """What this node's code was found not to correct, as ``(digest of a history, *paths of its refused calls)``.
+
+        It spares a second replay. Clear it after a deploy.
+        """
 
     async def correct(self, group: GroupId, run_id: RunId) -> None:
         """Replace the refused calls of a run without an owner, if this node's code makes other calls there."""
         reader = self._routing.state(group)
         run = runs.find(reader, run_id)
+        # A run with an owner still replays. An `unstarted` one has no steps, since no version has accepted its start.
         if run is None or not run.live or run.owner or run.unstarted:
             return
         workflow = self._loader.local_workflow(run.name, run.version)
-        # Do not replay a run that was parked because its code computes for too long or ends the process.
+        # Do not replay a run that was blocked (parked) because its code computes for too long or ends the process.
         if workflow is None or park_kinds.of_fault(run) in park_kinds.HARMFUL_TO_REPLAY:
             return
         refused = refused_calls.paths(reader, run)
         # `Run.chain` is the digest of the history.
         if not refused or (key := (run.chain, *refused)) in self.futile:
             return
+        # A sealer encrypts and decrypts a run's values.
         sealer = self._routing.encryption.sealer() if run.encrypted else None
         events = await plain_events(sealer, runs.history(reader, run_id))
+        # `begin` starts the workflow's code. `edited` becomes the history with the corrected calls in place.
         begin, edited = self._loader.start(python_definition(workflow)), events
 
         def job(_: Watchdog) -> list[bytes]:
             return corrections.corrected(run_id, begin, events, refused)
 
+        # The application's code runs in a thread, under a time limit. If it exceeds that, nothing counts as corrected.
         with suppress(TooSlow):
             edited = await self._guard.run_job((TRIAL, run.name, run.version), job, run=run)
         calls = [new for old, new in zip(events, edited, strict=True) if new != old]
@@ -66,4 +73,5 @@ class RefusedCalls:
             return
         if sealer is not None:
             calls = [await sealer.seal_event(each, run.search) for each in calls]
+        # With the digest, the group accepts the calls only for the history that was replayed.
         await self._routing.propose(group, CorrectCalls(run_id, run.chain, calls).encode())

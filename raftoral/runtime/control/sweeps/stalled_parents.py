@@ -37,7 +37,7 @@ OVERDUE_MS: Final = 600_000
 
 
 class StalledParents:
-    """Checks the cached runs that this node owns. All methods must be called on the node's loop."""
+    """Checks the runs that this node executes (*owns*) and has in memory. Call all methods on the node's loop."""
 
     def __init__(
         self, routing: Routing, lookup: Lookup, executors: Mapping[GroupId, Executor]
@@ -68,18 +68,21 @@ class StalledParents:
                 log.debug("%s", error)  # The next pass tries again.
 
     def _parents(self) -> Iterator[tuple[GroupId, RunId]]:
+        """Yield the group and the id of each run in memory that has an overdue wait for a child."""
         for group, executor in self._executors.items():
             yield from (
                 (group, run_id) for run_id in executor.cached if self._overdue_wait(group, run_id)
             )
 
     def _overdue_wait(self, group: GroupId, run_id: RunId) -> ChildWait | None:
-        """Return the first wait of a run, if this node owns it and it has waited that long for a child."""
+        """Return a run's first pending step, if this node owns the run and that step is an overdue child."""
         executor = self._executors.get(group)
+        # The group or the run may have left this node during a wait.
         cached = None if executor is None else executor.cached.get(run_id)
         if executor is None or cached is None or (replay := cached.core.replay) is None:
             return None
         run, wait = cached.core.run, replay.waiting
+        # While a replay is catching up with the history, its pending steps are outdated.
         if (
             run.owner != self._routing.node
             or run.status != runs.RUNNING
@@ -87,14 +90,17 @@ class StalledParents:
             or not isinstance(wait, ChildWait)
         ):
             return None
-        # The wait is as old as the event that led to it.
+        # The wait is as old as the event that led to it. `settled_at` is when that event was appended.
         _, waiting_from = replay.wait_location(wait.path)
         position = Position(min(waiting_from, run.length - 1))
         since = runs.settled_at(self._routing.state(group), run, position)
         return wait if since + OVERDUE_MS <= cached.core.now() else None
 
     async def _check(self, group: GroupId, run_id: RunId) -> None:
-        """Report a parent as stalled if `SIGHTINGS_MIN` consecutive reads find that its child cannot end its wait."""
+        """Park a parent if `SIGHTINGS_MIN` reads in a row find that its child cannot end its wait.
+
+        The reads are counted, and not timed, so that a process which was frozen for a while parks nothing.
+        """
         wait, why = self._overdue_wait(group, run_id), ""
         for _ in range(SIGHTINGS_MIN):
             await asyncio.sleep(CHECK_EVERY_S)
@@ -108,6 +114,7 @@ class StalledParents:
 
     async def _why_hopeless(self, group: GroupId, wait: ChildWait) -> str:
         """Return why no end of the child will arrive, or an empty string if it may."""
+        # The group's log can be ahead of its clock, by this offset, after that clock was set back.
         now = self._executors[group].now() - group_time.offset(self._routing.state(group))
         try:
             child = await self._lookup.show(wait.id)

@@ -1,9 +1,9 @@
 """The release check of a process that starts while another one is still the node of their data folder.
 
-A web server reloads. Its new process starts while the old one, the *holder*, still runs the node, and takes over when
-that one exits. A node refuses code on which its live runs do not replay
-(`raftoral.runtime.definitions.checking.admission`). If that showed only at the takeover, the old process would be gone,
-and no node would be left.
+A web server reloads. Its new process starts while the old one, the *holder* of the folder's lock, still runs the node.
+The new process takes over when the holder exits. A node refuses code on which its live runs do not replay, which is the
+*release check* (`raftoral.runtime.definitions.checking.admission`). If that showed only at the takeover, the old
+process would be gone, and no node would be left.
 
 So the new process fetches the runs through the holder's API, and makes the same check at its own start. The takeover
 checks again, since the runs continue meanwhile.
@@ -49,15 +49,18 @@ async def check_beside(
     refused: list[str] = []
     is_new = False
     for name, functions in own.items():
+        # The first batch of the workflow's runs also has the digests of the code that the node has run, in `accepted`.
         first = await _read(holder, name, "")
         digest = accepted.digest_of(functions, types, registry.newest_versions)
         # The node has run this code before, under the same conditions, such as the version of Python.
         if {digest, *accepted.conditions(functions)} <= {*first.accepted}:
             continue
         is_new = True
+        # The guard aborts workflow code that computes for too long.
         with closing(Guard(Watchdog(STEP_LIMIT_S, uses_threads=True))) as guard:
             report = await check_release(functions, _batches(holder, name, first), guard)
         refused += refusal_lines(report, is_encrypted=is_encrypted)
+    # New code must also not drop a workflow that is still in use.
     if is_new:
         deployed = {each.name for each in await holder.call(definitions.Definitions())}
         for name in sorted(deployed - own.keys()):
@@ -72,6 +75,7 @@ async def check_beside(
 async def _check_removal(holder: Transport, node: int, name: str) -> list[str]:
     """Return the lines of a refusal if a workflow is in use, and no other node has had it."""
     first = await _read(holder, name, "")
+    # `nodes` has the members that have started with this workflow.
     if [*first.nodes] != [node]:
         return []
     removal = Removal(name)
@@ -81,6 +85,7 @@ async def _check_removal(holder: Transport, node: int, name: str) -> list[str]:
 
 
 async def _batches(holder: Transport, name: str, batch: Batch) -> AsyncIterator[Batch]:
+    """Yield the first ``batch``, and those that follow it. Each has the cursor of the next in ``after``."""
     yield batch
     while batch.after:
         batch = await _read(holder, name, batch.after)
