@@ -3,10 +3,11 @@
 A caller sends ``{"1": 5, "01": 7}`` for a model's ``dict[int, int]``. Pydantic converts both keys to 1 and keeps the
 last item, so the 5 would be lost without an error.
 
-The types alone do not always tell: a union may have a member that keeps the keys, and a validator may add the items up.
+The types alone do not always tell: a union may have a member that keeps the keys, and a validator may rename them.
 So `check_keys` runs after the validation, and predicts none of its choices. It walks the data once, with every
 *reading* that the types allow for each part. It refuses a map if each reading loses an item, or if the result of the
-validation shows the loss.
+validation has the merged keys. A validator may have added their items up, but the result cannot show that, so such a
+map is refused too.
 
 It applies to values that arrive, and never to those that an earlier release has stored.
 """
@@ -48,8 +49,6 @@ class _Reading(NamedTuple):
     result: Any = None
     """What the validation has made of the part, or None if that is unknown."""
     options: _Options = None
-    is_rewritten: bool = False
-    """Whether the application's code gets the part before its library does."""
 
 
 def check_keys(value: Any, kind: Any, result: Any = None) -> None:
@@ -84,18 +83,15 @@ def _members(declared: list[_Reading]) -> list[_Reading]:
     members, seen, pending = [], [], [*declared]
     for each in pending:  # The list grows during iteration.
         kind = each.kind
-        if (key := (kind, id(each.result), each.options, each.is_rewritten)) in seen:
+        if (key := (kind, id(each.result), each.options)) in seen:
             continue
         seen.append(key)
         outer = typing.get_origin(kind) or kind
         if hasattr(outer, "__pydantic_validator__") and isinstance(outer, type):
             result = each.result if type(each.result) is outer else None
-            each = _Reading(kind, result, _options_of(outer), each.is_rewritten)
+            each = _Reading(kind, result, _options_of(outer))
         if (inner := unwrap_alias(kind)) is not kind:
-            is_rewritten = each.is_rewritten or any(
-                map(_rewrites, getattr(kind, "__metadata__", ()))
-            )
-            pending.append(each._replace(kind=inner, is_rewritten=is_rewritten))
+            pending.append(each._replace(kind=inner))
         elif outer in UNIONS:
             pending += [each._replace(kind=member) for member in typing.get_args(kind)]
         elif isinstance(outer, type) and is_root(outer):
@@ -160,8 +156,7 @@ def _field(reading: _Reading, name: str) -> _Reading:
     """Return the reading of a field of a class."""
     outer = typing.get_origin(reading.kind) or reading.kind
     result = getattr(reading.result, name, None) if type(reading.result) is outer else None
-    is_rewritten = reading.is_rewritten or _rewrites_field(outer, name)
-    return _Reading(_types_in(reading.kind).get(name, Any), result, reading.options, is_rewritten)
+    return _Reading(_types_in(reading.kind).get(name, Any), result, reading.options)
 
 
 def _at(value: Any, path: _Path) -> Any:
@@ -187,32 +182,6 @@ def _types_in(kind: Any) -> dict[str, Any]:
     return field_types(kind) | ({_EXTRA: extra} if extra else {})
 
 
-# ------------------------------------------------------------------ the application's validators
-def _rewrites(metadata: Any) -> bool:
-    """Return whether an annotation may change raw data before Pydantic converts it."""
-    if type(metadata).__name__ == "FieldInfo":
-        return any(map(_rewrites, metadata.metadata))
-    has_schema = hasattr(metadata, "__get_pydantic_core_schema__")
-    return has_schema and type(metadata).__name__ != "AfterValidator"
-
-
-def _rewrites_field(kind: Any, name: str) -> bool:
-    """Return whether a method of a class may change the raw data of a field before Pydantic converts it."""
-    if (found := getattr(kind, "__pydantic_decorators__", None)) is None:
-        return False
-    tables = (
-        found.model_validators,
-        found.root_validators,
-        found.field_validators,
-        found.validators,
-    )
-    return getattr(kind, "__pydantic_custom_init__", False) or any(
-        each.info.mode != "after" and {name, "*"} & {*getattr(each.info, "fields", "*")}
-        for table in tables
-        for each in table.values()
-    )
-
-
 # ------------------------------------------------------------------ the keys of one map
 def _check_map(value: dict[Any, Any], readings: list[_Reading]) -> None:
     kept_by = cache(partial(_kept_items, value))
@@ -223,8 +192,10 @@ def _check_map(value: dict[Any, Any], readings: list[_Reading]) -> None:
             kept = kept_by(
                 _converters(GenericAlias(dict, (typing.get_args(each.kind)[0], int))), each.options
             )
-        is_certain &= kept is not None and not each.is_rewritten
-        is_shown |= kept is not None and _shows_loss([*value.values()], kept, each)
+        has_result = isinstance(each.result, Mapping)
+        # A result with other keys comes from another member of a union, or from a validator that has renamed them.
+        is_certain &= kept is not None and not has_result
+        is_shown |= kept is not None and has_result and each.result.keys() == kept.keys()
     if is_certain or is_shown:
         raise ValueMismatch("two keys of this map become the same key")
 
@@ -239,30 +210,6 @@ def _kept_items(
         if len(kept) < len(value):
             return kept
     return None
-
-
-def _shows_loss(items: list[Any], kept: dict[Any, int], reading: _Reading) -> bool:
-    """Return whether the result has just the converted keys, and no validator has merged the other items into it."""
-    result = reading.result
-    if not isinstance(result, Mapping) or result.keys() != kept.keys():
-        return False
-    if not reading.is_rewritten:
-        return True
-    # An item such as 0 or [] would leave no trace in a sum.
-    positions = {*kept.values()}
-    is_missed = any(item for at, item in enumerate(items) if at not in positions)
-    return is_missed and all(_is_unchanged(items[at], result[key]) for key, at in kept.items())
-
-
-def _is_unchanged(item: Any, result: Any) -> bool:
-    """Return whether a result visibly holds a raw item and nothing else."""
-    if not isinstance(item, _CONTAINERS):
-        return bool(item == result) or str(item) == str(result)
-    items, results = _items(item), _items(result)
-    if isinstance(item, dict) and hasattr(result, "model_fields_set"):
-        is_same = result.model_fields_set == item.keys()
-        results = [getattr(result, key) for key in item] if is_same else []
-    return len(items) == len(results) and all(map(_is_unchanged, items, results))
 
 
 @cached_by_type

@@ -12,6 +12,7 @@ import msgspec
 import pydantic
 import pytest
 from pydantic import (
+    AfterValidator,
     AliasPath,
     BaseModel,
     BeforeValidator,
@@ -138,13 +139,12 @@ class Open(BaseModel, extra="allow"):
 @pytest.mark.parametrize(
     ("kind", "shares"),
     [
-        (Merging, {0: 12}),
-        (model(Annotated[dict[int, int], BeforeValidator(add_up)]), {0: 12}),
+        (model(Annotated[dict[str, int], AfterValidator(add_up)]), {0: 12}),
         (model(dict[int, str] | dict[int | str, int]), TWICE),
     ],
 )
 def test_a_map_that_loses_nothing_is_accepted(kind, shares, values):
-    """A validator has merged the items, or the union has kept the keys."""
+    """A validator has merged the items of text keys, or the union has kept the keys."""
     stored = checked_decision({"shares": TWICE}, kind, values, Screening())
     assert values.read(stored, kind).shares == shares
 
@@ -153,6 +153,11 @@ def test_a_map_that_loses_nothing_is_accepted(kind, shares, values):
     ("kind", "given"),
     [
         (Passing, {"shares": TWICE}),
+        (Merging, {"shares": TWICE}),
+        (
+            model(Annotated[dict[int, float], BeforeValidator(dict)]),
+            {"shares": {"1": "5", "01": "7"}},
+        ),
         (Open, {"other": TWICE}),
         (model(dict[int, int] | dict[str, list[int]]), {"shares": TWICE}),
         (model(list[dict[int, int]] | list[dict[str, list[int]]]), {"shares": [TWICE]}),
