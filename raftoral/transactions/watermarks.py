@@ -11,8 +11,8 @@ them apart, since one server has many. So an outbox is named after what identifi
     outbox:shop.raftoral_outbox@3fa9c102/81d07e55
 
 Watermarks count for all addresses of a server. Its identity changes in a restart or a failover, and no run must then
-wait for the old one. So a new process whose outbox is not on record replaces the one that had its address. A relay that
-is still at work then finds its record gone, asks its server for the identity again, and adds that.
+wait for the old one. So a relay that finds a new identity replaces the outbox that had its address. If another relay
+finds its own record gone although its server is the same, it adds that again, so that both stay on record.
 """
 
 from __future__ import annotations
@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 EVERY_S: Final = 0.2
 """The shortest time between two reports. A busy relay makes passes far more often."""
 AFTER_ERROR_S: Final = 2.0
+IDENTIFY_EVERY_S: Final = 5.0
+"""How often a relay asks its server for its identity, to notice a restart or a failover."""
 
 
 def name_of(database: Database) -> str:
@@ -74,8 +76,9 @@ class Watermark:
         self._node, self._caller = node, caller
         self._next_at = 0.0
         self._name = ""
-        self._is_recorded = False
-        """Whether this relay has ever found its outbox on record."""
+        self._recorded = ""
+        """The name that this relay has last put on record."""
+        self._identify_at = 0.0
 
     async def report(self, done_until: int, started_at: int) -> None:
         """Report a pass that began at ``started_at``, and left no row pending that is older than ``done_until``."""
@@ -88,10 +91,11 @@ class Watermark:
             done_until = min([started_at, *first.values()]) if has_all_runs else done_until
         pause_s = EVERY_S
         try:
-            if not (self._name and await self._send(done_until, IF_RECORDED)):
-                name = await self._caller.execute(name_of)
-                how, self._name = ADD if self._is_recorded else REPLACE, name
-                self._is_recorded |= await self._send(done_until, how)
+            is_fresh = time.monotonic() < self._identify_at
+            if not (is_fresh and await self._send(done_until, IF_RECORDED)):
+                self._name = await self._caller.execute(name_of)
+                await self._send(done_until, ADD if self._name == self._recorded else REPLACE)
+                self._recorded, self._identify_at = self._name, time.monotonic() + IDENTIFY_EVERY_S
         except RaftoralError:
             # Delivery goes on, also if the node has release 2.0, and refuses this.
             pause_s = AFTER_ERROR_S
