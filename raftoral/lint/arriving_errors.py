@@ -152,7 +152,10 @@ def _only_value(names: Names, name: str) -> list[ast.AST]:
     return [
         each.value
         for each in own_nodes(function)
-        if isinstance(each, ast.Assign) and getattr(each.targets[0], "id", "") == name
+        if isinstance(each, ast.Assign | ast.AnnAssign)
+        and each.value is not None
+        and getattr(each.targets[0] if isinstance(each, ast.Assign) else each.target, "id", "")
+        == name
     ]
 
 
