@@ -286,10 +286,11 @@ def test_a_name_is_known_as_far_as_the_code_shows_it(wait):
             {"x", "w"},
         ),
         ("yield from Race(None, *_waits())", {"withdraw", "drop", "*"}),
+        ("yield from Claim(loaded.id).withdrawn()", {"withdraw-*"}),
         # What cannot be followed may be any wait.
-        ("yield from loaded.withdrawn()", {"*"}),
+        ("yield from loaded.withdrawn()", {"*", "withdraw-*"}),
         ("yield from Withdrawal()", {"*"}),
-        ("yield from loaded.respond()", {"*"}),
+        ("yield from loaded.respond()", {"*", "withdraw-*"}),
         ("waits = [step()]\n_fill(waits)\nyield from Race(None, *waits)", {"*"}),
         ("yield from getattr(claim, 'withdrawn')()", {"*"}),
         ("waits = []\n_fill(waits)\nyield from Race(None, *waits)", {"*"}),

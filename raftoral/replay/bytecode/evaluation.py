@@ -10,6 +10,7 @@ An expression has a list of possible values. Each is an object that exists now, 
     _UNKNOWN           any value. As a name it matches every message, and as an effect it may be any wait
     Inlet(...)         an effect that ends when it gets that message
     _Effect            an effect that needs no message, such as an activity's step
+    _Instance(Cart)    an object that the code has yet to create, of which only the methods are known
     _Unbuilt           a collection or a function that the code has yet to create
 
 Whatever has no rule here is `_UNKNOWN`, since overlooking a wait would let a later message win. Conditions are not
@@ -24,6 +25,7 @@ from __future__ import annotations
 import builtins
 import re
 import sys
+from abc import ABCMeta
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
@@ -116,6 +118,10 @@ class _Effect(Enum):
     """It takes time, as an activity, a child or a timer does."""
     CALLBACK = auto()
     """It opens a callback. No result can have come for that yet, so a wait for it counts as a `STEP`."""
+
+
+class _Instance(NamedTuple):
+    kind: type
 
 
 class _Unbuilt(NamedTuple):
@@ -397,6 +403,8 @@ class Evaluator:
         ):
             return [_Effect.INSTANT]
         methods = _attribute(receiver, name)
+        if receiver is _UNKNOWN:
+            methods += _helpers_named(name, scope)
         return [it for each in methods for it in self._call_value(each, call, scope)]
 
     def _call_value(self, callee: Any, call: Call, scope: Scope) -> Iterable[Any]:
@@ -417,6 +425,9 @@ class Evaluator:
             return self._create_effect(callee, call, scope)
         if (kind is FunctionType or issubclass(kind, type)) and _is_ours(callee.__module__):
             return [_Effect.STEP]  # Such as `RunRef(id)`, whose methods return steps.
+        # Another metaclass, such as that of an enum, may return anything.
+        if kind in (type, ABCMeta) and callee.__module__ != "builtins":
+            return [_Instance(callee)]
         if kind is FunctionType:
             return self._outcome(_scope_of_call(callee, call, scope))
         if kind is _Unbuilt and type(code := callee.source) is CodeType:
@@ -554,6 +565,9 @@ def _attribute(of: Any, name: str) -> _Values:
     kind = type(of)
     if kind in (_Text, _Unbuilt, _Effect, Inlet):
         return [_UNKNOWN]
+    if kind is _Instance:
+        method = getattr_static(of.kind, name, None)
+        return [MethodType(method, of) if type(method) is FunctionType else _UNKNOWN]
     if of is None:
         return []  # A variable's first value.
     if of is sys.modules["raftoral"]:
@@ -578,6 +592,14 @@ def _attribute(of: Any, name: str) -> _Values:
         return [MethodType(member, of)]
     value = stored_attribute(of, name)
     return [_UNKNOWN] if value is None else _or_changed(value)
+
+
+def _helpers_named(name: str, scope: Scope) -> Iterator[MethodType]:
+    """Yield the generator methods of this name that a module's classes have. A step's result may be of any of those."""
+    for kind in [each for each in scope.globals.values() if issubclass(type(each), type)]:
+        method = getattr_static(kind, name, None)
+        if type(method) is FunctionType and method.__code__.co_flags & CO_GENERATOR:
+            yield MethodType(method, _Instance(kind))
 
 
 def _or_changed(value: Any) -> _Values:

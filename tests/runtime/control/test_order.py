@@ -408,7 +408,7 @@ class _Shipment:
 
 def _pack_and_ship():
     yield from Compute("pack", work, 20).best_effort()
-    yield from _Shipment().run()
+    yield from getattr(_Shipment(), "run")()  # noqa: B009
 
 
 @durable
