@@ -78,14 +78,11 @@ def _redact_nested(value: Any) -> Any:
         return value
     if is_dataclass(value):
         kind: Any = type(value)
-        return rebuild_messages(
-            kind(
-                **{
-                    name: redact_field(getattr(value, name))
-                    for name, redact_field in _field_redactors(kind)
-                }
-            )
-        )
+        redacted = {
+            name: redact_field(getattr(value, name))
+            for name, redact_field in _field_redactors(kind)
+        }
+        return rebuild_messages(kind(**redacted))
     if type(value) in (list, tuple):
         return type(value)(map(_redact_nested, value))
     if isinstance(value, dict):

@@ -83,9 +83,9 @@ class BackupFolder(BackupSeries):
         assert self._partial is not None
         _, file = self._partial
         self._check_room(len(part))
-        pieces = file.tell() // SYNC_BYTES
+        blocks_before = file.tell() // SYNC_BYTES
         file.write(part)
-        if file.tell() // SYNC_BYTES > pieces:
+        if file.tell() // SYNC_BYTES > blocks_before:
             file.flush()
             sync_file(file.fileno())
 

@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 LISTING_S: Final = 5.0
 """How long a start waits for the list of backups. Backups that cannot be read prove nothing, and stop no node."""
 
+_READ_BYTES_MAX: Final = 2**24
+
 
 async def refuse_older_copy(store: NodeStore, data: str, series: BackupSeries) -> None:
     """Raise `UsageError` if the last backup of this node has log entries that ``store`` lacks."""
@@ -75,12 +77,11 @@ def refuse_by_receipts(store: NodeStore, data: str, receipts: Sequence[tuple[str
     A receipt has the time of an applied entry (`raftoral.runtime.transactions.receipts`), so no clock can mislead this.
     """
     identity = store.identity()
-    if (
-        identity is None
-        or not receipts
-        or len(store.group(MANAGEMENT).initial_state()[1].voters) != 1
-    ):
-        return  # Other nodes have its later entries, and send them.
+    if identity is None or not receipts:
+        return
+    _hard_state, conf = store.group(MANAGEMENT).initial_state()
+    if len(conf.voters) != 1:
+        return  # Other nodes have this node's later entries, and send them.
     cluster = identity.cluster.removesuffix(MIGRATED)
     own = [
         at
@@ -101,9 +102,10 @@ def _last_time(group: GroupStore) -> int:
     """Return the latest timestamp among a group's entries, applied or not."""
     latest, index = group_time.log_time(group.machine), max(group.first_index(), group.applied + 1)
     while index <= group.last_index():
-        entries = group.entries(Index(index), Index(group.last_index() + 1), 2**24)
+        entries = group.entries(Index(index), Index(group.last_index() + 1), _READ_BYTES_MAX)
         commands = (each.data for each in entries if each.kind == EntryKind.NORMAL and each.data)
-        latest = max([latest, *(split_timestamp(each)[0] for each in commands)])
+        stamps = (stamp for stamp, _command in map(split_timestamp, commands))
+        latest = max([latest, *stamps])
         index += len(entries)
     return latest
 
@@ -131,5 +133,6 @@ def _is_behind(store: NodeStore, header: GroupHeader) -> bool:
     if identity is None or header.group not in store.groups():
         return False
     group = store.group(header.group)
-    is_voter = identity.node in group.initial_state()[1].voters
+    _hard_state, conf = group.initial_state()
+    is_voter = identity.node in conf.voters
     return is_voter and lacks_entry(group, header.index, header.term)

@@ -75,9 +75,9 @@ class Salvage:
             return DamagedRun(run_id, obstacle="its record cannot be read")
         about = f"{run.name}, {run.status}"
         if run.live:
-            return DamagedRun(run_id, about, "it has not ended")
+            return DamagedRun(run_id, about, obstacle="it has not ended")
         if run.is_referenced:
-            return DamagedRun(run_id, about, "its parent or schedule could start it again")
+            return DamagedRun(run_id, about, obstacle="its parent or schedule could start it again")
         self._stored.hide(keyspace.run_prefix(run_id))
         retention.drop_unreadable(self.state, run)
         return DamagedRun(run_id, about)

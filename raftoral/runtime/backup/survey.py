@@ -86,7 +86,10 @@ class Survey:
 
 def _origin_in_name(file: Place) -> _Origin | None:
     at = time_of(file)
-    return _Origin(file.name.split(".")[1], at) if at else None
+    if not at:
+        return None
+    _time_and_node, cluster, _ending = file.name.split(".")
+    return _Origin(cluster, at)
 
 
 def _origin_in_header(file: Place) -> _Origin | str | None:

@@ -206,9 +206,10 @@ class Locator:
         routing.check_here([group])
         state = routing.state(group)
         staying = {each for each in run_ids if not heirs.has_left(state, each)}
-        if confirm != Confirm.NEVER and any(
+        needs_barrier = confirm != Confirm.NEVER and any(
             confirm == Confirm.ALWAYS or runs.find(state, each) is None for each in staying
-        ):
+        )
+        if needs_barrier:
             await routing.barrier(group)
             staying = {each for each in staying if not heirs.has_left(routing.state(group), each)}
         return [each for each in run_ids if each not in staying]

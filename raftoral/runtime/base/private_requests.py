@@ -64,7 +64,9 @@ class PrivateRequests:
             return await routing.propose_for_run(run_id, stored.encode(), by)
         except RunConflict:
             group, key = await routing.find_group(run_id), keyspace.requests_key(run_id)
-            if stored is command or not (result := await self._earlier(group, key, command)):
+            if stored is command or not (
+                result := await self._result_of_plain(group, key, command)
+            ):
                 raise
             return result
 
@@ -77,7 +79,9 @@ class PrivateRequests:
             return await self._routing.propose(group, stored.encode())
         except RunConflict:
             key = keyspace.schedule_requests_key(command.schedule)
-            if stored is command or not (result := await self._earlier(group, key, command)):
+            if stored is command or not (
+                result := await self._result_of_plain(group, key, command)
+            ):
                 raise
             return result
 
@@ -105,7 +109,7 @@ class PrivateRequests:
             raise CodecFailed(f"{error}. Without a reason, this request needs no keys") from None
         return await sealer.seal_text(reason, _FAILURES.get(command.tag, ""))
 
-    async def _earlier(
+    async def _result_of_plain(
         self, group: GroupId, key: bytes, command: RunRequest | commands.PauseSchedule
     ) -> Result | None:
         """Return the result that a plain request has got, or raise its refusal. Return None if it is new."""
@@ -116,7 +120,7 @@ class PrivateRequests:
         return cast("Result | None", found)
 
     async def _serve_result(self, group: int, key: bytes, request: str, content: bytes) -> Any:
-        return deduplication.result_of(await self._latest(group), key, request, content)
+        return deduplication.result_of(await self._current_state(group), key, request, content)
 
     # -------------------------------------------------------------- starts and updates
     async def input_hash(self, run_id: RunId) -> bytes:
@@ -125,7 +129,7 @@ class PrivateRequests:
         return await self._input_method.on_any_member(group, group, run_id)
 
     async def _serve_input_hash(self, group: int, run_id: str) -> bytes:
-        run = runs.find(await self._latest(group), RunId(run_id))
+        run = runs.find(await self._current_state(group), RunId(run_id))
         return b"" if run is None else run.input_hash
 
     async def has_update(self, run_id: RunId, update_id: str, sent: bytes) -> bool:
@@ -134,7 +138,7 @@ class PrivateRequests:
         return await self._update_method.on_any_member(group, group, run_id, update_id, sent)
 
     async def _serve_has_update(self, group: int, run_id: str, update_id: str, sent: bytes) -> bool:
-        seen = mail.UPDATE.find(await self._latest(group), RunId(run_id), update_id)
+        seen = mail.UPDATE.find(await self._current_state(group), RunId(run_id), update_id)
         return seen is not None and sent in seen.digests
 
     # -------------------------------------------------------------- callbacks and approvals
@@ -148,7 +152,7 @@ class PrivateRequests:
     async def _serve_has_ended(
         self, group: int, run_id: str, address: str, digests: list[bytes]
     ) -> bool:
-        reader = await self._latest(group)
+        reader = await self._current_state(group)
         if (run := runs.find(reader, RunId(run_id))) is None:
             return False
         if "." in address:  # Only the hidden form of a token has one.
@@ -156,7 +160,7 @@ class PrivateRequests:
         decided = approvals.find(reader, run.id, address)
         return decided is not None and not {*decided.digests}.isdisjoint(digests)
 
-    async def _latest(self, group: int) -> Reader:
+    async def _current_state(self, group: int) -> Reader:
         await self._routing.barrier(GroupId(group))
         self._routing.check_here([GroupId(group)])
         return self._routing.state(GroupId(group))

@@ -353,9 +353,9 @@ def _aspects(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
     """Return the run that a state machine event affects, and the aspects that it changes."""
     match event:
         case execution.Settled():
-            run, settled = event.run, event.events
+            run, appended = event.run, event.events
             status_changed = run.status != runs.RUNNING or (
-                settled and is_kind(settled[-1], Resumed)
+                appended and is_kind(appended[-1], Resumed)
             )
             return run.id, (STEPS, STATE, ITEMS) if status_changed else (STEPS,)
         case execution.RunCreated(run) | execution.Regenerated(run):

@@ -45,7 +45,8 @@ class Liveness:
         elapsed = 0.0 if self._observed_at is None else now - self._observed_at
         self._observed_at = now
         peers = {*members, *self._silent_s} - {self._node}
-        if not any(map(self.responds, peers)) and [*voters] != [self._node]:
+        is_isolated = not any(map(self.responds, peers)) and [*voters] != [self._node]
+        if is_isolated:
             elapsed = 0.0
         # A long gap between two calls means that this node was paused, so it counts for one election timeout at most.
         before, elapsed = self._silent_s, min(elapsed, self._election_s)
@@ -70,4 +71,5 @@ class Liveness:
         if self.responds(node):
             return False
         silent_s = self._silent_s.setdefault(node, 0.0)
-        return (self._host.is_refused(node) and not may_be_starting) or silent_s >= self._takeover_s
+        has_exited = self._host.is_refused(node) and not may_be_starting
+        return has_exited or silent_s >= self._takeover_s

@@ -56,9 +56,9 @@ class Removal:
         node = find(topology, id_or_name)
         current_voters = {group: self._routing.voters(group) for group in self._routing.groups()}
         check_quorums(topology, node, reachable, current_voters)
-        command = RemoveNode(
-            node, sorted(reachable), 0 if grace is None else max(1, millis_of(grace))
-        ).encode()
+        # In the command, 0 selects the configured default. So a stated period of 0 is sent as 1 ms.
+        grace_ms = 0 if grace is None else max(1, millis_of(grace))
+        command = RemoveNode(node, living=sorted(reachable), grace=grace_ms).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return None if value_of(result) == "gone" else node
 
@@ -75,11 +75,8 @@ def find(topology: Reader, id_or_name: int | str) -> NodeId:
     """Return the id of a current or former node, given its name or its id (as an int or a string)."""
     present = {each.id: each.name for each in management.nodes(topology)}
     known = {each.id: each.name for each in management.departed_nodes(topology).values()} | present
-    number = (
-        int(id_or_name)
-        if isinstance(id_or_name, int) or (id_or_name.isascii() and id_or_name.isdecimal())
-        else 0
-    )
+    is_number = isinstance(id_or_name, int) or (id_or_name.isascii() and id_or_name.isdecimal())
+    number = int(id_or_name) if is_number else 0  # No node has the id 0.
     if number in known:
         return NodeId(number)
     for names in (present, known):
@@ -104,7 +101,8 @@ def check_quorums(
     for group, voters in current_voters.items():
         placement = management.last_placement(topology, group)
         silent = sorted(set(voters) - set(reachable))
-        if placement is not None and node in placement.members and 2 * len(silent) >= len(voters):
+        is_member = placement is not None and node in placement.members
+        if is_member and 2 * len(silent) >= len(voters):
             raise UsageError(
                 f"node {node} cannot leave group {group} now, because the group has no majority: of its "
                 f"voters {_join_ids(voters)}, {_join_ids(silent)} do not respond. Start enough of them to "

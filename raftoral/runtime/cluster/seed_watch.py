@@ -45,7 +45,7 @@ _HINT: Final = (
 async def watch_seeds(seeds: Seeds, host: Host, local: Local, warnings: list[WarningView]) -> None:
     """Keep an error in ``warnings`` while a seed is in another cluster. Raises `UsageError` if this node must stop."""
     clock = asyncio.get_running_loop().time
-    due, conflicts = clock(), 0
+    due, polls_in_conflict = clock(), 0
     while True:
         if clock() >= due or not host.groups[MANAGEMENT].leader or _is_restored_and_alone(host):
             foreign = {
@@ -54,14 +54,16 @@ async def watch_seeds(seeds: Seeds, host: Host, local: Local, warnings: list[War
                 if isinstance(response, SeedInfo) and response.cluster not in ("", local.cluster)
             }
             due = clock() + RECHECK_EVERY_S
-            conflicts = conflicts + 1 if foreign else 0
+            polls_in_conflict = polls_in_conflict + 1 if foreign else 0
             warnings[:] = [each for each in warnings if each.code != _CODE]
             if foreign:
                 text = f"this node is in cluster {local.cluster}, but " + " and ".join(
                     f"{seed} of --join is in cluster {other}" for seed, other in foreign.items()
                 )
                 # If several restored nodes stopped at once, none would be left. So the smallest cluster id stops last.
-                waits = local.cluster < min(foreign.values()) and conflicts <= TIE_BREAK_POLLS
+                waits = (
+                    local.cluster < min(foreign.values()) and polls_in_conflict <= TIE_BREAK_POLLS
+                )
                 # A stray process at a seed's address must not stop an established cluster.
                 if not waits and _is_restored_and_alone(host):
                     raise UsageError(f"{text}; each restore or recovery creates a new one. {_HINT}")

@@ -76,10 +76,10 @@ class AlarmRunner:
 
     async def _run(self, group: GroupId) -> None:
         changed = self._changes[group]
-        # Each item of the index is a time and a run's id.
         while first := next(alarms.by_due(self._routing.state(group)), None):
             changed.clear()
-            if (left_s := (first[0] - self._log_time(group)) / 1_000) > 0:
+            due_at, _run_id = first
+            if (left_s := (due_at - self._log_time(group)) / 1_000) > 0:
                 # Every applied entry sets ``changed``, so sleep a little first. The group's clock may jump, so the
                 # second wait is bounded too.
                 await asyncio.sleep(min(left_s, SCAN_EVERY_S))
@@ -101,13 +101,16 @@ class AlarmRunner:
         due = takewhile(lambda each: each[0] <= now, alarms.by_due(state))
         run_ids = [run_id for _, run_id in islice(due, BATCH_MAX)]
         reopened_at = reopening.read(self._routing.topology).at
-        batch = [RingAlarm(each, False, reopened_at).encode() for each in run_ids]
-        of_each = value_of(await self._routing.propose(group, Many(batch).encode()))
-        for run_id, result in zip(run_ids, of_each, strict=True):
+        batch = [
+            RingAlarm(each, pauses_timers=False, reopened_at=reopened_at).encode()
+            for each in run_ids
+        ]
+        outcomes = value_of(await self._routing.propose(group, Many(batch).encode()))
+        for run_id, result in zip(run_ids, outcomes, strict=True):
             if is_refused(result):
                 continue
             rung = results.read(results.Rung, result)
             if rung.outcome == "overdue":
                 log.error("the cancellation of run %s is requested: %s", run_id, rung.reason)
-        if any(map(is_refused, of_each)):
+        if any(map(is_refused, outcomes)):
             await asyncio.sleep(PAUSE_S)

@@ -78,7 +78,7 @@ class DeclaredSchedules:
         if own != schedule_votes.votes(routing.topology).get(routing.node, {}):
             if not has_application:
                 # With its former workflows on record, it would vote for the removal of their schedules.
-                await self._propose(SetOffers(routing.node, [], []))
+                await self._propose(SetOffers(routing.node, offers=[], workflows=[]))
             names = [each.workflow for each in own.values()]
             digests = [each.digest for each in own.values()]
             await self._propose(DeclareSchedules(routing.node, [*own], names, digests))
@@ -104,7 +104,8 @@ class DeclaredSchedules:
                 old.task.cancel()
             new = self._storing[schedule] = _Storing(decision.at)
             own = self._registry.schedules.get(schedule)
-            if decision.digest in (REMOVED, own and own.digest):
+            has_own_won = own is not None and own.digest == decision.digest
+            if has_own_won or decision.digest == REMOVED:
                 work = self._store(schedule, decision, new.was_tried)
                 new.task = asyncio.get_running_loop().create_task(work)
 

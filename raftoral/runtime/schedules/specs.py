@@ -62,6 +62,7 @@ def spec_of(op: PutSchedule) -> SpecView:
     check_argument("zone", partial(Calendar, "@daily"), op.zone)
     check_argument("when", Calendar, op.when or "@daily")  # An edit may leave it empty.
     catch_up_ms = CATCH_UP_MS if op.catch_up is None else millis_of(as_span(op.catch_up))
+    times = StartTimes.of(delay=None, start_at=None, cancel_after=op.cancel_after)
     return SpecView(
         name=op.workflow,
         when=op.when,
@@ -71,7 +72,7 @@ def spec_of(op: PutSchedule) -> SpecView:
         overlap=op.overlap,
         labels=op.labels,
         parameters=op.parameters,
-        cancel_after_ms=StartTimes.of(None, None, op.cancel_after).cancel_after,
+        cancel_after_ms=times.cancel_after,
         start_at=millis_since_epoch(op.start) if op.start else 0,
         end_at=millis_since_epoch(op.end) if op.end else 0,
         # Even a punctual run is slightly late, and a stored 0 means no limit.
