@@ -15,7 +15,8 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
-# One slash suffices, since `Path` drops the second. One letter is a drive of Windows.
+# Anything like ``scheme:/`` counts as a URL. One slash suffices, since `Path` turns ``s3://`` into ``s3:/``. A scheme
+# of one letter would be a drive of Windows. The second alternative matches a malformed scheme.
 _ANY_URL: Final = re.compile(r"(?P<scheme>[a-zA-Z][a-zA-Z0-9+.-]+):/|[^/]{2,}:/")
 _S3_URL: Final = re.compile(r"[sS]3://?(?P<bucket>\w[\w.-]*)(?P<key>/[^@?#\x00-\x1f]*)?")
 
@@ -38,6 +39,7 @@ def parse_url(given: str | os.PathLike[str], working_folder: str = "") -> Backup
     """
     text = os.fspath(given).replace(os.sep, "/")
     if found := _S3_URL.fullmatch(text):
+        # Normalize the key like a path. A key with ``..`` is unusable.
         parts = [part for part in (found["key"] or "").split("/") if part not in ("", ".")]
         return (
             BackupUrl("s3") if ".." in parts else BackupUrl("s3", found["bucket"], "/".join(parts))
@@ -47,5 +49,6 @@ def parse_url(given: str | os.PathLike[str], working_folder: str = "") -> Backup
         # `Path.is_dir` would raise for a name that is too long.
         if first.lower() != "s3:" and os.path.isdir(Path(working_folder, first)):  # noqa: PTH112
             return None
+        # Without a valid scheme, report it as an invalid URL of S3.
         return BackupUrl((found["scheme"] or "s3").lower())
     return None

@@ -92,6 +92,7 @@ def _redact_nested(value: Any) -> Any:
 
 @cache
 def _field_redactors(kind: type) -> list[tuple[str, Callable[[Any], Any]]]:
+    """Return the name of each field of a view class, with the function that redacts its value."""
     hints, marks = get_type_hints(kind), marks_of(kind)
     return [
         (each.name, _field_redactor(each, hints[each.name], marks[each.name]))
@@ -103,12 +104,15 @@ def _field_redactor(
     field: Field[Any], hint: Any, mark: Mark | PublicKeys | None
 ) -> Callable[[Any], Any]:
     """Return the function that redacts one field. A hidden field becomes an empty value of its type."""
-    if field.name == "hidden":  # Lets the caller tell an emptied field from an empty value.
+    # A view's field ``hidden`` becomes True, so that the caller can tell an emptied field from an empty value.
+    if field.name == "hidden":
         return lambda _: True
     if mark is Mark.PUBLIC:
         return _redact_nested
+    # A dict of which only some keys are public.
     if isinstance(mark, PublicKeys):
         return lambda value: {key: each for key, each in value.items() if key in mark.keys}
+    # ``list[str]`` becomes ``[]``, ``str`` becomes ``""``, and so on. Any other type becomes its default, or None.
     if (plain := get_origin(hint) or hint) in (str, bytes, list, tuple, dict, int, bool):
         return lambda _: plain()
     default = None if field.default is MISSING else field.default
@@ -124,28 +128,31 @@ def rebuild_messages(view: Any) -> Any:
 
 @rebuild_messages.register
 def _rebuild_run(view: RunView) -> RunView:
-    """Rebuild why a live run waits: for an owner, in a queue, for its turn to continue, or for its pending steps."""
+    """Rebuild the texts that say why a live run waits."""
     if view.ended:
         return view
+    # The run waits for a node to execute it, or in a queue, or neither.
     reason = NOBODY_YET if view.unassigned else view.queue and f"{queued_runs.REASON}{view.queue}"
+    # An operator has let the run continue, but it must wait until its parent, schedule or queue has room for it.
     if view.turn and not reason:
         reason = held_runs.TURN_REASON
     return replace(view, reason=reason, waiting_for=_waiting_for(view.standing))
 
 
 def _waiting_for(steps: list[StandingView]) -> str:
-    """Describe a run's pending steps, using only their public fields."""
+    """Describe a run's pending steps by their public fields: the first one, and how many more there are."""
     if not steps:
         return ""
     step, more = steps[0], len(steps) - 1
     if step.kind in ("signal", "update"):
         first = f"{step.kind} {step.name} ({step.path})"
-    elif step.kind == "ask":
+    elif step.kind == "ask":  # It signals, updates, cancels or awaits another run.
         first = f"{ask_text(step)} ({step.path})"
-    elif step.kind in ("compute", "call"):
+    elif step.kind in ("compute", "call"):  # An activity, or a child workflow.
         first = f"{step.kind} {step.path} = {step.name}"
     else:
         first = f"{step.kind} {step.path}"
+    # The list is cut off at that length.
     if len(steps) >= PENDING_STEPS_MAX:
         return f"{first}, and at least {more} more"
     return f"{first}, and {more} more" if more else first
@@ -163,6 +170,7 @@ def _rebuild_definition(view: DefinitionView) -> DefinitionView:
 
 @rebuild_messages.register
 def _rebuild_warning(view: WarningView) -> WarningView:
+    # Only a warning about one run can quote data.
     return replace(view, text=f"run {view.run} is stuck on this node") if view.run else view
 
 

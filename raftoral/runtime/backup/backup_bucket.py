@@ -33,6 +33,7 @@ class BackupBucket(BackupSeries):
         super().__init__(cluster, node)
         self.path = path
         self._upload = ExitStack()
+        """Holds the upload in progress. Closing it completes the upload, and leaving it with an error aborts that."""
 
     def start(self) -> None:
         """Start an upload."""
@@ -44,7 +45,7 @@ class BackupBucket(BackupSeries):
         self._write(part)
 
     def finish(self, on_progress: Callable[[], None]) -> None:
-        """End the upload, and read all of it back. An object that fails is left to `delete_old`."""
+        """End the upload, and read all of it back to check it. If that fails, `delete_old` deletes the object later."""
         self._unchecked.add(self._new)
         try:
             self._upload.close()
@@ -52,6 +53,7 @@ class BackupBucket(BackupSeries):
             check(self._new, on_progress)
         except Exception as error:
             self._unwanted.add(self._new)
+            # `check` raises this for damaged contents. A failed request raises `BucketError`, which is an `OSError`.
             if isinstance(error, RaftoralError):
                 raise BucketError("the store has returned other bytes than were written") from None
             raise
@@ -60,4 +62,5 @@ class BackupBucket(BackupSeries):
 
     def discard(self) -> None:
         """Abort the upload, unless it has ended."""
+        # Leave the upload's block as if it had raised. After `finish` the stack is empty, so this does nothing.
         self._upload.__exit__(InterruptedError, InterruptedError(), None)

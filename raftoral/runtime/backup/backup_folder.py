@@ -31,11 +31,12 @@ if TYPE_CHECKING:
     from raftoral.runtime.backup.series import Place
 
 GROWING_S: Final = 30.0
+"""For how long after its last write another node's partial file counts as growing."""
 ABANDONED_S: Final = 3600.0
-"""For how long after its last write another node's partial file counts as growing, and when it is deleted."""
+"""How long after its last write another node's partial file is deleted."""
 
 SYNC_BYTES: Final = 16 * MIB
-"""A file is synced in such pieces, so that no single sync looks like a hang."""
+"""A file is synced after each block of this size, so that no single sync takes so long that it looks like a hang."""
 
 
 class BackupFolder(BackupSeries):
@@ -47,9 +48,11 @@ class BackupFolder(BackupSeries):
         super().__init__(cluster, node)
         self.path = path
         self._partial: tuple[Path, BinaryIO] | None = None
+        """The file that is being written, and its open handle."""
 
     def is_being_written(self) -> bool:
         """Return whether another node is writing a backup of this cluster."""
+        # `abs` keeps a file with a date in the future, from a wrong clock, from counting as growing until then.
         return any(
             not self._has_own_id(each) and abs(time.time() - status.st_mtime) < GROWING_S
             for each, status in files_in(self.path, f".{self._cluster}.partial").items()
@@ -62,17 +65,22 @@ class BackupFolder(BackupSeries):
     def start(self) -> None:
         """Open a new file, after deleting what a crash has left, and the oldest backups if that makes room."""
         for each, status in files_in(self.path, ".partial").items():
+            # This node writes one file at a time, so any with its id is left from a crash. `time_of` is 0 for a name
+            # that no node has written, and such a file is not ours to delete.
             is_abandoned = self._has_own_id(each) or status.st_mtime < time.time() - ABANDONED_S
             if is_abandoned and time_of(each):
                 self._delete_now(each)
         backups = sizes_of(self._files())
+        # These are the sizes in bytes, oldest first.
         *older, last = [*backups.values()] or [0]
         # The new backup will be about as large as the last. If it would not fit even without all older ones, fail
         # before deleting any. The last one always stays.
         self._check_room(last - sum(older))
         for each in [*backups][:-1]:
+            # Delete the oldest ones until there is room for twice the expected size.
             if self._room() < 2 * last:
                 self._delete_now(each)
+        # If the folder is inside a Git repository, keep the backups from being committed.
         ignore_in_repository(self.path, "*.backup", "*.partial")
         path = self.path / self._new_name(".partial")
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -101,7 +109,11 @@ class BackupFolder(BackupSeries):
         try:
             sync_folder(self.path)
         except OSError as error:
-            if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # Some cannot sync a folder.
+            # Some file systems cannot sync a folder.
+            if error.errno not in (
+                errno.EINVAL,
+                errno.ENOTSUP,
+            ):
                 raise
         self._checked = backup.name
 
@@ -121,7 +133,11 @@ class BackupFolder(BackupSeries):
             self._unwanted.add(file)
 
     def _room(self) -> float:
-        """Return the free bytes beyond a reserve that exceeds a node's, since its data may be on this disk."""
+        """Return how many bytes a backup may still use: the free space, less a reserve.
+
+        A node's data may be on this disk too. The reserve is larger than the one below which a node stops accepting
+        work.
+        """
         disk = disk_usage(self.path)
         # Some mounts of object stores report no size.
         return disk.free - min(disk.total // 3, 2 * GIB) if disk.total else math.inf

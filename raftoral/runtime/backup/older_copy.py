@@ -8,8 +8,9 @@ show it:
 - The application's *outbox*, its table of starts and signals, has a *receipt* in each delivered row, with the time of a
   log entry. The folder's logs end before that time (`refuse_by_receipts`).
 
-Reading a whole backup at each start would be slow, so the folder names the last backup that it is known to cover. That
-name only saves the reading, and may be missing or outdated.
+Reading a whole backup at each start would be slow. So after each backup, the node writes its name into a file in the
+data folder. A folder with that name is at least as new as that backup, which then need not be read. The name only saves
+that reading, and may be missing or outdated.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ _READ_BYTES_MAX: Final = 2**24
 
 
 async def refuse_older_copy(store: NodeStore, data: str, series: BackupSeries) -> None:
-    """Raise `UsageError` if the last backup of this node has log entries that ``store`` lacks."""
+    """Raise `UsageError` if the last backup of this node has log entries that ``store`` lacks.
+
+    ``data`` is the path of the store's folder, and ``series`` lists the backups.
+    """
     with closing(FolderThread()) as thread:
         try:
             async with asyncio.timeout(LISTING_S):
@@ -57,8 +61,8 @@ async def refuse_older_copy(store: NodeStore, data: str, series: BackupSeries) -
             if backup is None or backup.name <= _covered_name(data):
                 return
             headers = await thread.call(_group_headers, backup, thread.note_progress)
-        except OSError, RaftoralError:
-            return
+        except OSError, RaftoralError:  # That includes the timeout.
+            return  # A backup that cannot be read proves nothing.
     if any(_is_behind(store, each) for each in headers):
         folder, file = shlex.quote(data), shlex.quote(str(backup))
         raise UsageError(
@@ -74,7 +78,8 @@ async def refuse_older_copy(store: NodeStore, data: str, series: BackupSeries) -
 def refuse_by_receipts(store: NodeStore, data: str, receipts: Sequence[tuple[str, int]]) -> None:
     """Raise `UsageError` if the only voter of a cluster lacks the log entry that an outbox has a receipt of.
 
-    A receipt has the time of an applied entry (`raftoral.runtime.transactions.receipts`), so no clock can mislead this.
+    Each receipt is (receiver, time), and a receiver is ``CLUSTER/GROUP``. The time is that of an applied log entry
+    (`raftoral.runtime.transactions.receipts`). It is compared with the times in the logs, so no clock can mislead this.
     """
     identity = store.identity()
     if identity is None or not receipts:
@@ -82,6 +87,7 @@ def refuse_by_receipts(store: NodeStore, data: str, receipts: Sequence[tuple[str
     _hard_state, conf = store.group(MANAGEMENT).initial_state()
     if len(conf.voters) != 1:
         return  # Other nodes have this node's later entries, and send them.
+    # Only this cluster's receipts count. A migration from release 0.1.0 has added a suffix to its id.
     cluster = identity.cluster.removesuffix(MIGRATED)
     own = [
         at
@@ -111,6 +117,7 @@ def _last_time(group: GroupStore) -> int:
 
 
 def _covered_name(data: str) -> str:
+    """Return the name of the last backup that the folder is known to be as new as, or "" if it names none."""
     with suppress(OSError):
         return Path(data, LAST_BACKUP).read_text("utf-8", "replace")
     return ""
@@ -122,6 +129,7 @@ def _group_headers(backup: Place, on_progress: Callable[[], None]) -> list[Group
     with backup.open("rb") as source:
         for header, chunks in BackupReader(source, str(backup)).groups():
             headers.append(header)
+            # The file is a stream, so a group's data must be read to get to the next header.
             for _ in chunks:
                 on_progress()
     return headers

@@ -23,8 +23,10 @@ class OwnBackups:
 
     def __init__(self, started_at: float) -> None:
         self._own_until = started_at
-        """Backups up to this time count as its own, even if they appear late, as its last process's upload may."""
+        """Backups up to this time count as this node's own. That includes one that the previous process was still
+        uploading, and that appears only later."""
         self._times: set[float] = set()
+        """The later times that count as this node's own."""
         self._has_listed = False
 
     def add(self, now: float) -> float:
@@ -32,6 +34,7 @@ class OwnBackups:
         at = float(int(now))
         while at in self._times:
             at += 1
+        # Bound the memory: forget the oldest time, and count all up to it as own instead.
         if len(self._times) >= REMEMBERED_MAX:
             oldest = min(self._times)
             self._times.remove(oldest)

@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 
 
 class DamagedRun(NamedTuple):
-    """A run with unreadable data. ``obstacle`` says why it cannot be dropped, and is empty if it can."""
+    """A run with unreadable data.
+
+    ``about`` is its workflow and status. ``obstacle`` says why it cannot be dropped, and is empty if it can.
+    """
 
     id: RunId
     about: str = ""
@@ -39,25 +42,26 @@ class DamagedRun(NamedTuple):
 
 
 class Salvage:
-    """The ``state`` of an execution group, as writes in memory on top of its stored keys."""
+    """The ``state`` of a Raft group that stores runs, as writes in memory on top of its stored keys."""
 
     def __init__(self, stored: StoredKeys) -> None:
         self._stored = _Masked(stored)
         self.state = Overlay(self._stored)
         self.damaged: list[DamagedRun] = []
         self.has_damage = False
-        """Also true if it is only in data that was being deleted."""
+        """Whether any damage was found, even if only in keys that were being deleted anyway."""
 
     def drop_damaged(self) -> None:
         """List the `damaged` runs, and drop those without an obstacle. Raises `CorruptionError` if damage remains."""
-        if self._is_readable(b""):
+        if self._is_readable(b""):  # The empty prefix covers all keys.
             return
         self.has_damage = True
-        # The prefix of the keys that a deletion has not finished removing, if there is one.
+        # A large run is deleted over several log entries. Meanwhile this key holds the prefix of its remaining keys.
         unfinished = self.state.get(keyspace.PARTIAL_DELETE)
         if unfinished is not None and not self._is_readable(unfinished):
-            self._stored.hide(unfinished)  # No reader sees these keys any more.
-        # The index of all runs has each id at the end of a key.
+            # They are deleted already, as far as any reader can tell.
+            self._stored.hide(unfinished)
+        # The index of all runs has each id at the end of a key. A key with an empty id shows where the id starts.
         id_offset = len(keyspace.list_key(keyspace.EVERYTHING, 0, ""))
         listed = self.state.scan(keyspace.LISTS + keyspace.EVERYTHING)
         for run_id in [RunId(key[id_offset:].decode()) for key, _ in listed]:
@@ -67,6 +71,7 @@ class Salvage:
         self._read(b"")
 
     def _drop(self, run_id: RunId) -> DamagedRun:
+        """Drop one damaged run if that is safe, and describe it either way."""
         try:
             run = runs.find(self.state, run_id)
         except CorruptionError:
@@ -79,10 +84,12 @@ class Salvage:
         if run.is_referenced:
             return DamagedRun(run_id, about, obstacle="its parent or schedule could start it again")
         self._stored.hide(keyspace.run_prefix(run_id))
+        # The run's own keys are now hidden. Remove it from the indexes too.
         retention.drop_unreadable(self.state, run)
         return DamagedRun(run_id, about)
 
     def _read(self, prefix: bytes) -> None:
+        """Read all stored keys with this prefix, so that any damage among them raises `CorruptionError`."""
         for _ in self._stored.scan(prefix):
             pass
 
@@ -95,7 +102,7 @@ class Salvage:
 
 
 class _Masked:
-    """A `Reader` of stored keys that never touches the hidden ones."""
+    """A `Reader` of stored keys that skips some prefixes. It does not read those at all, since that would raise."""
 
     def __init__(self, stored: StoredKeys) -> None:
         self._stored = stored
@@ -116,7 +123,10 @@ class _Masked:
                 yield from self._stored.between(low, high, reverse=reverse)
 
     def _visible(self, low: bytes, high: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield the parts of a range between the hidden prefixes. Some may be empty."""
+        """Yield the pieces of the range from ``low`` to ``high`` that lie between the hidden prefixes.
+
+        Some may be empty. A ``high`` of None means no upper bound.
+        """
         for prefix in self._hidden:
             yield low, prefix if high is None else min(prefix, high)
             end = prefix_end(prefix)

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.backup.series import Place
 
 READERS: Final = 16
+"""How many files are read at once."""
 HEADER_BYTES_MAX: Final = 4096
 NAMED_MAX: Final = 3
 """How many files with the same problem a message names."""
@@ -41,6 +42,7 @@ class Survey:
     def __init__(self, folder: Place) -> None:
         """List the folder, and open no file. Raises `OSError`."""
         self.files = files_in(folder, ".backup")
+        # A file whose name does not tell its origin counts as unreadable, until `read_headers` has read it.
         self._found: dict[Place, _Origin | str | None] = {
             each: _origin_in_name(each) or "it has not responded" for each in self.files
         }
@@ -85,6 +87,7 @@ class Survey:
 
 
 def _origin_in_name(file: Place) -> _Origin | None:
+    """Return the origin in the name of a regular backup, or None for any other name."""
     at = time_of(file)
     if not at:
         return None
@@ -93,6 +96,7 @@ def _origin_in_name(file: Place) -> _Origin | None:
 
 
 def _origin_in_header(file: Place) -> _Origin | str | None:
+    """Return the origin in a file's header, or why that cannot be read, or None if the file is no backup."""
     try:
         with file.open("rb") as source:
             start = source.read(HEADER_BYTES_MAX)

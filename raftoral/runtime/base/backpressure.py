@@ -26,6 +26,7 @@ ADMITTED_MAX: Final = 256
 WAITING_MAX: Final = 10_000
 """A lane rejects requests from the network once this many are waiting."""
 LARGE_WAITING_MAX: Final = 16
+"""The same for the lane of requests that carry a large value."""
 
 current_ticket: Final[ContextVar[Ticket | None]] = ContextVar("current_ticket", default=None)
 """The ticket of the request that the current handler is serving."""
@@ -39,7 +40,9 @@ class Ticket:
     def __init__(self, lane: Lane) -> None:
         self.lane = lane
         self.is_large = False
+        """Whether the request carries a large value. The code that executes the request sets it."""
         self.admitted: asyncio.Future[None] | None = None
+        """The future on which a waiting request sleeps. None if it was admitted at once."""
 
     def release(self) -> None:
         """Release the slot. Idempotent."""
@@ -53,7 +56,8 @@ class Lane:
     def __init__(self, limit: int = ADMITTED_MAX, waiting_max: int | None = None) -> None:
         self._limit = limit
         self._waiting_max = waiting_max
-        # The garbage collector may release a dropped caller's ticket.
+        # The lock is reentrant: the garbage collector may finalize a dropped caller while this thread holds it, and
+        # that releases the caller's ticket.
         self._lock = threading.RLock()
         self._admitted: set[Ticket] = set()
         self._waiting: OrderedDict[Ticket, None] = OrderedDict()
@@ -98,11 +102,12 @@ class Lane:
                 try:
                     oldest.admitted.get_loop().call_soon_threadsafe(_wake, oldest.admitted)
                 except RuntimeError:
-                    continue  # Its loop is closed.
+                    continue  # The caller's loop is closed, so nobody would use or release the slot.
                 self._admitted.add(oldest)
 
 
 def _wake(admitted: asyncio.Future[None]) -> None:
+    # The caller may have been cancelled since this callback was scheduled.
     if not admitted.done():
         admitted.set_result(None)
 

@@ -6,8 +6,9 @@ group 15. No run moves, so ``order-1``, which started earlier, *stays* in group 
 and a read in the wrong one would report an existing run as missing.
 
 A slot's *chain* lists the groups that have had it, here (3, 15). An id is in the first of them that it has not left.
-"Left" is final, so any replica may say it, and it is cached. "Stays" ends when the run's id is purged. So it needs a
-read barrier, and is kept only for the rest of one request (`Locator.run`).
+"Left" is final, so any replica may say it, and the answer is cached. "Stays" ends when the run's id is purged, so a
+lagging replica could be wrong about it. That answer needs a *read barrier*, which confirms with the group's majority
+that the replica is up to date. It is kept only for the rest of one request (`Locator.run`).
 
 Invariant: a location was true at some moment during the request. If the id leaves afterwards, no run had it at that
 moment, so "not found" is still a correct result. The group refuses to create it, and the request starts again.
@@ -36,11 +37,14 @@ T = TypeVar("T")
 CACHED_IDS_MAX: Final = 10_000
 IDS_PER_CALL: Final = 200
 ATTEMPTS_MAX: Final = 10
-"""How often a request is started. It needs another attempt only if a growth or a purge moves an id just then."""
+"""How often a request is started. It starts again after `Unlocated`, as when groups are added just then."""
 
 
 class Unlocated(Exception):
-    """A group has refused an id that has left it, or `Routing.group_of` would have to ask for ``run_ids``.
+    """Interrupts a request that does not know the current group of an id.
+
+    With ``run_ids``, code that cannot wait (`Routing.group_of`) needs those ids looked up. Without any, a group has
+    refused a command because its id has left that group.
 
     `Locator.run` handles it. It is no `RaftoralError`, so that no handler mistakes it for a failure and waits.
     """
@@ -67,12 +71,13 @@ class Locator:
         self._routing = routing
         self._left_method = routing.serve_plain("run.left", self.serve_left)
         self.counts: tuple[int, ...] = ()
-        """The numbers of groups that the cluster has had."""
+        """The numbers of groups that the cluster has had, such as (12, 24). They determine the chain of each slot."""
         self.has_grown = False
         self._left: OrderedDict[str, GroupId] = OrderedDict()
         """For recent ids, the last group that they are known to have left. Groups ascend along a chain."""
         self._located: dict[object, dict[str, GroupId]] = {}
-        """The locations of each request, by its task. Other tasks may outlive it, so they inherit nothing."""
+        """For the task of each request in flight, the groups that it has found for its ids. A context variable would be
+        inherited by the tasks that a request starts, which may outlive it."""
 
     def refresh(self) -> bool:
         """Read the numbers of groups again; return whether groups were added."""
@@ -83,6 +88,7 @@ class Locator:
     # -------------------------------------------------------------- without asking
     def chain(self, run_id: str) -> tuple[GroupId, ...]:
         """Return the groups that may have an id, oldest first."""
+        # The runs of schedules never leave the first group of their slot.
         if not self.has_grown or not heirs.may_leave(run_id):
             return (self._routing.founding_group(run_id),)
         return chains(self.counts)[slot_of(run_id)]
@@ -92,11 +98,13 @@ class Locator:
         return self._after(run_id, self._left.get(run_id, 0))
 
     def _after(self, run_id: str, group: int) -> list[GroupId]:
+        """Return the groups of an id's chain that come after ``group``. With 0, that is the whole chain."""
         return [each for each in self.chain(run_id) if each > group]
 
     def _remember(self, run_id: str, group: GroupId) -> None:
         """Remember that an id has left a group, and all earlier ones of its chain."""
         if self._after(run_id, group):
+            # Removing and inserting the id moves it to the end, so that the least recently stored one is dropped first.
             self._left[run_id] = max(group, self._left.pop(run_id, group))
             if len(self._left) > CACHED_IDS_MAX:
                 self._left.popitem(last=False)
@@ -106,6 +114,7 @@ class Locator:
         if self._located and (group := self._of_request().get(run_id)):
             return group
         first, *later = self.remaining(run_id)
+        # If only one group is left in the chain, the id must be there.
         return None if later else first
 
     def holder(self, run_id: str) -> GroupId | None:
@@ -120,8 +129,12 @@ class Locator:
     async def run(
         self, work: Callable[[], Awaitable[T]], known: Mapping[str, GroupId] | None = None
     ) -> T:
-        """Run ``work`` as one request, and again after `Unlocated`, as if its caller had resent it."""
+        """Run ``work`` as one request, and again after `Unlocated`, as if its caller had resent it.
+
+        ``known`` has the groups of the ids that the caller has already located.
+        """
         task = asyncio.current_task()
+        # Calls may be nested in one task. The outer one gets its own locations back at the end.
         outer = self._located.get(task)
         located = self._located[task] = dict(known or {})
         try:
@@ -144,6 +157,7 @@ class Locator:
         raise Unavailable("this node has not learned of the cluster's new groups yet; try again")
 
     def _of_request(self) -> dict[str, GroupId]:
+        """Return the locations that the current request has found. Outside `run`, changes to the result are lost."""
         return self._located.get(asyncio.current_task(), {})
 
     # -------------------------------------------------------------- look-ups
@@ -163,10 +177,12 @@ class Locator:
                 if self._after(run_id, found[run_id]):
                     asked[found[run_id]].append(run_id)
             calls = [self._left_or_unknown(group, ids, confirm) for group, ids in asked.items()]
+            # A single call is awaited directly, which saves the task that `gather` would create.
             left = [await calls[0]] if len(calls) == 1 else await asyncio.gather(*calls)
             pending = [run_id for ids in left for run_id in ids]
             for run_id in pending:
                 found[run_id] = self._after(run_id, found[run_id])[0]
+        # The request may rely only on locations that were confirmed.
         if confirm is Confirm.ALWAYS:
             self._of_request().update(found)
         return found
@@ -183,6 +199,7 @@ class Locator:
     async def _left_or_unknown(
         self, group: GroupId, run_ids: list[str], confirm: Confirm
     ) -> list[str]:
+        """Like `left`. If only a hint is wanted, a group that does not respond counts as keeping all the ids."""
         try:
             return await self.left(group, run_ids, confirm)
         except Unavailable:
@@ -195,6 +212,7 @@ class Locator:
         left: list[str] = []
         for start in range(0, len(run_ids), IDS_PER_CALL):
             batch = [*map(RunId, run_ids[start : start + IDS_PER_CALL])]
+            # The first ``group`` chooses the member to call. The rest are the arguments of `serve_left`.
             left += await self._left_method.on_any_member(group, group, batch, confirm.value)
         for run_id in left:
             self._remember(run_id, group)

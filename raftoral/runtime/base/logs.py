@@ -26,6 +26,8 @@ FIELDS: Final = (
     "source",
     "outcome",
 )
+"""The attributes of a log record that become JSON fields. The first five say which step was running, and the others
+describe a request in the audit log."""
 
 
 class _Json(logging.Formatter):
@@ -49,6 +51,7 @@ class _Json(logging.Formatter):
 
 def format_as_json(handler: logging.Handler) -> None:
     """Make a handler write JSON lines."""
+    # This filter drops nothing. It adds the current run and step to each record.
     handler.addFilter(log_fields)
     handler.setFormatter(_Json())
 
@@ -57,6 +60,7 @@ def escape_record(record: logging.LogRecord) -> bool:
     """Logging filter that escapes a record's arguments and traceback, except for newlines and tabs."""
     if isinstance(record.args, tuple):
         record.args = tuple(map(_escape, record.args))
+    # ``exc_info`` is (type, exception, traceback).
     if record.exc_info and (error := record.exc_info[1]) is not None:
         # Formatters print this text in place of their own rendering of `exc_info`.
         trace = "".join(format_exception(error)).rstrip("\n")
@@ -80,7 +84,8 @@ class WithoutFrames(logging.Filter):
         "raftoral.transport.rpc",
         "raftoral.workers",
     )
-    """Every logger that logs exceptions, apart from those of `PrivateLogs`. A test checks that."""
+    """Our loggers that log exceptions. A test checks that none is missing. Those whose messages may quote values too
+    are listed in a subclass, `raftoral.runtime.base.encryption.PrivateLogs`."""
 
     def install(self) -> None:
         """Filter until `remove`."""

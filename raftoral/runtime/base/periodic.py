@@ -1,6 +1,7 @@
 """Runs a node's periodic work on its Raft ticks.
 
-Wake-ups are most of what an idle node costs, so this work has no timers of its own.
+A node has many periodic jobs, such as checking its disk and its peers. With a timer for each, an idle node would wake
+up that much more often, and wake-ups are most of what it costs. Raft's timer has to tick anyway, so the jobs share it.
 """
 
 from __future__ import annotations

@@ -1,15 +1,17 @@
-"""Proposes the requests that have a reason, and recognizes those that were first sent in plain text.
+"""Encrypts the reason that an operator gives with a request, and recognizes requests first sent unencrypted.
 
-An operator cancels a run "because Ann has died". That reason is encrypted like a value, as a sealed text
-(`raftoral.replay.sealed_texts`).
+An operator cancels a run "because Ann has died". In an encrypted cluster, that reason is encrypted (*sealed*) like a
+value, and stored as a string (`raftoral.replay.sealed_texts`).
 
 A Raft group recognizes a repeated request by its id and a digest of its content. Suppose that the cancellation is first
 sent in plain text, its response is lost, and the run is encrypted before the caller repeats it. The group has the
-digest of the plain request, and now gets a keyed one. So it refuses the id as reused, with `RunConflict`.
+digest of the plain request, and now gets a digest that was computed with the key. The two differ, so it refuses the id
+as reused, with `RunConflict`.
 
 Only a node with the key can tell that both are the same. It computes the plain digest, and asks a member of the group
-for the result that is stored under it. That is a call, and no command, since a plain digest in the log would let a
-reader test guesses. The later methods do the same for starts, updates, callbacks and approvals.
+for the result that is stored under it. It asks by a call between nodes, and not by a command in the log: whoever reads
+the disk could test guesses of the reason against a plain digest. The later methods do the same for starts, updates,
+callbacks and approvals.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ class PrivateRequests:
     """The service of one node. All methods must be called on the node's loop."""
 
     def __init__(self, routing: Routing, error_of: Callable[[Result], Exception]) -> None:
+        # ``error_of`` turns a result by which a group has refused a command into an exception.
         self._routing, self._error_of = routing, error_of
         self._result_method = routing.serve("request.result", self._serve_result)
         self._update_method = routing.serve("request.has_update", self._serve_has_update)
@@ -56,7 +59,8 @@ class PrivateRequests:
     ) -> Result:
         """Propose a request, with its reason encrypted unless its run ``is_plain``.
 
-        If the encrypted request conflicts with an earlier one, return the result that its plain form has got, if any.
+        ``by`` names the requester. ``is_plain`` says whether a run is stored unencrypted. If the group refuses the
+        encrypted request as a conflict, return the result that its plain form has got earlier, if any.
         """
         routing, run_id = self._routing, command.run_id
         stored = await self.sealed_for_run(command, is_plain)
@@ -64,6 +68,7 @@ class PrivateRequests:
             return await routing.propose_for_run(run_id, stored.encode(), by)
         except RunConflict:
             group, key = await routing.find_group(run_id), keyspace.requests_key(run_id)
+            # The conflict is real if nothing was encrypted, or if the group has not seen the plain form either.
             if stored is command or not (
                 result := await self._result_of_plain(group, key, command)
             ):
@@ -72,6 +77,7 @@ class PrivateRequests:
 
     async def propose_for_schedule(self, command: commands.PauseSchedule) -> Result:
         """Propose a request to a schedule, with its reason encrypted."""
+        # A schedule stays in the group that its name hashed to when the cluster was created.
         group, stored = self._routing.founding_group(command.schedule), command
         if self._must_seal(command.reason):
             stored = replace(command, reason=await self._seal(command))
@@ -88,13 +94,16 @@ class PrivateRequests:
     async def sealed_for_run(
         self, command: RunRequest, is_plain: Callable[[RunId], Awaitable[bool]]
     ) -> RunRequest:
-        """Return a request as its run stores it."""
-        # The owner of a plain run has no codec, and its code may read the reason.
+        """Return a request as its run stores it: with its reason encrypted, or else the very same object."""
+        # The node that executes an unencrypted run decrypts nothing for it, and the workflow's code may read the
+        # reason.
         if not self._must_seal(command.reason) or await is_plain(command.run_id):
             return command
         return replace(command, reason=await self._seal(command))
 
     def _must_seal(self, reason: str) -> bool:
+        """Return whether a reason has to be encrypted. Raises `InvalidInput` if it looks encrypted already."""
+        # If such a text were stored as it is, readers would try to decrypt it.
         if sealed_texts.parse(reason) is not None:
             raise InvalidInput(
                 "this reason has the form of an encrypted one; remove its first character"
@@ -102,18 +111,24 @@ class PrivateRequests:
         return bool(reason) and self._routing.encryption.covers_all
 
     async def _seal(self, command: RunRequest | commands.PauseSchedule) -> str:
+        """Return a command's reason encrypted. Raises `CodecFailed` if this node lacks the cluster's keys."""
         reason = lifecycle.check_plain_reason(command.reason)
         try:
             sealer = await self._routing.encryption.register_sealer()
         except CodecFailed as error:
             raise CodecFailed(f"{error}. Without a reason, this request needs no keys") from None
+        # The group has no key, so it could not build the failure that ends the run. The ciphertext holds that too.
         return await sealer.seal_text(reason, _FAILURES.get(command.tag, ""))
 
     async def _result_of_plain(
         self, group: GroupId, key: bytes, command: RunRequest | commands.PauseSchedule
     ) -> Result | None:
-        """Return the result that a plain request has got, or raise its refusal. Return None if it is new."""
+        """Return the result that an unencrypted request has got earlier, or None if the group has not seen it.
+
+        If the group refused it then, raise that error. ``key`` is where the group stores the results of past requests.
+        """
         content = deduplication.content_of(command)
+        # The first ``group`` chooses the member to call. The rest are the arguments of `_serve_result`.
         found = await self._result_method.on_any_member(group, group, key, command.request, content)
         if found is not None and is_refused(result := cast("Result", found)):
             raise self._error_of(result)
@@ -124,7 +139,10 @@ class PrivateRequests:
 
     # -------------------------------------------------------------- starts and updates
     async def input_hash(self, run_id: RunId) -> bytes:
-        """Return `Run.input_hash`, which stays that of a plain input if the run is encrypted later; or no bytes."""
+        """Return the digest of the input with which a run was started, or empty bytes if there is no such run.
+
+        It remains that of the plain input if the run is encrypted later.
+        """
         group = await self._routing.find_group(run_id)
         return await self._input_method.on_any_member(group, group, run_id)
 
@@ -143,7 +161,11 @@ class PrivateRequests:
 
     # -------------------------------------------------------------- callbacks and approvals
     async def has_ended(self, run_id: RunId, address: str, digests: list[bytes]) -> bool:
-        """Return whether a callback, or the approval with this tag, has ended with a plain value of these digests."""
+        """Return whether a callback or an approval has already ended with a plain value that has one of these digests.
+
+        Both are steps that wait for a result from outside. ``address`` is the callback's token without its secret, or
+        the tag that identifies the approval.
+        """
         if not self._routing.encryption.covers_all:
             return False
         group = await self._routing.find_group(run_id)
@@ -155,12 +177,14 @@ class PrivateRequests:
         reader = await self._current_state(group)
         if (run := runs.find(reader, RunId(run_id))) is None:
             return False
-        if "." in address:  # Only the hidden form of a token has one.
+        # A token without its secret contains a dot, and an approval's tag does not.
+        if "." in address:
             return callbacks.outcome_of(reader, run, address) in digests
         decided = approvals.find(reader, run.id, address)
         return decided is not None and not {*decided.digests}.isdisjoint(digests)
 
     async def _current_state(self, group: int) -> Reader:
+        """Return this node's replica of a group, once it has applied all that the group has committed."""
         await self._routing.barrier(GroupId(group))
         self._routing.check_here([GroupId(group)])
         return self._routing.state(GroupId(group))

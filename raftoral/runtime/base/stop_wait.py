@@ -32,7 +32,7 @@ class StopWait:
         self.is_unlimited = stated_s is None and not dev
         """Whether attempts that are not safe to repeat may outlast the grace period."""
         self._has_waited = False
-        """Whether the stop has had such an attempt. Other deadlines then count from the end of its waits."""
+        """Whether this stop has found such an attempt. If so, it keeps the command line from ending the process."""
 
     @classmethod
     def of(cls, config: NodeConfig) -> StopWait:
@@ -47,7 +47,11 @@ class StopWait:
     async def for_grace(
         self, is_done: Callable[[], bool], has_unrepeatable: Callable[[], object]
     ) -> None:
-        """Wait for at most the grace period. The process does not exit while the wait may continue after that."""
+        """Wait until ``is_done``, for at most the grace period.
+
+        ``has_unrepeatable`` says whether an attempt that is not safe to repeat is in flight. If so, `for_unrepeatable`
+        may follow, and the process must not be ended when the grace period is over.
+        """
         await self._wait(is_done, has_unrepeatable, self.grace_s)
 
     async def for_unrepeatable(self, has_unrepeatable: Callable[[], object]) -> None:
@@ -61,13 +65,17 @@ class StopWait:
     async def _wait(
         self, is_done: Callable[[], bool], has_unrepeatable: Callable[[], object], seconds: float
     ) -> None:
+        """Poll ``is_done`` for at most ``seconds``."""
+
         def poll() -> bool:
-            # Show other processes that this stop is still alive, although it may outlast its grace period.
+            # The listeners show other processes that this stop is still alive, although it may outlast its grace
+            # period.
             if self._has_waited:
                 for listener in [*storing.listeners]:
                     listener()
             return is_done()
 
         self._has_waited |= self.is_unlimited and bool(has_unrepeatable())
+        # The command line has scheduled the end of the process for just after the grace period. Suspend that.
         with hard_exit.prevented() if self._has_waited else nullcontext():
             await poll_until(poll, seconds)

@@ -4,8 +4,9 @@ A stopping node gives its activities a *grace period*, by default 8 s. A charge 
 still has to be committed. If the process exited on time, the charge would count as interrupted although it has
 finished.
 
-So the grace period limits only running code. The stop then continues while outcomes are being stored, and gives up only
-if that makes no progress for `STALLED_S`, as when a group has lost its majority.
+So the grace period limits only running code. The stop then continues while *outcomes*, the results and failures of
+finished activities, are being stored. It gives up only if that makes no progress for `STALLED_S`, as when a Raft group
+has lost its majority. Meanwhile it postpones the *hard exit*, by which the command line would end the process.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ STALLED_S: Final = 5.0
 """A stop gives up on its outcomes if none was stored for this long."""
 
 listeners: Final[list[Callable[[], None]]] = []
-"""Called repeatedly, in any thread, while a stop of this process continues after its grace."""
+"""Called repeatedly, in any thread, while a stop continues after its grace period, to show that it is alive."""
 
 
 class Storing:
@@ -41,11 +42,13 @@ class Storing:
     ) -> None:
         """``unstored`` yields the run and the step of each outcome that can still be stored.
 
-        ``stored_pieces`` changes with any other progress, as within a large outcome.
+        ``stored_pieces`` returns a count that changes with any other progress, as when one chunk of a large outcome is
+        stored. ``role``, such as "owner", is the name under which the hard exit is postponed.
         """
         self._role, self._unstored, self._stored_pieces = role, unstored, stored_pieces
         self._loop = asyncio.get_running_loop()
         self._pending: set[tuple[str, str]] = set()
+        """What ``unstored`` yielded at the last poll."""
         self._pieces, self._progress_at = 0, 0.0
         self._was_active = False
         self._poll()
@@ -59,7 +62,7 @@ class Storing:
         self._timer = self._loop.call_later(5 * POLL_INTERVAL_S, self._poll)
 
     def _is_active(self) -> bool:
-        """Return whether there are outcomes to store, and that has not stalled."""
+        """Return whether there are outcomes to store, and storing them has not stalled. Update the hard exit too."""
         now, pending, pieces = self._loop.time(), {*self._unstored()}, self._stored_pieces()
         # The time without progress starts again if nothing was pending, or if an outcome or a piece of one was stored.
         if not self._pending or self._pending - pending or pieces != self._pieces:
@@ -67,9 +70,11 @@ class Storing:
         self._pending, self._pieces = pending, pieces
         is_active = bool(pending) and now < self._progress_at + STALLED_S
         if is_active:
-            # The exit must not wait for the next poll, since a stuck disk blocks this loop.
+            # Postpone the exit by a limited time, and not until a later poll allows it. A stuck disk blocks this loop,
+            # so that poll might never come.
             hard_exit.postpone(self._role, STALLED_S)
         elif self._was_active:
+            # The storing is over. Replace the long postponement by a short one.
             hard_exit.postpone(self._role, hard_exit.WAIT_S)
         self._was_active = is_active
         return is_active

@@ -99,10 +99,12 @@ class Subscriptions:
         self._pending: dict[NodeId, dict[Topic, None]] = {}
         """For each peer, the notifications that have yet to be sent."""
         self._notifiers: dict[NodeId, asyncio.Task[None]] = {}
+        """For each peer with pending notifications, the task that sends them."""
         self._silent_checks: dict[GroupId, int] = {}
         """For each group that a caller has asked about, how many checks in a row have found no contact."""
         self._contact_checked_at = -math.inf
         self._stopped = False
+        # These are the two calls of the diagram above.
         self._open_method = routing.serve_peer("topics.open", self._serve_open)
         self._changed_method = routing.serve_peer("topics.changed", self._serve_changed)
 
@@ -120,7 +122,7 @@ class Subscriptions:
 
         ``check`` returns None or raises `Unavailable` to keep waiting. Any other error is propagated. It must read
         state that is at least as recent as any notification: this node's replica if it has one, or else a peer's
-        replica after a read barrier.
+        replica after a read barrier, which confirms with the group's majority that the replica is up to date.
 
         With ``needs_contact``, raise `Unavailable` instead of waiting while this node is cut off from the group.
         ``also`` is a second topic of the same group.
@@ -158,12 +160,14 @@ class Subscriptions:
                     for each in topics:
                         await self._subscribe(each)
                     result = await check()
+                # If groups were added to the cluster, the run's id may belong to one of those by now.
                 if result is None and self._routing.locator.has_grown:
                     await self._check_stays(topic, Confirm.IF_ABSENT)
                 return result
             except NodeStopped:
                 raise
             except Unavailable:
+                # The group may have no majority. A single replica can still say that the id has left it.
                 if self._routing.locator.has_grown:
                     with suppress(Unavailable):
                         await self._check_stays(topic, Confirm.NEVER)
@@ -179,6 +183,7 @@ class Subscriptions:
         That happens once the old group has purged the run. That group would never report another change.
         """
         locator, (group, run_id, _) = self._routing.locator, topic
+        # `chain` lists the groups that may have the id, oldest first. No id leaves the last of them.
         if locator.chain(run_id)[-1] != group and await locator.left(group, [run_id], confirm):
             raise UnknownRun(
                 f"run {run_id!r} not found while this request waited for it; if its id was used again, "
@@ -203,6 +208,7 @@ class Subscriptions:
 
     @contextmanager
     def _register_waiter(self, *topics: Topic) -> Iterator[asyncio.Event]:
+        """Yield an event that is set whenever one of the topics changes, until the block ends."""
         woken = asyncio.Event()
         for topic in topics:
             self._waiting.setdefault(topic, {})[woken] = None
@@ -275,7 +281,10 @@ class Subscriptions:
             self._wake(topic)
 
     def tick(self) -> None:
-        """Notify the subscribers of groups whose leader is unreachable, so that they subscribe elsewhere."""
+        """Wake the waiters that may be missing changes, because this node has lost contact with their group.
+
+        A peer that is notified in this way subscribes again, at a member that is up to date.
+        """
         for group in {topic.group for topic in self._subscribers}:
             if not self._routing.is_current(group):
                 self.wake_group(group)
@@ -284,7 +293,10 @@ class Subscriptions:
             self._count_silence()
 
     def _count_silence(self) -> None:
-        """Check the tracked groups. Checks are counted, so that a pause of this process is no silence."""
+        """Check the contact with each tracked group, and wake its waiters after every `CUT_OFF_S` of silence.
+
+        This counts checks instead of measuring time, so that a pause of this process does not look like silence.
+        """
         self._silent_checks = {
             group: 0 if self._routing.is_in_contact(group) else checks + 1
             for group, checks in self._silent_checks.items()
@@ -302,6 +314,7 @@ class Subscriptions:
             self._wake(topic)
 
     def _wake(self, topic: Topic) -> None:
+        """Wake a topic's local waiters. Its subscription at a peer is used up, so they will subscribe again."""
         self._subscribed_at.pop(topic, None)
         for woken in self._waiting.get(topic, ()):
             woken.set()
@@ -352,17 +365,21 @@ def _retrieve_exception(opening: asyncio.Task[None]) -> None:
 def _aspects(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
     """Return the run that a state machine event affects, and the aspects that it changes."""
     match event:
-        case execution.Settled():
+        case execution.Settled():  # Events were appended to the run's history.
             run, appended = event.run, event.events
+            # The status may have changed if the run is not running now, or has just been resumed.
             status_changed = run.status != runs.RUNNING or (
                 appended and is_kind(appended[-1], Resumed)
             )
             return run.id, (STEPS, STATE, ITEMS) if status_changed else (STEPS,)
+        # The run has started, or has started a new history under the same id.
         case execution.RunCreated(run) | execution.Regenerated(run):
             return run.id, (STEPS, STATE, ITEMS)
+        # Another node executes the run, or the run is blocked. ``held`` is set while it waits for an operator's
+        # decision on a step.
         case execution.OwnerChanged(run) | execution.Parked(run):
             return run.id, (STEPS, STATE) if run.held else (STATE,)
-        case execution.Forgotten(run_id):
+        case execution.Forgotten(run_id):  # The run was deleted.
             return run_id, (STEPS, STATE, ITEMS)
         case execution.Answered(run_id, update_id):
             return run_id, (UPDATE + update_id,)

@@ -29,7 +29,7 @@ POLL_INTERVAL_S: Final = 0.02
 
 
 class BackgroundTasks:
-    """The running background tasks of one node, keyed by group and name."""
+    """The running background tasks of one node, keyed by Raft group and name. The `Host` drives those groups."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -49,6 +49,7 @@ class BackgroundTasks:
 
         async def submit() -> None:
             outcome: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+            # Unlike `Host.propose`, this tries once. 2.0 is the timeout in seconds.
             self._host.submit(group, command, 2.0, future_callback(outcome))
             await outcome
 

@@ -3,8 +3,10 @@
 Group 7 moves from this node to another. A week later, an operator deletes a customer's run in that group, and compacts
 the cluster. The customer's data must not survive in this node's old files.
 
-Deleting a group only hides its keys, and no later deletion of a run reaches a former member. The store records
-which groups are due, so a restart finishes an erasure that was interrupted.
+When a node leaves a Raft group, it deletes the group's keys. But the database only marks them as deleted, and the
+values stay in its files. No later deletion of a run reaches a former member. So the node *erases* the group: it has the
+database rewrite those files. The store records which groups are still to be erased, so a restart finishes an erasure
+that was interrupted.
 """
 
 from __future__ import annotations
@@ -25,12 +27,13 @@ RETRY_AFTER_S: Final = 60.0
 
 
 async def keep_erasing(store: NodeStore, dropped: asyncio.Event) -> None:
-    """Erase the groups that are due, in another thread, and again whenever ``dropped`` is set."""
+    """Erase the groups that this node has left, in another thread. The node sets ``dropped`` when it leaves one."""
     while True:
         dropped.clear()
         try:
             for group in store.unerased():
                 await asyncio.get_running_loop().run_in_executor(None, store.erase, group)
+                # This removes the first group from `unerased`.
                 store.mark_erased()
         except StorageFailed as error:
             log.warning("the files of this node still have values of a former group: %s", error)

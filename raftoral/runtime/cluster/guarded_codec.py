@@ -32,20 +32,21 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 KEY: Final = (CODEC, "", 0)
-"""The account to which the guard charges the codec's time. It has no workflow and no version."""
+"""The guard keeps track of slow code by (kind of code, workflow, version). A codec has neither of the last two."""
 
 
 class GuardedSealer(Sealer):
     """Encrypts values with an application's codec, and notes the codec's failures in ``record`` for `doctor`.
 
-    Sealing starts with the codec's `digest`, which is synchronous and so cannot wait for its turn. Therefore these
-    methods wait first.
+    To *seal* a value is to encrypt it. That starts with the codec's `digest`, which is synchronous and so cannot wait
+    for its turn. Therefore these methods wait first.
     """
 
     def __init__(
         self, codec: Codec, plain_cells: Collection[str], guard: Guard, record: TaskRecord
     ) -> None:
         super().__init__(_GuardedCodec(codec, guard), plain_cells)
+        # The base class makes each call of `encode` or `decode` through `_call_codec`. Wrap it to record the outcomes.
         self._guard, call = guard, self._call_codec
         self._call_codec = lambda transform, data: record.watch(call(transform, data))
 
@@ -63,6 +64,8 @@ class GuardedSealer(Sealer):
 
 
 class _GuardedCodec:
+    """Wraps a codec so that all of its code runs under the guard."""
+
     def __init__(self, codec: Codec, guard: Guard) -> None:
         self._codec, self._guard = codec, guard
 
@@ -78,11 +81,14 @@ class _GuardedCodec:
         return self._run(partial(self._codec.digest, data))
 
     def _run(self, function: Callable[[], T]) -> T:
+        """Call ``function``, and raise `CodecFailed` if the guard's watchdog aborts it for taking too long."""
         watchdog = self._guard.watchdog
-        # An activity's thread calls it, or code that is watched already.
+        # The watchdog covers only the node's thread, and its limits do not nest. So make a plain call if this is an
+        # activity's thread, or if the caller is being watched already.
         if not watchdog.may_enter():
             return function()
         try:
+            # ``is_final`` says that an aborted call will not be repeated in a thread, so it gets the full time limit.
             return self._guard.run(KEY, function, is_final=True)
         except StepTooLong:
             raise CodecFailed(
@@ -93,6 +99,8 @@ class _GuardedCodec:
     @types.coroutine
     def _drive(self, work: Coroutine[Any, Any, bytes]) -> Generator[Any, Any, bytes]:
         """Await ``work``, and limit the time between any two of its suspensions."""
+        # This does by hand what `await` does, so that each resumption goes through `_run`: it passes what ``work``
+        # yields to the event loop, and the loop's value or exception back in.
         resume: Callable[[], Any] = partial(work.send, None)
         while True:
             try:
@@ -106,4 +114,5 @@ class _GuardedCodec:
 
 
 async def _call(transform: Callable[[bytes], Awaitable[bytes]], data: bytes) -> bytes:
+    """Wrap a call in a coroutine that `_drive` can resume, whatever kind of awaitable the codec returns."""
     return await transform(data)

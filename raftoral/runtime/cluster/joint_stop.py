@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 log = OwnLogger("raftoral.node")
 
 ASK_EVERY_S: Final = 0.1
+"""How often a node that stays asks its peers whether they still need it."""
 
 
 class JointStop:
@@ -44,6 +45,8 @@ class JointStop:
         reports: NodeReports,
         executors: Mapping[GroupId, Executor],
     ) -> None:
+        # ``host`` drives this node's Raft groups, ``reports`` says which peers are stopping, and each of the
+        # ``executors`` runs this node's activities in one group.
         self._host, self._reports, self._executors = host, reports, executors
         self._needed_groups = routing.serve_peer("node.needed_groups", self._serve_needed_groups)
 
@@ -58,7 +61,8 @@ class JointStop:
     async def stay(self, wait: StopWait, grace_ends: float) -> None:
         """Return once no stopping peer needs this node.
 
-        If this node's stop has a time limit, return `STALLED_S` after ``grace_ends`` at the latest.
+        ``grace_ends`` is the end of the time that a stop gives running activities. If this node's stop has a time
+        limit, return at most `STALLED_S`, a few seconds, after that.
         """
         if not (peers := await self._needy_peers()):
             return
@@ -73,6 +77,7 @@ class JointStop:
 
         following = asyncio.create_task(follow())
         try:
+            # The first wait has no limit, but returns at once if this node's stop has one. The second then applies.
             await wait.for_unrepeatable(lambda: not following.done())
             left_s = grace_ends + STALLED_S - asyncio.get_running_loop().time()
             await poll_until(following.done, left_s)
@@ -89,17 +94,19 @@ class JointStop:
         groups = {group for group in host.groups if self._lacks_majority(group, stopping)}
         needy = []
         for node in stopping if groups else ():
-            with suppress(RaftoralError, TimeoutError):  # It has ended, or has an earlier release.
+            # The peer has exited, or its release lacks the call.
+            with suppress(RaftoralError, TimeoutError):
                 async with asyncio.timeout(STALLED_S):
                     if groups.intersection(await self._needed_groups.send(node)):
                         needy.append(node)
         return needy
 
     def _responds(self, node: NodeId) -> bool:
+        """Return whether a peer seems alive: its port accepts connections, and it was heard from a moment ago."""
         return not self._host.is_refused(node) and self._host.heard(node) < STALLED_S
 
     def _lacks_majority(self, group: GroupId, stopping: list[NodeId]) -> bool:
-        """Return whether this node votes in a group whose voters that stay are no majority."""
+        """Return whether this node votes in a group that has no majority without it and the ``stopping`` peers."""
         me, voters = self._host.node, self._host.groups[group].raw.conf.voters
         staying = [each for each in voters if each not in (me, *stopping) and self._responds(each)]
         return me in voters and 2 * len(staying) <= len(voters)

@@ -31,6 +31,8 @@ class Liveness:
         self._election_s = config.election_timeout_s
         self._takeover_s = config.takeover_after.total_seconds()
         self._silent_s: dict[NodeId, float] = {}
+        """For how many seconds each peer has been silent while this node could have heard it. The raw time since a
+        peer's last message is ``host.heard(node)``."""
         self._observed_at: float | None = None
 
     def observe(self, members: Collection[NodeId], voters: Collection[NodeId]) -> None:
@@ -39,7 +41,8 @@ class Liveness:
         Time during which this node was itself paused or isolated does not count, since it says nothing about the
         peers.
 
-        ``voters`` are the voters among ``members``. A sole voter never counts as isolated.
+        ``voters`` are the voters among ``members``. A sole voter never counts as isolated, since it is a majority by
+        itself.
         """
         now = asyncio.get_running_loop().time()
         elapsed = 0.0 if self._observed_at is None else now - self._observed_at
@@ -50,6 +53,7 @@ class Liveness:
             elapsed = 0.0
         # A long gap between two calls means that this node was paused, so it counts for one election timeout at most.
         before, elapsed = self._silent_s, min(elapsed, self._election_s)
+        # The raw time is an upper bound, so any message from a peer resets its silence.
         self._silent_s = {
             node: min(before.get(node, 0.0) + elapsed, self._host.heard(node))
             for node in peers - self._host.heard_just_now()
@@ -70,6 +74,7 @@ class Liveness:
         """
         if self.responds(node):
             return False
+        # If the node is not being observed yet, this makes `observe` start to measure its silence.
         silent_s = self._silent_s.setdefault(node, 0.0)
         has_exited = self._host.is_refused(node) and not may_be_starting
         return has_exited or silent_s >= self._takeover_s

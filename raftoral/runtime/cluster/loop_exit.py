@@ -2,7 +2,7 @@
 
 An activity starts a task in which a library calls ``sys.exit()``. That ends the application's loop, and so stops the
 node. A requested stop is not counted against the runs that it interrupts. If this stop counted as one, the step could
-end one process after another. So it counts as a crash, and a run that keeps losing its owner is parked for an operator.
+end one process after another. So it counts as a crash, and a run whose nodes keep crashing is blocked for an operator.
 
 asyncio lets `SystemExit` and `KeyboardInterrupt` of any task or callback end the loop. Its runner then cancels the
 other tasks and runs the loop once more, while that exception is still being handled. To the task that stops the
@@ -26,7 +26,10 @@ _STOP_SIGNALS: Final = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 
 
 async def handled_outside_loop() -> BaseException | None:
-    """Return the exception that the caller of the running loop is handling. A task's own would hide it."""
+    """Return the exception that the code which has started the running loop is handling, if any.
+
+    Inside a task, `sys.exception` would return the exception that the task itself is handling. So a callback asks.
+    """
     handled: list[BaseException | None] = []
     asyncio.get_running_loop().call_soon(lambda: handled.append(sys.exception()))
     await asyncio.sleep(0)
@@ -34,7 +37,10 @@ async def handled_outside_loop() -> BaseException | None:
 
 
 async def crash_of_loop(handled_at_start: BaseException | None) -> BaseException | None:
-    """Return the exception with which a task or a callback of an activity has ended the running loop, if any."""
+    """Return the exception with which a task or a callback of an activity has ended the running loop, if any.
+
+    ``handled_at_start`` is what `handled_outside_loop` returned when the node started.
+    """
     error = await handled_outside_loop()
     # An application may run its whole loop inside an `except` block. That exception has ended nothing.
     if error is None or error is handled_at_start or isinstance(error, asyncio.CancelledError):
@@ -44,7 +50,11 @@ async def crash_of_loop(handled_at_start: BaseException | None) -> BaseException
 
 
 def _is_from_activity(error: BaseException) -> bool:
-    """Return whether the task or the callback that has raised ``error`` has the context of an attempt."""
+    """Return whether the task or the callback that has raised ``error`` was started by an activity.
+
+    If so, it has inherited the context variable `attempt_context`.
+    """
+    # asyncio runs each callback, and each step of a task, in a method of a `Handle`, which has the context.
     callers = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
     sources: list[asyncio.Handle | asyncio.Task[object]] = [
         each for each in callers if isinstance(each, asyncio.Handle)
@@ -65,7 +75,9 @@ def _is_from_signal(error: BaseException) -> bool:
         return False
     while last.tb_next is not None:
         last = last.tb_next
-    # Python's own handler has no frame, and `asyncio.run` raises the exception on its behalf.
+    # Python's default handler for SIGINT is written in C, and has no frame. So look at the instruction at which the
+    # exception appeared. If that is no `raise`, the handler has raised it. Under `asyncio.run`, the module
+    # `asyncio.runners` raises it on the handler's behalf.
     is_raised = last.tb_frame.f_code.co_code[last.tb_lasti] == dis.opmap["RAISE_VARARGS"]
     return not is_raised or last.tb_frame.f_globals is vars(asyncio.runners)
 

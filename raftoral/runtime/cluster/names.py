@@ -40,6 +40,7 @@ class Names:
         self._learned = dict(learned)
         self._query_task: asyncio.Task[None] | None = None
         transport.name_of = self.name_of
+        # The transport calls this for an id whose name is unknown.
         transport.on_unknown = self._start_query
         transport.serve(METHOD, self._serve_names)
 
@@ -60,6 +61,7 @@ class Names:
             self._query_task = asyncio.get_running_loop().create_task(self._query_peers(node))
 
     async def _query_peers(self, node: NodeId) -> None:
+        """Ask the connected peers for all names, until one knows ``node``. Then have the transport check again."""
         for peer in self._transport.connected():
             try:
                 response = await self._transport.call(peer, METHOD, None, CALL_TIMEOUT_S)
@@ -74,5 +76,6 @@ class Names:
         self._transport.names_changed()
 
     async def _serve_names(self, _sender: NodeId, _body: Value) -> Value:
+        """Return ``[id, name]`` of each node of the cluster."""
         state = self._host.groups[MANAGEMENT].state
         return [[each.id, each.name] for each in management.nodes(state)]

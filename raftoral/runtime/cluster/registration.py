@@ -49,11 +49,13 @@ async def register_node(host: Host, me: Identity, config: NodeConfig, groups: in
         # groups to other nodes, so ``groups`` is meaningful only until the cluster is formed.
         if management.cluster(host.groups[MANAGEMENT].state) is None:
             await propose(FormCluster(me.cluster, groups, NEWEST, config.replicas or REPLICAS))
+        # Each start repeats this. The nonce is the same each time, so group 0 adds the node only once.
         await propose(_add_founder(me, config))
     if config.groups is not None:
         # This changes nothing, but is refused if the cluster has never had that number of groups.
         await propose(FormCluster(me.cluster, config.groups))
     else:
+        # Catch up with group 0, so that the addresses below are compared with the current record.
         await retry_unavailable(partial(host.read_barrier, MANAGEMENT, timeout=timeout_s))
     known = management.node(host.groups[MANAGEMENT].state, me.node)
     addresses = config.reachable_at, config.http
@@ -62,15 +64,20 @@ async def register_node(host: Host, me: Identity, config: NodeConfig, groups: in
 
 
 def _add_founder(me: Identity, config: NodeConfig) -> AddNode:
-    nonce = me.cluster.removesuffix(MIGRATED)  # A migrated founder keeps its original nonce.
+    """Return the command that adds the founder to group 0.
+
+    Group 0 recognizes a repeated `AddNode` by its nonce. The founder uses the cluster's id for that.
+    """
+    # The migration of data from release 0.1.0 appends a suffix to the cluster's id. The nonce must stay the same.
+    nonce = me.cluster.removesuffix(MIGRATED)
     return AddNode(nonce, me.name, config.reachable_at, config.http, in_memory=config.in_memory)
 
 
 async def wait_for_replicas(host: Host, expect: int, report_waiting: Callable[[str], None]) -> None:
-    """Wait until the cluster has ``expect`` nodes, and each local group that many voters or its full set.
+    """Wait until a new cluster has ``expect`` nodes, and each local group has that many voters or all of its own.
 
-    A founder starts alone, so anything that it acknowledged earlier would exist only on its disk. Further voters
-    are not awaited: one that joined and died immediately would block all nodes that join later.
+    A founder starts alone. If it acknowledged a write before then, that would exist only on its disk. This does not
+    wait for more than ``expect`` voters: a further node that joined and died at once would block all later ones.
 
     ``report_waiting`` is called with the reason for each delay.
     """

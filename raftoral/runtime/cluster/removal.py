@@ -47,6 +47,7 @@ class Removal:
         - `UsageError` if it is the last node, or if a group has no majority or would lose it.
         - `Unavailable` if group 0 cannot commit now.
         """
+        # ``topology`` is a live view, so it is up to date after the barrier.
         topology, reachable = self._routing.topology, self._reachable()
         try:
             await self._routing.barrier(MANAGEMENT)
@@ -63,6 +64,7 @@ class Removal:
         return None if value_of(result) == "gone" else node
 
     def _reachable(self) -> set[NodeId]:
+        """Return this node and the nodes that it is connected to."""
         routing = self._routing
         return {
             each.id
@@ -99,6 +101,7 @@ def check_quorums(
     ``current_voters`` maps each execution group to its current voters.
     """
     for group, voters in current_voters.items():
+        # The members that the group has last reported to group 0.
         placement = management.last_placement(topology, group)
         silent = sorted(set(voters) - set(reachable))
         is_member = placement is not None and node in placement.members
@@ -113,9 +116,11 @@ def check_quorums(
         return  # It is already leaving, so the rest was checked by the first request.
     before = management.groups(topology)
     for group, remaining in management.voters_after_removal(topology, node, reachable).items():
+        # The node does not vote in this group, so its removal changes no majority there.
         if group != MANAGEMENT and node not in before[group]:
             continue
         silent = sorted(set(remaining) - set(reachable))
+        # If no voter remains, this is the last node. Group 0 refuses that itself, with a better message.
         if remaining and 2 * len(silent) >= len(remaining):
             raise UsageError(
                 f"without node {node}, group {group} would be nodes {_join_ids(remaining)}, of which "

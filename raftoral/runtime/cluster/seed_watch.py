@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from raftoral.transport.base import Local
 
 POLL_EVERY_S: Final = 1.0
-"""The pause between queries while group 0 has no known leader, or a restored node is alone."""
+"""The pause between queries while a restored node is alone, or while this node knows no leader of group 0, the Raft
+group with the cluster's metadata."""
 RECHECK_EVERY_S: Final = 30.0
 """The pause at other times."""
 TIE_BREAK_POLLS: Final = 3
@@ -43,11 +44,16 @@ _HINT: Final = (
 
 
 async def watch_seeds(seeds: Seeds, host: Host, local: Local, warnings: list[WarningView]) -> None:
-    """Keep an error in ``warnings`` while a seed is in another cluster. Raises `UsageError` if this node must stop."""
+    """Keep an error in ``warnings`` while a seed is in another cluster. Raises `UsageError` if this node must stop.
+
+    ``local`` is this node's identity, and ``warnings`` is the list that `raftoral doctor` shows.
+    """
     clock = asyncio.get_running_loop().time
     due, polls_in_conflict = clock(), 0
     while True:
+        # Without a leader, the peers may all have new addresses, which the query finds out as a side effect.
         if clock() >= due or not host.groups[MANAGEMENT].leader or _is_restored_and_alone(host):
+            # The seeds that are in another cluster, each with that cluster's id. An empty id means no cluster yet.
             foreign = {
                 seed: response.cluster
                 for seed, response in (await seeds.query(skips_peers=True)).items()

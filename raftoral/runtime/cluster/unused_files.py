@@ -2,7 +2,8 @@
 
 A large value is stored in a file of its own beside the database, and a purge removes only the keys that refer to it.
 
-Retention may free gigabytes in one batch, and unlinking them would outlast an election timeout. So a thread does it.
+So the file has to be deleted separately, by a *sweep*. One purge may free gigabytes, and unlinking them on the node's
+loop would outlast an election timeout. So a thread does it.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ class Sweeper:
         self._disk = disk
         self._sync = sync
         self._synced_at_last_tick = disk.synced
+        """``disk.synced`` counts the changes that are durable. If it stays the same between two ticks, the node is
+        idle."""
         self._sweep: asyncio.Future[None] | None = None
         self._has_warned = False
 
@@ -39,16 +42,19 @@ class Sweeper:
         disk = self._disk
         if not disk.has_unused_files:
             return
-        # A file stays until its removal is synced. A busy node does that anyway, but an idle one never would.
+        # A file may go only once the removal of its keys is synced, or a crash would bring back keys without a file. A
+        # busy node syncs anyway, but an idle one never would.
         if disk.has_unsynced_changes and disk.synced == self._synced_at_last_tick:
             self._sync()
         self._synced_at_last_tick = disk.synced
         if self._sweep is None or self._sweep.done():
-            # No thread starts once Python exits, while the node may still be stopping. Its next start sweeps.
+            # The executor raises `RuntimeError` once Python is exiting, while the node may still be stopping. The
+            # node's next start then deletes the files.
             with suppress(RuntimeError):
                 self._sweep = asyncio.get_running_loop().run_in_executor(None, self._sweep_or_warn)
 
     def _sweep_or_warn(self) -> None:
+        """Delete the unused files. Of several failures in a row, log only the first."""
         try:
             self._disk.sweep()
         except StorageFailed as error:

@@ -41,11 +41,13 @@ class AlarmRunner:
     """Runs one task for each group that this node leads, while that group has alarms. Call it on the node's loop."""
 
     def __init__(self, routing: Routing, log_time: Callable[[GroupId], Millis]) -> None:
+        # ``log_time`` returns the timestamp that a group's next log entry would get. Alarms are set in that time.
         self._routing = routing
         self._log_time = log_time
         self._led: set[GroupId] = set()
         self._tasks: dict[GroupId, asyncio.Task[None]] = {}
         self._changes: dict[GroupId, asyncio.Event] = {}
+        """For each task, the event that makes it read the index again."""
 
     def on_leadership(self, group: GroupId, is_leader: bool) -> None:
         """Start or stop ringing the alarms of a group."""
@@ -65,7 +67,7 @@ class AlarmRunner:
             self._tasks[group] = asyncio.get_running_loop().create_task(self._run(group))
 
     def changed(self, group: GroupId) -> None:
-        """Read a group's alarms again, if it has any: each entry may have made one due."""
+        """Make a group's task read the index again. Called after each batch of entries, which may have changed it."""
         if group in self._changes:
             self._changes[group].set()
 
@@ -75,13 +77,14 @@ class AlarmRunner:
             self.on_leadership(group, is_leader=False)
 
     async def _run(self, group: GroupId) -> None:
+        """Sleep until a group's first alarm, ring those that are due, and repeat. End when no alarm is left."""
         changed = self._changes[group]
         while first := next(alarms.by_due(self._routing.state(group)), None):
             changed.clear()
             due_at, _run_id = first
             if (left_s := (due_at - self._log_time(group)) / 1_000) > 0:
-                # Every applied entry sets ``changed``, so sleep a little first. The group's clock may jump, so the
-                # second wait is bounded too.
+                # In a busy group, ``changed`` is set all the time, so first sleep a little regardless of it. The
+                # group's clock may jump, so the second wait lasts at most `POLL_S`.
                 await asyncio.sleep(min(left_s, SCAN_EVERY_S))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(left_s, POLL_S) - SCAN_EVERY_S):
@@ -90,16 +93,19 @@ class AlarmRunner:
             try:
                 await self._ring(group)
             except Exception as error:
+                # `Unavailable` is routine, as during an election.
                 level = logging.DEBUG if isinstance(error, Unavailable) else logging.ERROR
                 log.log(level, "group %d: cannot ring its alarms, will retry: %s", group, error)
                 await asyncio.sleep(PAUSE_S)
         del self._tasks[group], self._changes[group]
 
     async def _ring(self, group: GroupId) -> None:
-        """Propose the alarms that are due. Each applies by itself, so a refused one delays no other."""
+        """Propose the due alarms in one entry. Each is applied separately, so a refused one delays no other."""
         now, state = self._log_time(group), self._routing.state(group)
         due = takewhile(lambda each: each[0] <= now, alarms.by_due(state))
         run_ids = [run_id for _, run_id in islice(due, BATCH_MAX)]
+        # A cluster that was restored from a backup is idle until an operator reopens it. Time limits do not count
+        # before that. The time is 0 for any other cluster.
         reopened_at = reopening.read(self._routing.topology).at
         batch = [
             RingAlarm(each, pauses_timers=False, reopened_at=reopened_at).encode()
@@ -110,7 +116,9 @@ class AlarmRunner:
             if is_refused(result):
                 continue
             rung = results.read(results.Rung, result)
+            # The run has exceeded its time limit.
             if rung.outcome == "overdue":
                 log.error("the cancellation of run %s is requested: %s", run_id, rung.reason)
+        # A refused alarm is still due, and would be proposed again at once.
         if any(map(is_refused, outcomes)):
             await asyncio.sleep(PAUSE_S)

@@ -5,10 +5,12 @@ each stored its own schedule, the time would change back and forth. So:
 
 1. A starting node only records its declarations as *votes* in group 0, which is on every node. A majority makes a
    *decision* (`raftoral.machines.cluster.schedule_votes`).
-2. A vote has only a digest. So each node whose own declaration has won stores it in the schedule's Raft group: only
-   such a node can check and encrypt its input. Any node carries out a removal.
+2. A vote has only a digest of the settings. So each node whose own declaration has won stores the settings in the
+   schedule's Raft group: only such a node has them, and can check and encrypt the input. If the decision is to remove
+   the schedule, every node proposes that.
 
-So a decision survives the crash of the node that caused it. The schedule's group ignores the duplicates.
+Several nodes thus carry out each decision, so it survives the crash of the node that caused it. The schedule's group
+ignores the duplicates.
 """
 
 from __future__ import annotations
@@ -49,7 +51,11 @@ WARN_AT_FAILURES: Final = 10
 
 
 class _Storing:
-    """This node's work on one decision, which was made at the time ``at``. It has no task if others store it."""
+    """This node's work on one decision, which was made at the time ``at``.
+
+    ``task`` is None if other nodes' declaration has won. ``was_tried`` is set after the task's first try, even if that
+    has failed.
+    """
 
     def __init__(self, at: int) -> None:
         self.at = at
@@ -77,7 +83,8 @@ class DeclaredSchedules:
         own = {key: Vote(each.name, each.digest) for key, each in registry.schedules.items()}
         if own != schedule_votes.votes(routing.topology).get(routing.node, {}):
             if not has_application:
-                # With its former workflows on record, it would vote for the removal of their schedules.
+                # A node that has a schedule's workflow but not the schedule votes for its removal. This node has no
+                # code any more, so first clear group 0's record of its former workflows.
                 await self._propose(SetOffers(routing.node, offers=[], workflows=[]))
             names = [each.workflow for each in own.values()]
             digests = [each.digest for each in own.values()]
@@ -112,7 +119,8 @@ class DeclaredSchedules:
     async def before_edit(self, schedule: str) -> None:
         """Wait until the latest decision on a schedule is stored, before a caller changes that schedule.
 
-        After a rollback, the old code may put a schedule that the new code had declared, and whose removal is pending.
+        Suppose that a release with a declared schedule is rolled back, so the nodes decide to remove it. The old code
+        then creates the same schedule by a call of ``put_schedule``. That call must come after the removal.
         """
         if schedule in self._storing:
             await self._routing.barrier(MANAGEMENT)
@@ -128,6 +136,7 @@ class DeclaredSchedules:
         )
 
     async def _wait(self, *schedules: str) -> None:
+        """Wait until this node has tried once to store each of these schedules, for at most `WAIT_S`."""
         events = [each.was_tried for each in map(self._storing.__getitem__, schedules) if each.task]
         try:
             async with asyncio.timeout(WAIT_S):
@@ -138,6 +147,7 @@ class DeclaredSchedules:
 
     async def _store(self, schedule: str, decision: Decision, was_tried: asyncio.Event) -> None:
         """Store or drop a schedule, and try again until that succeeds."""
+        # The record shows `raftoral doctor` whether this keeps failing.
         record, failures = self._background.shared(SCHEDULE, schedule), 0
         while True:
             try:
@@ -145,7 +155,8 @@ class DeclaredSchedules:
             except RaftoralError as error:
                 failures += 1
                 if failures == WARN_AT_FAILURES:
-                    # The error may quote the input.
+                    # The error may quote the input, which an encrypted cluster must not log. ``explanation`` omits
+                    # that.
                     cause = error.explanation if self._routing.encryption.is_on else error
                     log.warning(
                         "the declaration of schedule %s is not stored yet: %s", schedule, cause

@@ -16,12 +16,14 @@ if TYPE_CHECKING:
     from raftoral.interface.views import ScheduleView, SpecView
 
 ONE_TIME: Final = "backfill each time that you need by itself, as both the start and the end"
+"""The way around a refused backfill: a period of a single time is not checked for other runs."""
 
 _STATED_DEFAULTS: Final = {"input": "{}", "zone": '"UTC"', "overlap": '"skip"', "labels": "{}"}
+"""How a caller writes the default of each setting. For any other it is ``None``."""
 
 
 def omission_refusal(schedule: str, omitted: list[str]) -> str:
-    """Say that a put omits settings that the schedule has. It cannot be known whether they are to be removed."""
+    """Refuse a put that omits settings which the schedule has, since it may mean to keep or to remove them."""
     return (
         f"schedule {schedule} is unchanged: this put omits {', '.join(omitted)}, which the schedule has. State each "
         f"setting, or its default ({_defaults(omitted)}). With `edit=True`, omitted settings stay"
@@ -52,7 +54,10 @@ def kept_warning(view: ScheduleView) -> str:
 
 
 def overdue_edit_warning(schedule: str, due: int) -> str:
-    """Warn of an edit of a schedule that is due while the cluster is closed after a restore, and fires nothing."""
+    """Warn that an edit also applies to the times that are already due.
+
+    After a restore from a backup, a cluster is *closed*: it fires nothing until an operator reopens it.
+    """
     return (
         f"schedule {schedule} has been due since {_time_text(due)}, and the cluster is closed. At `raftoral reopen` "
         "it catches up from that time with its new settings. Start the runs that those leave out yourself"
@@ -88,7 +93,10 @@ def empty_backfill_warning(schedule: str, spec: SpecView, start: int, end: int) 
 
 
 def earlier_calendar_refusal(schedule: str, spec: SpecView, run_ids: list[str]) -> str:
-    """Say that a backfill's period has runs at other times than the schedule's present ones."""
+    """Refuse a backfill whose period already has runs at other times than the schedule's present ones.
+
+    If a daily schedule was moved from 03:00 to 04:00, a backfill of last week would do each day's work again.
+    """
     return (
         f"the backfill of schedule {schedule} would repeat work: it uses {spec.when!r} ({spec.zone}), but its period "
         f"already has {plural(len(run_ids), 'run')} of an earlier calendar or of a trigger, such as {min(run_ids)}. "

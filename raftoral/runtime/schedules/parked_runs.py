@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from raftoral.runtime.base.routing import Routing
 
 RUNS_MAX: Final = 500
+"""How many runs one search reads. If none of them is parked, the answer is no."""
 BATCH: Final = 16
+"""How many runs are read at once."""
 TIMEOUT_S: Final = 2.0
 """The group's other schedules wait for the search, and must still fire punctually."""
 
@@ -56,11 +58,12 @@ class ParkedRuns:
 
     @rerouted
     async def _read(self, run_id: str) -> list[list[str]]:
+        """Get the result of `_read_here` from a member of the run's group, which may be this node."""
         group = await self._routing.find_group(runs.check_known_id(run_id))
         return await self._method.on_group(group, run_id)
 
     async def _read_here(self, run_id: str) -> list[list[str]]:
-        """Return the run's id if it is parked, and the children that it awaits."""
+        """Return ``[[the run's id, if it is parked], [the children that it awaits]]``, from the local replica."""
         checked_id, routing = runs.check_known_id(run_id), self._routing
         group = await routing.find_group(checked_id)
         routing.check_here([group])

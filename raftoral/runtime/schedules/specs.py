@@ -1,4 +1,11 @@
-"""The settings of a schedule as callers state them: in a put, or as a `Schedule` in the registry."""
+"""The settings of a schedule, as callers state them and as its Raft group stores them.
+
+There are two ways to state them: a *put*, which is a call such as ``node.put_schedule(...)``, or a `Schedule` object in
+the application's code. Both become a `SpecView` (`spec_of`), and that becomes the stored `Spec` (`stored_form`).
+
+A put may omit settings that the schedule already has, such as a zone that an operator has added. `in_use` finds those,
+and `merged` keeps them.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +66,7 @@ _FIELDS: Final = {
 
 def spec_of(op: PutSchedule) -> SpecView:
     """Return the settings of a put, with defaults for those that it omits. Raises `InvalidInput` for its calendar."""
+    # Building a `Calendar` checks both arguments. Check each beside a valid other one, so that the error names it.
     check_argument("zone", partial(Calendar, "@daily"), op.zone)
     check_argument("when", Calendar, op.when or "@daily")  # An edit may leave it empty.
     catch_up_ms = CATCH_UP_MS if op.catch_up is None else millis_of(as_span(op.catch_up))
@@ -75,13 +83,17 @@ def spec_of(op: PutSchedule) -> SpecView:
         cancel_after_ms=times.cancel_after,
         start_at=millis_since_epoch(op.start) if op.start else 0,
         end_at=millis_since_epoch(op.end) if op.end else 0,
-        # Even a punctual run is slightly late, and a stored 0 means no limit.
+        # ``catch_up`` is how late a run may start. Zero cannot be stored as it is: even a punctual run is slightly
+        # late, and a stored 0 means no limit. So it becomes the delay up to which a run counts as punctual.
         catch_up_ms=catch_up_ms or LATE_MS,
     )
 
 
 def stored_form(spec: SpecView, data: bytes, parameters: str) -> Spec:
-    """Return settings as their group stores them, with the packed input ``data``."""
+    """Return settings as their group stores them.
+
+    ``data`` is the serialized input. If that is a list of arguments, ``parameters`` has their names.
+    """
     return Spec(
         spec.name,
         spec.version,
@@ -101,6 +113,7 @@ def stored_form(spec: SpecView, data: bytes, parameters: str) -> Spec:
 def in_use(spec: SpecView, arguments: Collection[str]) -> list[str]:
     """Return those of a put's optional ``arguments`` whose settings in ``spec`` are not at their defaults."""
     values = {name: (getattr(spec, key), getattr(_DEFAULTS, key)) for name, key in _FIELDS.items()}
+    # Any empty input counts as the default.
     values["input"] = (spec.input or {}, {})
     return [
         name for name, (value, default) in values.items() if name in arguments and value != default
@@ -147,6 +160,7 @@ class Schedule(DeclaredSchedule):
     ) -> None:
         options = {
             "input": input,
+            # `DEFAULT_ZONE` is a special "UTC", by which `zone_advice` can tell that no zone was stated.
             "zone": str(zone) if zone is DEFAULT_ZONE else zone,
             "version": version,
             "overlap": overlap,
@@ -166,16 +180,19 @@ class Schedule(DeclaredSchedule):
                 raise InvalidInput("its `start` is after its `end`, so it would never fire")
         except UsageError as error:
             raise InvalidInput(f"schedule {id!s:.200}: {error}") from None
-        # The frame between is that of `explains_arguments`.
+        # A `Schedule(...)` whose result is discarded could never be found. Frame 2 is the caller, since frame 1 is the
+        # wrapper of `explains_arguments`.
         if is_bare_statement(sys._getframe(2)):  # noqa: SLF001
             raise UsageError(
                 f"schedule {op.id} would never fire, since `Registry.of` finds only those in variables; "
                 "write `schedule = Schedule(...)`"
             )
+        # A Django project with another time zone probably does not mean UTC.
         if advice := zone_advice(when, zone):
             OwnLogger("raftoral.django").warning("schedule %s: %s", id, advice)
         self.id, self.name, self.version = op.id, spec.name, spec.version
         self.workflow = workflow if isinstance(workflow, Workflow) else None
+        # The nodes compare their declarations by this digest, so it must be the same in every process.
         settings = spec.plain() | {
             "input": normalize_packed(pack_value(spec.input)),
             "labels": encode_labels(spec.labels),
@@ -186,9 +203,11 @@ class Schedule(DeclaredSchedule):
         """Raise `InvalidInput` unless a version of its workflow accepts its input."""
         given: object = self.spec.input
         try:
+            # The input is a list of arguments with their names. Match those to the parameters of this version.
             if self.spec.parameters:
                 given = bind_to_function(given, self.spec.parameters, workflow)
             stored = caller_input(workflow, given)
+            # Validate it as a start would, and also refuse any field that the workflow's types do not have.
             screen_input(workflow, given, stored, CURRENT, Screening(rejects_unknown=True))
         except InvalidInput as error:
             raise InvalidInput(f"schedule {self.id}: {error}") from None
