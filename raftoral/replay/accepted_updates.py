@@ -35,10 +35,10 @@ class AcceptedUpdates:
     def add(self, branch: Branch, update: AcceptedUpdate[Any]) -> None:
         """Make a branch the owner of an update. The workflow's own branch has no `join`, and is not tracked."""
         if branch.join is not None:
-            held = self._by_group.setdefault(branch.join.path, {}).setdefault(branch.index, [])
-            while held and not held[-1].is_open:
-                held.pop()  # A branch that loops must not keep every payload.
-            held.append(update)
+            owned = self._by_group.setdefault(branch.join.path, {}).setdefault(branch.index, [])
+            while owned and not owned[-1].is_open:
+                owned.pop()  # A branch that loops must not keep every payload.
+            owned.append(update)
 
     def end_branch(self, join: Join, index: int) -> list[AcceptedUpdate[Any]]:
         """Return the updates to abandon now that a branch has ended."""
@@ -53,14 +53,14 @@ class AcceptedUpdates:
     ) -> list[AcceptedUpdate[Any]]:
         """Pass the updates of a closed group to its parent, and return those to abandon instead."""
         abandoned = []
-        for index, held in self._by_group.pop(join.path, {}).items():
+        for index, owned in self._by_group.pop(join.path, {}).items():
             # The result of a race has only the value of the winner, which is first in `order`.
             is_in_result = join.outcomes[index].status == DONE and (
                 join.plan.mode != RACE or index == join.order[0]
             )
             if is_cancelled or (has_result and is_in_result):
-                for update in held:
+                for update in owned:
                     self.add(join.parent, update)
             else:
-                abandoned += held
+                abandoned += owned
         return abandoned

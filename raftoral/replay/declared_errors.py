@@ -150,7 +150,7 @@ def as_declared(error: WorkflowFailed, raises: Sequence[str], *, is_listed: bool
     classes = [
         kind
         for each in raises
-        for kind in _matching(each, error, stored, is_listed and not is_known)
+        for kind in _matching(each, error, stored, has_moved=is_listed and not is_known)
     ]
     kind = _class_for(error.name, classes) if classes else None
     if kind is None:
@@ -191,9 +191,12 @@ def _matching(
     below = [*_named_subclasses(root, stored)]
     if has_moved:
         return [root, *below] if below or root.__name__ in _bare_names(stored) else []
-    if not (is_match or any(_was_stored(kind, stored, False) for kind in (root, *below))):
+    if not (is_match or any(_was_stored(kind, stored, has_base=False) for kind in (root, *below))):
         return []
-    return [root, *(it for it in below if _is_among(it, stored) or _was_stored(it, stored, True))]
+    return [
+        root,
+        *(it for it in below if _is_among(it, stored) or _was_stored(it, stored, has_base=True)),
+    ]
 
 
 def _classes_called(name: str) -> list[type]:

@@ -33,14 +33,15 @@ _FORM: Final = re.compile(
 
 def as_text(sealed: Sealed) -> str:
     """Return the text for an encrypted failure."""
-    return f"{PREFIX}{sealed.digest.hex()}:{b64encode(sealed.data, b'+_').decode()}"
+    return f"{PREFIX}{sealed.digest.hex()}:{b64encode(sealed.data, altchars=b'+_').decode()}"
 
 
 def parse(text: object) -> Sealed | None:
     """Reverse `as_text`. Return None for anything else."""
     if type(text) is not str or not (found := _FORM.fullmatch(text)):
         return None
-    return Sealed(bytes.fromhex(found[1]), b64decode(found[2], b"+_"))
+    digest, ciphertext = found.groups()
+    return Sealed(bytes.fromhex(digest), b64decode(ciphertext, altchars=b"+_"))
 
 
 def comparable(text: str) -> str:

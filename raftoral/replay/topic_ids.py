@@ -138,8 +138,8 @@ def with_time(stored_id: str, written_at: int) -> str:
 
 def split_time(signal_id: str) -> tuple[str, int]:
     """Return the arguments of `with_time`, or any other id and 0."""
-    found = re.fullmatch("~written:([0-9]{1,15}):(.+)", signal_id)
-    return (found[2], int(found[1])) if found else (signal_id, 0)
+    found = re.fullmatch("~written:(?P<time>[0-9]{1,15}):(?P<id>.+)", signal_id)
+    return (found["id"], int(found["time"])) if found else (signal_id, 0)
 
 
 def delivered_id(hub: str, stored_id: str) -> str:

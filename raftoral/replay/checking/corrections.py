@@ -30,7 +30,7 @@ def corrected(
 
     They are unchanged if they replay as they are, or do not replay even so.
     """
-    if not refused or _replayed(run_id, begin, events, ()) is not None:
+    if not refused or _replayed(run_id, begin, events, refused=()) is not None:
         return [*events]
     return _replayed(run_id, begin, events, refused) or [*events]
 

@@ -117,16 +117,21 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
     try:
         advance(run_id, begin, history)
     except ChangedCall as error:
-        return Divergence("arguments", error.reason, (), (), 0, error.where, ended=False)
+        return _without_table("arguments", error.reason, error.where)
     except UnreadableValue as error:
-        return Divergence("unreadable", str(error), (), (), 0, "", ended=False)
+        return _without_table("unreadable", str(error), line="")
     except NonDeterminismError as error:
         hints = getattr(error, "__notes__", ())  # Comparing the steps explains the rest better.
         # But each branch may take the same steps, and only a race have another winner.
-        unexplained = Divergence("other", str(error), (), (), 0, error.where, ended=False)
+        unexplained = _without_table("other", str(error), error.where)
     yielded, ended, bugs, *_ = yielded_steps(run_id, begin, history)
     found = compare(recorded_steps(events), yielded, ended=ended, bugs=bugs)
     return replace(found, words="; ".join((found.words, *hints))) if found else unexplained
+
+
+def _without_table(cause: str, words: str, line: str) -> Divergence:
+    """Return a divergence that only the replay's own error explains."""
+    return Divergence(cause, words, differences=(), rows=(), at=0, line=line, ended=False)
 
 
 def compare(
@@ -142,10 +147,8 @@ def compare(
     the code yields every recorded step, in the recorded order within each branch. For ``bugs``, see `Yielded`.
     """
     branches = branches_of(recorded, yielded)
-    recorded_by_branch, yielded_by_branch = (
-        steps_by_branch(recorded, branches),
-        steps_by_branch(yielded, branches),
-    )
+    recorded_by_branch = steps_by_branch(recorded, branches)
+    yielded_by_branch = steps_by_branch(yielded, branches)
     # For each branch that differs: its first recorded step that the code does not repeat, the branch, and that step's
     # index there.
     mismatches = [
@@ -159,9 +162,9 @@ def compare(
     yielded_names = {step.name for step in yielded}
     # Prefer branches in which the code yielded something: one that it never reached explains nothing.
     reached = [
-        mismatch
-        for mismatch in mismatches
-        if mismatch[2] < len(yielded_by_branch[mismatch[1]]) or ended
+        (step, branch, index)
+        for step, branch, index in mismatches
+        if index < len(yielded_by_branch[branch]) or ended
     ] or mismatches
     old, branch, index = min(reached, key=lambda mismatch: mismatch[0].position)
     now = yielded_by_branch[branch][index : index + 1]
@@ -444,11 +447,11 @@ def _build_table(
         if step is old:
             divergent_row = len(rows)
             if now is not None and now.name != step.name:
-                rows.append(Row(step, now, False))
+                rows.append(Row(step, now, same=False))
                 extra = [one for one in extra if one is not now]
                 continue
-        rows.append(Row(step, other, other is not None and _is_same_step(step, other)))
-    rows += [Row(None, step, False) for step in extra]
+        rows.append(Row(step, other, same=other is not None and _is_same_step(step, other)))
+    rows += [Row(recorded=None, yielded=step, same=False) for step in extra]
     return tuple(rows), divergent_row
 
 

@@ -62,7 +62,7 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
     with replayed(run_id, own, events) as replay:
         waits = [*replay.waits.values()]
         if refusal := lost_field(replay):
-            return Plan(None, "", waits, refusal)
+            return Plan(started=None, why_later="", waits=waits, refusal=refusal)
         why_later = _why_busy(replay, decoded[at + 1 :])
     # The code has not called `HistoryIsLong` yet, so the next generation starts with the same input.
     if not isinstance(check, h.ValueRecorded):
@@ -75,11 +75,10 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
                 return Plan(started._replace(input=new_input), why_later, waits)
             case _ if replay.ended or replay.bugs:
                 verb = "end" if replay.ended else "park"
-                return Plan(
-                    None, "", waits, f"its code would {verb} it if `HistoryIsLong` were true"
-                )
+                refusal = f"its code would {verb} it if `HistoryIsLong` were true"
+                return Plan(started=None, why_later="", waits=waits, refusal=refusal)
             case _:
-                return Plan(None, why_later or takes_step, waits)
+                return Plan(started=None, why_later=why_later or takes_step, waits=waits)
 
 
 def lost_field(replay: Replay) -> str:
@@ -120,7 +119,7 @@ def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event
     events = new.uncommitted
     # A loop starts with its check, so answer that to reach its first real wait.
     if isinstance(check := new.waiting, ValueWait) and isinstance(check.effect, HistoryIsLong):
-        events = [*events, h.encode(h.ValueRecorded(check.path, check.kind, False))]
+        events = [*events, h.encode(h.ValueRecorded(check.path, check.kind, value=False))]
         new.feed_all(events)
         events += new.uncommitted
     first, unused = [*map(h.decode, events)], {**new.waits}

@@ -199,23 +199,23 @@ def _step_of(event: Event) -> Step | None:
         case ActivityEnded(path, call):
             return Step("compute", path, call, f"compute {path} = {describe_call(call)}")
         case AttemptFailed(path) | Remembered(path) | AttemptClaimed(path) | StepResolved(path):
-            return Step("compute", path, None, f"compute {path}")
+            return Step("compute", path, arguments=None, text=f"compute {path}")
         case TimerStarted(path) | TimerFired(path):
-            return Step(WAIT, path, None, f"wait {path}")
+            return Step(WAIT, path, arguments=None, text=f"wait {path}")
         case SignalReceived(path):
-            return Step("receive", path, None, f"receive {path}")
+            return Step("receive", path, arguments=None, text=f"receive {path}")
         case UpdateAnswered(path):
-            return Step("update", path, None, f"update {path}")
+            return Step("update", path, arguments=None, text=f"update {path}")
         case UpdateAccepted(path):
             return _accepting_step(path)
-        case UpdateResponded(path, _, accepted, True, value):
+        case UpdateResponded(path, accepted=accepted, ok=True, value=value):
             return Step(
                 "response",
                 path,
                 {"update": accepted, "response": value},
                 f"respond to {accepted} with {short(value)}",
             )
-        case UpdateResponded(path, _, accepted, _, value):
+        case UpdateResponded(path, accepted=accepted, value=value):
             name = as_error(value).name
             return Step(
                 "response",
@@ -224,17 +224,17 @@ def _step_of(event: Event) -> Step | None:
                 f"refuse {accepted} with {name}",
             )
         case ValueRecorded(path, kind):
-            return Step(kind, path, None, f"{kind} {path}")
+            return Step(kind, path, arguments=None, text=f"{kind} {path}")
         case CallbackOpened(path):
-            return Step("callback", path, None, f"callback {path}")
+            return Step("callback", path, arguments=None, text=f"callback {path}")
         case BranchesOpened(path, n):
             return Step("branches", path, n, f"open {path} with {n} branches")
         case BranchesClosed(path):
-            return Step(CLOSED, path, None, f"close {path}")
+            return Step(CLOSED, path, arguments=None, text=f"close {path}")
         case ChildRequested(path, _, name, version, run_input, close, detached, cleanup):
             arguments = ChildCall(name, version, run_input, close, detached, cleanup)
             return Step("child", path, arguments, f"call {path} = {name} {short(run_input, 40)}")
-        case ContinuedAsNew(run_input, newest, False):
+        case ContinuedAsNew(run_input, newest, migrated=False):
             text = f"restart with {short(run_input)}{' on newest' if newest else ''}"
             return Step("end", END, ("restart", run_input, newest), text)
         case RunEnded("terminated") | ContinuedAsNew():
@@ -246,7 +246,7 @@ def _step_of(event: Event) -> Step | None:
 
 
 def _accepting_step(path: str) -> Step:
-    return Step("accept", path, None, f"accept {path}")
+    return Step("accept", path, arguments=None, text=f"accept {path}")
 
 
 def _comparable(status: str, value: Any) -> Any:
@@ -298,7 +298,7 @@ class _Lookahead:
         self._replay = Replay(run_id, begin, known=history)
         self._answers: defaultdict[str, deque[tuple[int, Event]]] = defaultdict(deque)
         """The recorded answers that have not been fed yet, with their history positions, by path."""
-        self._arrivals: deque[tuple[int, Event]] = deque()
+        self._interruptions: deque[tuple[int, Event]] = deque()
         """The recorded interruptions, such as cancellations, with their history positions."""
         self._steps: list[Step] = []
         self._counts: defaultdict[str, int] = defaultdict(int)
@@ -310,7 +310,7 @@ class _Lookahead:
         """The recorded events that the original code yielded, by class and path."""
         for position, event in enumerate(events):
             if isinstance(event, Interruption):
-                self._arrivals.append((position, event))
+                self._interruptions.append((position, event))
             elif isinstance(event, WaitInput):
                 self._answers[event.path].append((position, event))
             else:
@@ -321,12 +321,12 @@ class _Lookahead:
         """Feed events until the code ends or none fits."""
         first = self._events[0] if self._events else None
         if not isinstance(first, RunStarted):
-            return Yielded([], False, {})
+            return Yielded(steps=[], ended=False, bugs={})
         stop = ""
         try:
             self._replay.feed(encode(first, floats=True))
             while not self._replay.ended or self._replay.uncommitted:
-                if not (self._feed_yielded() or self._feed_answer() or self._feed_arrival()):
+                if not (self._feed_yielded() or self._feed_answer() or self._feed_interruption()):
                     break
             stop = self._unanswered()
         except NonDeterminismError as error:
@@ -382,7 +382,8 @@ class _Lookahead:
         return True
 
     def _add_step(self, step: Step, line: str) -> None:
-        self._steps.append(_with_location(step, -1, _next_count(step, self._counts), line))
+        count = _next_count(step, self._counts)
+        self._steps.append(_with_location(step, position=-1, count=count, line=line))
 
     def _feed_answer(self) -> bool:
         """Feed the oldest recorded answer to any current wait; return whether there was one."""
@@ -397,7 +398,7 @@ class _Lookahead:
             return self._feed_renamed()
         position, path = min(candidates)
         # An interruption was recorded before this answer, and must be fed first.
-        if self._arrivals and self._arrivals[0][0] < position:
+        if self._interruptions and self._interruptions[0][0] < position:
             return False
         self._answered.add(path)
         _, event = self._answers[path].popleft()
@@ -431,11 +432,12 @@ class _Lookahead:
                     return True
         return False
 
-    def _feed_arrival(self) -> bool:
+    def _feed_interruption(self) -> bool:
         """Feed the next recorded interruption; return False if there is none."""
-        if not self._arrivals:
+        if not self._interruptions:
             return False
-        self._replay.feed(encode(self._arrivals.popleft()[1], floats=True))
+        _position, event = self._interruptions.popleft()
+        self._replay.feed(encode(event, floats=True))
         return True
 
 
@@ -443,7 +445,7 @@ def _limit_of(wait: Wait) -> Limit | None:
     match wait:
         case TimerWait(_, effect) | SignalWait(_, effect):
             due = timer_due(effect, Millis(0))
-            return None if due is None else Limit(due, isinstance(effect, SleepUntil))
+            return None if due is None else Limit(due, is_date=isinstance(effect, SleepUntil))
         case ComputeWait():
             span = wait.effect.options.deadline
         case TokenWait():
@@ -461,17 +463,17 @@ def _step_of_wait(wait: Wait) -> Step | None:
         case AskWait(path, _, call):
             return Step("ask", path, call, f"{path} = {describe_call(call)}")
         case TimerWait(path):
-            return Step("sleep", path, None, f"sleep {path}")
+            return Step("sleep", path, arguments=None, text=f"sleep {path}")
         case SignalWait(path):
-            return Step("receive", path, None, f"receive {path}")
+            return Step("receive", path, arguments=None, text=f"receive {path}")
         case UpdateWait(path, effect) if effect.is_later:
             return _accepting_step(path)
         case UpdateWait(path):
-            return Step("update", path, None, f"update {path}")
+            return Step("update", path, arguments=None, text=f"update {path}")
         case ValueWait(path, _, kind):
-            return Step(kind, path, None, f"{kind} {path}")
+            return Step(kind, path, arguments=None, text=f"{kind} {path}")
         case TokenWait(path):
-            return Step("callback", path, None, f"callback {path}")
+            return Step("callback", path, arguments=None, text=f"callback {path}")
         case CallbackWait() | ChildWait() | VerdictWait():
             return None  # Its step was added when it was opened or requested.
 
@@ -495,7 +497,8 @@ def steps_by_branch(steps: Iterable[Step], branches: dict[str, str]) -> dict[str
     grouped: dict[str, list[Step]] = {branch: [] for branch in branches}
     closed: dict[str, Step] = {}
     for step in steps:
-        grouped[_innermost_branch(step.path, groups)[0]].append(step)
+        branch, _group = _innermost_branch(step.path, groups)
+        grouped[branch].append(step)
         if step.kind == CLOSED:
             closed[step.path] = step
     for branch, group in branches.items():

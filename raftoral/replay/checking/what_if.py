@@ -120,16 +120,18 @@ def what_if(past: Past, begin: Begin, parameters: Parameters, respond: Respond) 
     found += _moved(old, now.steps)
     found += _changed_responses(events, now)
     if now.bugs:
-        return WhatIf(Outcome.PARKS, found, next(iter(now.bugs.values()))[0])
+        description, _error = next(iter(now.bugs.values()))
+        return WhatIf(Outcome.PARKS, found, description)
     if not now.ended:
         return WhatIf(Outcome.UNKNOWN, found, now.stop)
     taken = {step.name for step in now.steps}
     dropped = (step for name, step in old.items() if name not in taken and step.kind != CLOSED)
     found += (
-        Difference("", f"{_name(each)} is no longer taken", each.position) for each in dropped
+        Difference(line="", what=f"{_name(each)} is no longer taken", position=each.position)
+        for each in dropped
     )
-    if not found and limits.doubt:
-        return WhatIf(Outcome.UNKNOWN, found, limits.doubt)
+    if not found and limits.why_unknown:
+        return WhatIf(Outcome.UNKNOWN, found, limits.why_unknown)
     return WhatIf(Outcome.DIFFERS if found else Outcome.SAME, found)
 
 
@@ -179,12 +181,14 @@ def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tupl
 
 def _changed_call(old: Any, new: Any, names: Sequence[str]) -> Iterator[tuple[str, Any, Any]]:
     # A recorded call is `[activity, args, kwargs]`, or `[activity, digest, size]`.
-    if str(old[0]) != str(new[0]):
-        yield " activity", str(old[0]), str(new[0])
-    elif isinstance(old[1], str) or isinstance(new[1], str):  # A long call is stored as a digest.
+    old_activity, old_args, old_kwargs = old
+    new_activity, new_args, new_kwargs = new
+    if str(old_activity) != str(new_activity):
+        yield " activity", str(old_activity), str(new_activity)
+    elif isinstance(old_args, str) or isinstance(new_args, str):  # A digest.
         yield " has other arguments", Absent, Absent
     else:
-        found = [*_arguments(old[1], new[1], names), *_arguments(old[2], new[2])]
+        found = [*_arguments(old_args, new_args, names), *_arguments(old_kwargs, new_kwargs)]
         # A call leaves out the fields that have their defaults, except in the digest on its name.
         yield from found or [(" has other arguments", Absent, Absent)]
 
@@ -234,7 +238,7 @@ class _Limits:
                 self._timers.setdefault(event.path, position)
             self._last[getattr(event, "path", END)] = position
         self._own: dict[tuple[str, int], Step] | None = None
-        self.doubt = ""
+        self.why_unknown = ""
         """Why one of them cannot be compared."""
 
     def compare(self, old: Step, new: Step) -> Iterator[Difference]:
@@ -255,7 +259,9 @@ class _Limits:
         was = own.limit if own else self._recorded(old, new)
         if was != new.limit:
             what = _name(new) if new.kind == "sleep" else f"{_name(new)} time limit"
-            yield Difference(new.line, what, old.position, _shown(was), _shown(new.limit), True)
+            yield Difference(
+                new.line, what, old.position, _shown(was), _shown(new.limit), is_limit=True
+            )
 
     def _own_steps(self) -> dict[tuple[str, int], Step]:
         if self._own is None:
@@ -284,7 +290,9 @@ class _Limits:
         first = self._events[0]
         if limit and limit.millis > rest and isinstance(first, RunStarted) and first.generation:
             # A retry stores the timers of its earlier generation again, with the ends that they had.
-            self.doubt = f"{new.line}: a retry may have shortened the time limit of {_name(new)}"
+            self.why_unknown = (
+                f"{new.line}: a retry may have shortened the time limit of {_name(new)}"
+            )
             return limit
         return Limit(max(0, round(rest, -3)))
 

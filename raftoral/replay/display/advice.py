@@ -56,18 +56,18 @@ _ADVICE: Final = {
     r"object has no attribute '(timeout|retry|compensate)'": (
         "that is an option of `Compute`, before it is yielded; to limit another wait, `Race` it with a `Sleep`"
     ),
-    _naming(
-        "Cell"
-    ): "a checkpoint is a handle: read its `.value`, and change it with `yield from checkpoint.set(...)`",
+    _naming("Cell"): (
+        "a checkpoint is a handle: read its `.value`, and change it with `yield from checkpoint.set(...)`"
+    ),
     _naming("Won"): "a race returns its winner: read its `.name` and `.value`",
-    _naming(
-        "Outcomes"
-    ): "this group returns `Outcomes`: iterate over them, or call `.values()` or `.errors()`",
+    _naming("Outcomes"): (
+        "this group returns `Outcomes`: iterate over them, or call `.values()` or `.errors()`"
+    ),
     _naming("Outcome"): "read the outcome's `.status`, `.value` or `.error`",
     _naming("AcceptedUpdate"): "the payload of an accepted update is its `.value`",
-    _naming(
-        "Pending"
-    ): "send a callback's `.token`, and get its result with `yield from callback.wait()`",
+    _naming("Pending"): (
+        "send a callback's `.token`, and get its result with `yield from callback.wait()`"
+    ),
     _naming("RunInfo"): "the run's id is its `.id`",
     _naming("TimedOut"): "the wait has timed out: test `is TIMED_OUT` first",
     _naming(_EFFECTS): "to get the result of an effect or a helper, write `yield from` before it",
@@ -89,16 +89,15 @@ def advice_for(error: BaseException, message: str) -> str:
 
 def _usage_of_effect(message: str) -> str:
     """Return what an effect offers, if the error is about one of its keywords or options."""
-    found = re.match(
-        r"(\w+)\.(\w+)\(\) (got an unexpected|missing)|'(\w+)' object has no attr", message
-    )
-    # Groups 1 and 2 are the class and the method of a wrong call. Group 4 is the class that lacks an attribute.
-    kind = found and getattr(effects, found[1] or found[4], None)
+    wrong_call = r"(?P<called>\w+)\.(?P<method>\w+)\(\) (got an unexpected|missing)"
+    wrong_attribute = r"'(?P<lacking>\w+)' object has no attr"
+    found = re.match(f"{wrong_call}|{wrong_attribute}", message)
+    kind = found and getattr(effects, found["called"] or found["lacking"], None)
     if not (found and isinstance(kind, type) and issubclass(kind, effects.Effect)):
         return ""
     options = [f"`.{name}(...)`" for name, _ in getmembers(kind, isfunction) if name[0] != "_"]
-    function = getattr(kind, found[2] or "__init__", None)
-    listed = parameters_of(function) if isfunction(function) and found[2] else ""
+    function = getattr(kind, found["method"] or "__init__", None)
+    listed = parameters_of(function) if isfunction(function) and found["method"] else ""
     offered = f"The options of `{kind.__name__}` are {', '.join(options)}." if options else ""
     text = f"{listed} {offered}".strip().removesuffix(".")
     return text[:1].lower() + text[1:]

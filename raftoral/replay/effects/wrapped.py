@@ -73,5 +73,9 @@ def _loads(code: CodeType) -> list[tuple[bool, str, list[str]]]:
     for nested in code.co_consts:  # A lambda or a generator expression.
         if type(nested) is CodeType:
             # Keep its globals, and the closure variables that come from outside this function.
-            loads += [each for each in _loads(nested) if each[0] or each[1] in code.co_freevars]
+            loads += [
+                (is_global, name, read)
+                for is_global, name, read in _loads(nested)
+                if is_global or name in code.co_freevars
+            ]
     return loads

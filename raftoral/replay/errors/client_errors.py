@@ -399,8 +399,8 @@ def _classify_smtp_data(error: Any) -> str:
 # ------------------------------------------------------------------ the table
 _HTTPX: Final = Client(
     _rows(
-        "TimeoutException NetworkError RemoteProtocolError DecodingError",
-        "ConnectError ConnectTimeout PoolTimeout ProxyError",
+        unknown="TimeoutException NetworkError RemoteProtocolError DecodingError",
+        unreached="ConnectError ConnectTimeout PoolTimeout ProxyError",
         HTTPStatusError=_classify_response,
     ),
     resend=_httpx_resend,
@@ -409,16 +409,18 @@ _HTTPX: Final = Client(
 _MODEL_API: Final = Client(
     # A timeout is classified by its cause, which shows whether a connection was made.
     _rows(APIStatusError=_classify_response, APITimeoutError=lambda _: FAILED),
-    _rows(APIError=_model_stream_error),
-    _model_api_resend,
-    tuple(
+    kind_rows=_rows(APIError=_model_stream_error),
+    resend=_model_api_resend,
+    readers=tuple(
         f"{package}._response.{function}"
         for package in ("anthropic", "openai")
         for function in ("_parse", "json")
     ),
 )
 _MYSQL: Final = Client(
-    _rows(OperationalError=_classify_mysql), _rows(OperationalError=_mysql_conflict), _never
+    _rows(OperationalError=_classify_mysql),
+    kind_rows=_rows(OperationalError=_mysql_conflict),
+    resend=_never,
 )
 _REDIS: Final = _rows(
     unreached="AuthenticationError BusyLoadingError MaxConnectionsError",
@@ -431,66 +433,75 @@ CLIENTS: Final[Mapping[str, Client]] = {
     # The standard library. Its modules without a row resend nothing.
     "builtins": Client(
         _rows(
-            "TimeoutError BrokenPipeError ConnectionAbortedError ConnectionResetError",
-            "ConnectionRefusedError",
+            unknown="TimeoutError BrokenPipeError ConnectionAbortedError ConnectionResetError",
+            unreached="ConnectionRefusedError",
             ConnectionError=lambda error: UNREACHED if type(error) is ConnectionError else "",
             OSError=_classify_os_error,
         ),
         resend=_never,
     ),
-    "asyncio": Client(_rows("IncompleteReadError"), resend=_never),
-    "concurrent": Client(_rows("BrokenProcessPool"), resend=_never),
+    "asyncio": Client(_rows(unknown="IncompleteReadError"), resend=_never),
+    "concurrent": Client(_rows(unknown="BrokenProcessPool"), resend=_never),
     "http": Client(
-        _rows("BadStatusLine IncompleteRead"),
+        _rows(unknown="BadStatusLine IncompleteRead"),
         resend=_never,
         readers=("http.client.getresponse",),
     ),
-    "imaplib": Client(_rows("abort"), resend=_never),
+    "imaplib": Client(_rows(unknown="abort"), resend=_never),
     "smtplib": Client(
-        _rows("SMTPServerDisconnected", "SMTPConnectError"),
+        _rows(unknown="SMTPServerDisconnected", unreached="SMTPConnectError"),
         # Not their base class, which is also raised for a reply to QUIT, after the mail is sent.
-        _rows(
+        kind_rows=_rows(
             SMTPAuthenticationError=_classify_smtp,
             SMTPDataError=_classify_smtp_data,
             SMTPHeloError=_classify_smtp,
             SMTPRecipientsRefused=_classify_smtp,
             SMTPSenderRefused=_classify_smtp,
         ),
-        _never,
+        resend=_never,
     ),
     "socket": Client(_rows(unreached="gaierror herror"), resend=_never),
     "sqlite3": Client(kind_rows=_rows(OperationalError=_sqlite_conflict), resend=_never),
     "ssl": Client(
-        _rows("SSLEOFError SSLSyscallError SSLZeroReturnError", "SSLCertVerificationError"),
+        _rows(
+            unknown="SSLEOFError SSLSyscallError SSLZeroReturnError",
+            unreached="SSLCertVerificationError",
+        ),
         resend=_never,
     ),
-    "subprocess": Client(_rows("TimeoutExpired"), resend=_never),
+    "subprocess": Client(_rows(unknown="TimeoutExpired"), resend=_never),
     # `urlopen` wraps only errors that occur before the request is fully sent.
     "urllib": Client(
         _rows(
-            "ContentTooShortError", "URLError", HTTPError=lambda error: status_finding(error.code)
+            unknown="ContentTooShortError",
+            unreached="URLError",
+            HTTPError=lambda error: status_finding(error.code),
         ),
         resend=_urllib_resend,
     ),
-    "raftoral": Client(_rows("ProposalUnknown NodeStopped", "Unavailable"), resend=_never),
+    "raftoral": Client(
+        _rows(unknown="ProposalUnknown NodeStopped", unreached="Unavailable"), resend=_never
+    ),
     # HTTP and gRPC
     "aiohttp": Client(
         _rows(
-            "ClientConnectionError ClientPayloadError",
-            "ClientConnectorError ClientSSLError ConnectionTimeoutError",
+            unknown="ClientConnectionError ClientPayloadError",
+            unreached="ClientConnectorError ClientSSLError ConnectionTimeoutError",
             ClientResponseError=lambda error: status_finding(error.status),
         ),
         resend=_aiohttp_resend,
         readers=("aiohttp.client_reqrep.json", "aiohttp.client_reqrep.start"),
     ),
-    "anyio": Client(_rows("BrokenResourceError EndOfStream IncompleteRead"), resend=_never),
-    "grpc": Client(_rows(RpcError=_classify_grpc), _rows(RpcError=_grpc_status), _never),
+    "anyio": Client(_rows(unknown="BrokenResourceError EndOfStream IncompleteRead"), resend=_never),
+    "grpc": Client(
+        _rows(RpcError=_classify_grpc), kind_rows=_rows(RpcError=_grpc_status), resend=_never
+    ),
     **dict.fromkeys(("httpcore", "httpcore2", "httpx", "httpx2"), _HTTPX),
     # Its ConnectionError wraps an error of urllib3, which decides the finding.
     "requests": Client(
         _rows(
-            "Timeout ChunkedEncodingError ContentDecodingError",
-            "ConnectTimeout ProxyError",
+            unknown="Timeout ChunkedEncodingError ContentDecodingError",
+            unreached="ConnectTimeout ProxyError",
             HTTPError=_classify_response,
         ),
         resend=_requests_resend,
@@ -498,22 +509,37 @@ CLIENTS: Final[Mapping[str, Client]] = {
     ),
     # It reports a connection that breaks behind a proxy as a ProxyError, so its readers decide.
     "urllib3": Client(
-        _rows("TimeoutError ProtocolError", "ConnectTimeoutError EmptyPoolError ProxyError"),
-        _rows(ResponseError=_last_retried_status),
-        _urllib3_resend,
-        ("urllib3.connection.getresponse", "urllib3.response._raw_read", "urllib3.response.json"),
+        _rows(
+            unknown="TimeoutError ProtocolError",
+            unreached="ConnectTimeoutError EmptyPoolError ProxyError",
+        ),
+        kind_rows=_rows(ResponseError=_last_retried_status),
+        resend=_urllib3_resend,
+        readers=(
+            "urllib3.connection.getresponse",
+            "urllib3.response._raw_read",
+            "urllib3.response.json",
+        ),
     ),
     # SDKs
     **dict.fromkeys(("anthropic", "openai"), _MODEL_API),
     "botocore": Client(
-        _rows("HTTPClientError IncompleteReadError", "ConnectionError", ClientError=_classify_aws),
+        _rows(
+            unknown="HTTPClientError IncompleteReadError",
+            unreached="ConnectionError",
+            ClientError=_classify_aws,
+        ),
         resend=_aws_resend,
         readers=("botocore.parsers.parse",),
     ),
-    "stripe": Client(_rows(StripeError=_classify_stripe), _rows(APIError=_stripe_unreadable)),
+    "stripe": Client(
+        _rows(StripeError=_classify_stripe), kind_rows=_rows(APIError=_stripe_unreadable)
+    ),
     # Databases
     "asyncpg": Client(
-        _rows(PostgresError=_classify_postgres), _rows(PostgresError=_postgres_conflict), _never
+        _rows(PostgresError=_classify_postgres),
+        kind_rows=_rows(PostgresError=_postgres_conflict),
+        resend=_never,
     ),
     **dict.fromkeys(("MySQLdb", "pymysql"), _MYSQL),
     "psycopg": Client(
@@ -522,19 +548,24 @@ CLIENTS: Final[Mapping[str, Client]] = {
             OperationalError=_classify_postgres,
             Error=lambda error: _classify_postgres(error) if error.sqlstate else FAILED,
         ),
-        _rows(Error=_postgres_conflict),
-        _never,
+        kind_rows=_rows(Error=_postgres_conflict),
+        resend=_never,
     ),
     "psycopg2": Client(
-        _rows(OperationalError=_classify_postgres), _rows(Error=_postgres_conflict), _never
+        _rows(OperationalError=_classify_postgres),
+        kind_rows=_rows(Error=_postgres_conflict),
+        resend=_never,
     ),
     "psycopg_pool": Client(
         _rows(unreached="PoolClosed PoolTimeout TooManyRequests"), resend=_never
     ),
     "pymongo": Client(
-        _rows("AutoReconnect WTimeoutError", "ServerSelectionTimeoutError WaitQueueTimeoutError")
+        _rows(
+            unknown="AutoReconnect WTimeoutError",
+            unreached="ServerSelectionTimeoutError WaitQueueTimeoutError",
+        )
     ),
-    "redis": Client(_REDIS, _rows(ResponseError=_redis_refusal)),
+    "redis": Client(_REDIS, kind_rows=_rows(ResponseError=_redis_refusal)),
     "valkey": Client(kind_rows={**_REDIS, "ResponseError": _redis_refusal}),
     # Libraries between an activity and its client
     "backoff": Client(resend=_backoff_resend),

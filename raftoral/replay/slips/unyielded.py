@@ -80,7 +80,8 @@ class Leftovers:
 
     def _drop(self, key: int) -> None:
         if (entry := self._unused.pop(key, None)) is not None:
-            self._dropped.append(entry[1:])
+            _reference, name, at = entry
+            self._dropped.append((name, at))
 
     def on_used(self, effects: Iterable[object]) -> None:
         """Note that effects were yielded, or given to another effect."""
@@ -94,7 +95,10 @@ class Leftovers:
     def on_recorded(self, cell: Cell[Any], where: tuple[str, int]) -> None:
         """Note a checkpoint's recorded value. It keeps the location of its first one."""
         known = self._cells.get(cell.path)
-        at = slips.Location(*where) if known is None else known[2]
+        if known is None:
+            at = slips.Location(*where)
+        else:
+            _cell, _recorded, at = known
         self._cells[cell.path] = cell, _fingerprint(cell.value), at
 
     def take(self, *, has_ended: bool) -> Iterator[tuple[str, slips.Location]]:
