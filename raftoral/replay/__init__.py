@@ -1,7 +1,8 @@
 """Effects, histories, and the interpreter that replays a workflow against its history.
 
-Code yields *effects*, a history holds *events*, and a replay matches the two. An effect without an event becomes a
-*wait*, which is work for the owner.
+A workflow is a generator that yields *effects*, such as "call this activity". Its history holds *events*, such as that
+call's result. After a crash, a replay runs the code again, and matches the two. An effect without an event becomes a
+*wait*: a pending step, which the node that executes the run must carry out.
 
 - `effects/`, `history`, `waits`, `rules`: those three kinds of data; the semantics that a run started with.
 - `interpreter`, `scheduler`, `pending_events`, `packed_start`: feeding events; advancing generators; matching; reading

@@ -24,7 +24,11 @@ if TYPE_CHECKING:
 
 
 class AcceptedUpdates:
-    """The accepted updates of one replay's branches. Those of the workflow itself stay open until its end."""
+    """The accepted updates of one replay's branches. Those of the workflow itself stay open until its end.
+
+    A `Join` is a running group of branches. It is *decided* once a branch has fixed its outcome, as a race's winner
+    does.
+    """
 
     __slots__ = ("_by_group",)
 
@@ -51,7 +55,11 @@ class AcceptedUpdates:
     def end_group(
         self, join: Join, *, has_result: bool, is_cancelled: bool
     ) -> list[AcceptedUpdate[Any]]:
-        """Pass the updates of a closed group to its parent, and return those to abandon instead."""
+        """Pass the updates of a closed group to its parent, and return those to abandon instead.
+
+        ``has_result`` is false if the group raises an error in the parent. ``is_cancelled`` says that this error is the
+        parent's own cancellation.
+        """
         abandoned = []
         for index, owned in self._by_group.pop(join.path, {}).items():
             # The result of a race has only the value of the winner, which is first in `order`.

@@ -61,7 +61,11 @@ class _Unwinding:
 
 
 class BugTracker:
-    """The base class of `raftoral.replay.scheduler.Scheduler` that knows which branches have a bug."""
+    """The base class of `raftoral.replay.scheduler.Scheduler` that knows which branches have a bug.
+
+    A *branch* is one generator of the run, and a *wait* is a pending step. ``body`` is the started workflow, and
+    ``rules`` is the replay behaviour of the release that started the run.
+    """
 
     __slots__ = ("_branch_of", "_pending", "_slips", "_unwindings", "body", "bugs", "rules")
 
@@ -71,15 +75,20 @@ class BugTracker:
         self.bugs: dict[Branch, tuple[str, BaseException]] = {}
         """The branches that a bug has stopped, each with a description and the exception."""
         self._pending = PendingEvents()
+        """The events that the code has yielded and that are not committed yet. Each has a sequence number, from 1."""
         self._branch_of: dict[str, Branch] = {}
+        """The branch that has yielded each step, by the step's path."""
         self._unwindings: dict[Branch, _Unwinding] = {}
+        """The branches that are running clean-up code after a bug, or have run it."""
         self._slips: list[UsageError] = []
-        """The value of `raftoral.replay.current.raised_slips` in the run's code."""
+        """The slips that the code has raised since its last effect. `current.raised_slips` gives the code this list."""
 
     def is_bug(self, error: BaseException) -> bool:
         """Return whether ``error`` is a bug in the workflow, rather than raised on purpose."""
         if self._slips:
-            return True  # Whatever a handler has made of the slip, no saga may compensate for it.
+            # A handler may have turned the slip into a declared error, which would fail the run and undo its steps.
+            return True
+        # `body.bug` describes a bug, and is empty for a declared error. In runs of release 0.1.0, no error is a bug.
         return self.rules.parks_on_bug and self.body is not None and bool(self.body.bug(error))
 
     def is_withheld(self, wait: Wait) -> bool:
@@ -87,6 +96,8 @@ class BugTracker:
         branch = self._branch_of.get(wait.path)
         if not self._pending.withheld_from or branch is None or isinstance(wait, CallbackWait):
             return False
+        # A wait that began before the bug's clean-up is not affected. One that began with it or later is, in any
+        # branch.
         since = branch.blocked_since
         return any(each.withheld_from and each.since <= since for each in self._unwindings.values())
 
@@ -94,8 +105,9 @@ class BugTracker:
     def cancel_to_repeat(self) -> str | None:
         """The reason of a cancellation that must be repeated to end the run's bugs; None if there is none.
 
-        A cancellation first releases the withheld clean-up. After that clean-up, the same exception stops its branch
-        again. If all remaining bugs are of that kind, the earlier cancellation was meant for them.
+        An operator cancels the run in the module's example. That releases ``unlock``. But when the `finally` ends, the
+        `KeyError` continues, and stops the branch again. The operator should not have to cancel twice, so the owner
+        repeats the cancellation if every remaining bug has come back in this way.
         """
         reason = None
         for branch, (_, error) in self.bugs.items():
@@ -114,6 +126,7 @@ class BugTracker:
 
     def _suspend_on_bug(self, branch: Branch, error: BaseException) -> None:
         """Suspend a branch at a bug in its code. Only a cancellation can resume it."""
+        # `Broken` is what a branch is blocked on after a bug.
         branch.blocked = Broken(error)
         self._report_bug(branch, error)
 
@@ -131,6 +144,7 @@ class BugTracker:
         """
         assert self.body is not None
         slip = self._take_slip()
+        # The slip has left the generator, or has reached a saga, which reports it with `Broken`.
         if outcome is slip or (isinstance(outcome, Broken) and outcome.error is slip):
             is_bug = self.is_bug(slip)
         else:
@@ -143,6 +157,7 @@ class BugTracker:
         return not is_bug
 
     def _report_bug(self, branch: Branch, error: BaseException) -> None:
+        """Add a branch to `bugs`, with a description that says whether the bug's clean-up has run."""
         assert self.body is not None
         text, unwinding = self.body.bug(error, branch.generator), self._unwindings.get(branch)
         if unwinding is not None and unwinding.error is error:
@@ -151,18 +166,25 @@ class BugTracker:
         self.bugs[branch] = text, error
 
     def _check_for_bug(self, branch: Branch, *, is_unwinding: bool) -> None:
-        """Withhold the effect that a branch has just yielded, if it is clean-up after a bug that nothing can handle."""
+        """Withhold the effect that a branch has just yielded, if it is clean-up after a bug that nothing can handle.
+
+        ``is_unwinding`` says that the effect comes from clean-up code to which an exception has led.
+        """
         assert self.body is not None
+        # `error` is the bug that the branch is cleaning up after, if any. `escapes` says that no handler can catch it.
+        # Raftoral's own language, `.rwf`, tracks both itself.
         if not is_unwinding:
             error, escapes = None, False
         elif self.body.is_python:
             error, escapes = bug_in_flight(branch.generator, self.is_bug)
         else:
             error, escapes = branch.scopes.bug_in_flight
+        # The number that the next yielded event will get.
         withheld_from = self._pending.sequence + 1
         if (known := self._unwindings.get(branch)) is not None:
             if not escapes:
                 self._release_cleanup(branch)  # The clean-up itself has replaced the exception.
+            # The branch is still in the clean-up that is already noted.
             if is_unwinding and (known.error is error or not escapes):
                 return
             # If the clean-up has a bug of its own, its earlier events stay withheld.
@@ -184,6 +206,7 @@ class BugTracker:
         if unwinding is None or not unwinding.withheld_from:
             return
         unwinding.withheld_from, unwinding.cancel = 0, cancel
+        # Events stay withheld from the earliest clean-up that another branch still has.
         withheld = filter(None, (each.withheld_from for each in self._unwindings.values()))
         self._pending.withheld_from = min(withheld, default=0)
         # A branch that is still in its clean-up may continue. One that has passed it stays stopped, and only the text
@@ -196,8 +219,8 @@ class BugTracker:
     def _release_if_recorded(self, branch: Branch) -> None:
         """Release a branch's clean-up if the history has recorded it.
 
-        The caller has found that the history's next event belongs to this branch, and so must match its oldest pending
-        event.
+        The caller has found that the history's next event belongs to this branch. That event must match the branch's
+        oldest uncommitted one. So if the latter is withheld, the clean-up has run before.
         """
         unwinding = self._unwindings.get(branch)
         if (

@@ -35,7 +35,11 @@ class Callbacks:
     __slots__ = ("_changed", "_opened_in", "_waiters", "_waits", "ended", "read")
 
     def __init__(self, waits: dict[str, Wait], changed: dict[str, None]) -> None:
-        """The replay shares its ``waits``, by path, and the paths of those that have ``changed``."""
+        """``waits`` and ``changed`` are the replay's own dicts, which this object updates.
+
+        ``waits`` has the pending steps by path, their unique name in the run. ``changed`` is an ordered set of the
+        paths that the node executing the run must look at again.
+        """
         self._waits, self._changed = waits, changed
         self._waiters: dict[str, dict[Branch, None]] = {}
         """The branches that wait for each callback, in the order in which they started waiting."""
@@ -57,7 +61,8 @@ class Callbacks:
         """Block a branch on a callback that has not ended."""
         branch.blocked = wait = self._waits[path]
         if isinstance(wait, CallbackWait):
-            wait.abandoned = False  # Python code can pass it out of a branch in a shared variable.
+            # It may have been abandoned wrongly: Python code can pass a handle out of a branch in a shared variable.
+            wait.abandoned = False
         self._changed[path] = None
         self._waiters.setdefault(path, {})[branch] = None
 
@@ -92,5 +97,6 @@ class Callbacks:
                 continue
             if not has_result and not self.is_awaited(wait):
                 self.abandon(wait)
+            # An empty path is that of the workflow's own branch, which needs no tracking.
             elif outer:
                 self._opened_in.setdefault(outer, []).append(wait)

@@ -22,10 +22,15 @@ if TYPE_CHECKING:
 LENGTH_MAX: Final = 1_000
 
 _SHORTENED: Final = re.compile("[^/]+/[0-9]+/~[0-9a-f]{32}(/|$)")
+"""Matches a shortened id, and the ids of that run's descendants."""
 
 
 def child_id(parent: str, generation: int, path: str, *, shortens: bool = True) -> RunId:
-    """Return the id of the child of a step. ``shortens`` is the parent's `Rules.shortens_child_ids`."""
+    """Return the id of the child that the step at ``path`` starts.
+
+    ``shortens`` is false for a parent from release 0.5 or earlier (`Rules.shortens_child_ids`). Its overlong id is
+    returned as it is, and the child's start is then refused.
+    """
     full = f"{parent}/{generation}/{path}"
     if len(full) <= LENGTH_MAX or not shortens:
         return RunId(full)
@@ -36,7 +41,8 @@ def child_id(parent: str, generation: int, path: str, *, shortens: bool = True) 
 def is_own(request: ChildRequested, parent: str, generation: int) -> bool:
     """Return whether a request names a child of this run, by its full or its shortened id.
 
-    A fork copies the history of another run, so its requests can name the children of that run.
+    It may not: a *fork* is a run that starts with a copy of another's history, so its requests can name the children of
+    that other run.
     """
     full = child_id(parent, generation, request.path, shortens=False)
     return request.id == full or request.id == child_id(parent, generation, request.path)

@@ -45,13 +45,14 @@ class Compensations:
 
     def __init__(self) -> None:
         self.running: dict[str, Branch] = {}
+        """The branch of each compensation that has started and not ended."""
         self.failed: dict[str, Compensate] = {}
         # An operator has given these up, with `raftoral skip`.
         self.skipped: set[str] = set()
         self.unwound: set[str] = set()
-        """The activity steps whose saga has compensated."""
+        """The activity steps, with a compensation or without, of the sagas that have run their compensations."""
         self.in_doubt: dict[str, Compensate] = {}
-        """The entries that sagas have for steps with an unknown outcome."""
+        """The compensations of steps that have failed, but may have done their work, as after a timeout."""
         self.parts_in_doubt: dict[str, dict[str, Position]] = {}
         """For each such step, the history positions of the results that its activity has saved with `remember`.
 
@@ -65,6 +66,7 @@ class Compensations:
             step.over = True
             return None
         caller.blocked = step
+        # `rules` is the replay behaviour of the release that started the run. The compensation must follow it.
         step.sequential = not rules.compensates_concurrently
         step.records_failure = rules.records_unbuilt_compensations
         return self.new_branch(caller, step)
@@ -74,6 +76,7 @@ class Compensations:
         branch = Branch(
             Scopes(), step.path, compensation=step, caller=caller, variables=caller.variables.copy()
         )
+        # A cancellation is deferred while `shield` is positive.
         branch.scopes.shield = 1
         branch.generator = step.flow()
         self.running[step.path] = branch
@@ -93,9 +96,10 @@ class Compensations:
         del self.running[step.path]
         if error is not None:
             self.failed[step.path] = step
-            # The saga will raise this failure in the caller. `origins` traces it for a later retry of the run.
+            # The saga will raise this failure in the caller. Note which step has failed, for a later retry of the run.
             if caller is not None and not step.detached and (origin := origins.origin_of(error)):
                 caller.add_failures([origin])
+        # The caller continues if it waits for this very compensation, or for several that have now all ended.
         blocked = None if caller is None else caller.blocked
         return blocked is step or (isinstance(blocked, AwaitCompensations) and blocked.over)
 
@@ -111,21 +115,22 @@ class Compensations:
             end()
 
     def final_error(self, error: BaseException | None) -> BaseException | None:
-        """Return the error of a run whose code has ended with ``error``."""
+        """Return the error of a run whose code has ended with ``error``, including the failed compensations."""
         return final_error(error, self.failed.values())
 
     def raise_if_failed(self) -> None:
         """Raise the failures of detached compensations in the code, which is about to continue as new.
 
-        The next generation starts with an empty history, so no end of the run would report them.
+        The run then restarts with an empty history, so its end would never report them.
         """
         if (error := self.final_error(None)) is not None:
             for step in self.failed.values():
+                # The code gets this failure now, so the run's end must not add it a second time.
                 step.detached = False
             raise error
 
     def restart_failed(self, caller: Branch) -> list[Branch]:
-        """Return a new branch for each compensation that has failed."""
+        """Return a new branch for each compensation that has failed, when an operator retries the ended run."""
         steps, self.failed = self.failed, {}
         return [self.new_branch(caller, step) for step in steps.values()]
 
@@ -139,7 +144,10 @@ def detach(effect: AwaitCompensations) -> None:
 def open_calls(
     branches: Iterable[Branch], rules: Rules, pause: Callable[[], bool] | None
 ) -> dict[str, bytes]:
-    """Return the packed call that would compensate each step in the sagas of these branches, by path."""
+    """Return the packed call that would compensate each step in the sagas of these branches, by path.
+
+    The call is empty if it is not known yet, as for a step with an unknown outcome.
+    """
     calls, seen = {}, set[int]()
     for branch in branches:
         undo = branch.scopes.undo
@@ -148,7 +156,8 @@ def open_calls(
             seen.add(id(undo))
             for step in undo.entries:
                 if pause is not None:
-                    pause()  # The time limit of a dry-run replay applies to each call.
+                    # Let the watchdog for slow code apply its time limit to each call, and not to all together.
+                    pause()
                 calls[step.path] = (
                     call_bytes(step.compensation, rules)
                     if isinstance(step.compensation, Work)

@@ -26,6 +26,6 @@ current_workflow: ContextVar[tuple[Workflow[Any, Any], Leftovers | None] | None]
 raised_slips: ContextVar[list[UsageError] | None] = ContextVar("raised_slips", default=None)
 """In workflow code: the errors for misuses of the API (*slips*) that it has raised since its last effect.
 
-The scheduler reads the list, and so stops the run even if the code has caught such an error. It is None in old runs
-without `Rules.stops_at_slips`, which only get a warning.
+The scheduler reads the list, and so stops the run even if the code has caught such an error. It is None in the runs of
+releases before 2.0 (without `Rules.stops_at_slips`), which only get a warning.
 """

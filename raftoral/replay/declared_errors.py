@@ -1,7 +1,8 @@
 """Give a step's failure the classes that the step declares, so that ``except CardDeclined`` catches it.
 
-A history stores a failure as data, and a replay may run on another node a year later. So the workflow cannot get the
-activity's exception. It gets a `WorkflowFailed` whose class is made here, from the stored names of its classes.
+An activity raises ``CardDeclined``, and its step declares that with ``raises=CardDeclined``. A history stores the
+failure as data, and a replay may run on another node a year later. So the workflow cannot get the activity's exception.
+It gets a `WorkflowFailed` whose class is made here, from the stored names of its classes.
 
 Plain inheritance would be wrong. With ``class CardDeclined(ValueError)``, an ``except ValueError`` that guards
 ``int(text)`` would take a declined card for a bad number. ``except`` tests the method resolution order, which a
@@ -41,9 +42,10 @@ OWN_ATTRIBUTES: Final = frozenset(
 """The attributes that keep their meaning for a `WorkflowFailed`, even if the declared class has them too."""
 
 _ALWAYS_OURS: Final = OWN_ATTRIBUTES | {"args", "add_note", "with_traceback", "_declared"}
+"""The attributes that are never looked up in the application's classes."""
 _ROOTS: Final = (Exception, BaseException, object)
 _INTERPRETED: Final = (BaseExceptionGroup, StopIteration, NonDeterminismError)
-"""Python or the interpreter would not treat an instance of these as a failure."""
+"""Classes that a failure must not get, because Python or Raftoral's interpreter treats their instances specially."""
 
 
 class _ChosenOrder(type):
@@ -52,6 +54,7 @@ class _ChosenOrder(type):
     def mro(cls) -> list[type]:
         if "_declared" not in vars(cls):
             return super().mro()
+        # `[:-1]` removes `object`, which must stay last.
         return [cls, *_DeclaredFailure.__mro__[:-1], *vars(cls)["_declared"], object]
 
 
@@ -70,6 +73,7 @@ class _DeclaredFailure(WorkflowFailed, metaclass=_ChosenOrder):
         """Keep the class out of the registries that the application's hook may fill."""
 
     def __bool__(self) -> bool:
+        # The application's class may define `__len__` or `__bool__`, which could need attributes that were not stored.
         return True
 
     def __reduce_ex__(self, _protocol: object) -> tuple[Any, ...]:
@@ -78,6 +82,7 @@ class _DeclaredFailure(WorkflowFailed, metaclass=_ChosenOrder):
         return WorkflowFailed, (self.name, self.message), own
 
     def __getattribute__(self, name: str) -> Any:
+        """Look an attribute up among our own, then among the stored fields, then in the application's classes."""
         if name[:2] == "__" or name in _ALWAYS_OURS or name in vars(self):
             return super().__getattribute__(name)
         if name in self.details:
@@ -96,7 +101,10 @@ def _original_classes(error: _DeclaredFailure) -> list[type]:
 
 
 def _field(error: _DeclaredFailure, name: str) -> Any:
-    """Return a stored attribute as its annotated type. Objects, such as the members of enums, are stored as data."""
+    """Return a stored attribute as its annotated type, or as it is stored if it does not fit that type.
+
+    The stored form of an object, such as the member of an enum, is plain data, which `from_plain` converts back.
+    """
     value = error.details[name]
     for kind in _original_classes(error):
         if name in annotated_fields(kind):
@@ -109,7 +117,11 @@ def _field(error: _DeclaredFailure, name: str) -> Any:
 
 
 def _member(error: _DeclaredFailure, name: str) -> Any:
-    """Return a method, property or constant of the original classes. A default never stands in for a lost value."""
+    """Return a method, property or constant of the original exception's classes, or raise `AttributeError`.
+
+    An attribute that each instance sets for itself is refused, since its value was not stored. The class may have a
+    default such as ``code = 0``, but that would be a wrong answer.
+    """
     kinds = _original_classes(error)
     # `__static_attributes__` has the names that the methods of a class assign to `self`.
     is_of_instance = any(
@@ -129,12 +141,14 @@ def _member(error: _DeclaredFailure, name: str) -> Any:
             return object.__getattribute__(error, name)
         raise AttributeError(f"{error.name!r} object has no attribute {name!r}")
     own_class = error.classes[0].rpartition(".")[2] if error.classes else error.name
+    # The exception's own class is not loaded here, only a base of it. It may override the member, and then a replay in
+    # a process that has loaded it would get another value.
     if all(kind.__name__ != own_class for kind in kinds):
-        # That class may override the member, and another process may have it loaded.
         raise AttributeError(
             f"`{name}` cannot be read, since this error is a {error.classes[0] if error.classes else own_class}, and "
             "that class is not loaded. Import it in the workflow's module, or annotate the attribute"
         )
+    # Bind a method, or evaluate a property, as Python's own lookup would.
     bind = getattr(type(member), "__get__", None)
     return member if bind is None else bind(member, error, kinds[0])
 
@@ -145,7 +159,9 @@ def as_declared(error: WorkflowFailed, raises: Sequence[str], *, is_listed: bool
     ``is_listed`` says that only a declared error can have failed the step. That is not so for a ``best_effort`` step,
     for a child, or if an operator has resolved the step.
     """
+    # The qualified names of the exception's class and bases, also under the other names that their modules have.
     stored = {*with_aliases(error.classes)}
+    # If the error must be a declared one, and yet no declaration matches its stored names, its class has moved.
     is_known = matches_any(raises, error.name, error.classes, exact=True)
     classes = [
         kind
@@ -169,9 +185,10 @@ def can_catch(kind: type) -> bool:
 def _matching(
     pattern: str, error: WorkflowFailed, stored: Collection[str], has_moved: bool
 ) -> list[type]:
-    """Return the loaded classes of a failure that are the class which ``pattern`` declares, or below it.
+    """Return the loaded classes of a failure that are the class which ``pattern`` declares, or subclasses of it.
 
-    ``has_moved`` says that the failure's declared class must have moved to another module, since none matches.
+    ``pattern`` is one item of ``raises``: a name, which has the class as its attribute ``kind`` if it was given as a
+    class. ``has_moved`` says that an edit must have moved the failure's class to another module.
     """
     if pattern.removeprefix("builtins.") in ("Exception", "BaseException"):
         return []  # Otherwise `except ValueError` would catch a `CardDeclined(ValueError)` after all.
@@ -181,6 +198,8 @@ def _matching(
         if not is_match:
             return []
         named = [it for it in _named_subclasses(Exception, stored) if _is_among(it, stored)]
+        # The failure has only a name, as from `WorkflowFailed("Declined")`. Any loaded class of that name stands for
+        # it.
         if error.name not in _bare_names(stored):
             named += _classes_called(error.name.rpartition(".")[2])
         return [
@@ -189,6 +208,7 @@ def _matching(
             if matches_any([pattern], kind.__name__, [*map(class_name, kind.__mro__)], exact=True)
         ]
     below = [*_named_subclasses(root, stored)]
+    # The modules cannot be compared then, so the bare names must do.
     if has_moved:
         return [root, *below] if below or root.__name__ in _bare_names(stored) else []
     if not (is_match or any(_was_stored(kind, stored, has_base=False) for kind in (root, *below))):
@@ -211,9 +231,10 @@ def _classes_called(name: str) -> list[type]:
 def _was_stored(kind: type, stored: Collection[str], has_base: bool) -> bool:
     """Return whether a class is a stored one that has since moved to another module.
 
-    Libraries have namesakes of the application's classes, and may not be imported yet. So an equal name is not enough.
-    The former module must still import the class. Or, if that module is not loaded or lacks the name, the class must be
-    in the same package, or a base of it must have matched (``has_base``).
+    The history has ``shop.pay.Declined``, and the class is now ``shop.errors.Declined``. The equal name is not enough,
+    since a library may have a ``Declined`` too. It counts if ``shop.pay`` still imports this very class. If that module
+    is not loaded, or lacks the name, it counts if both are in one package, or if a base class has matched already
+    (``has_base``).
     """
     for name in exact_class_names([*stored]):
         module, _, qualified = name.partition(":") if ":" in name else name.rpartition(".")
@@ -229,11 +250,15 @@ def _was_stored(kind: type, stored: Collection[str], has_base: bool) -> bool:
 
 
 def _bare_names(stored: Collection[str]) -> set[str]:
+    """Return class names without their modules: ``Declined`` for ``shop.pay.Declined``."""
     return {name.rpartition(".")[2] for name in stored}
 
 
 def _named_subclasses(root: type, stored: Collection[str]) -> Iterator[type]:
-    """Yield the subclasses that have the bare name of a stored class, as do all classes between them and ``root``."""
+    """Yield the subclasses of ``root`` that have the bare name of a stored class.
+
+    The search descends only through such classes, and skips those that this module has made.
+    """
     names, pending = _bare_names(stored), [root]
     for kind in pending:  # The list grows during iteration.
         subclasses: list[type] = type.__subclasses__(kind)
@@ -257,11 +282,18 @@ def _is_among(kind: type, stored: Collection[str]) -> bool:
 _classes: Final[WeakValueDictionary[tuple[object, ...], type[_DeclaredFailure]]] = (
     WeakValueDictionary()
 )
-"""The classes in use, by their names and the ids of their declared classes, which they keep alive."""
+"""A cache of the classes that this module has made, by ``(name, id of each declared class, ...)``.
+
+An entry keeps its declared classes alive, so their ids are not reused while it exists.
+"""
 
 
 def _class_for(name: str, classes: Sequence[type]) -> type[_DeclaredFailure] | None:
-    """Return the class of the failures that ``classes`` catch; None if no class can have their memory layouts."""
+    """Return a class called ``name`` whose instances ``classes`` catch; None if none can be made.
+
+    Python may refuse a combination, as when the instances' memory layouts conflict. The most derived classes are then
+    dropped one by one.
+    """
     # The longest method resolution order first, which puts each class before its bases.
     usable = sorted(filter(_is_usable, dict.fromkeys(classes)), key=lambda kind: -len(kind.__mro__))
     while usable:
@@ -283,7 +315,11 @@ def _is_usable(kind: type) -> bool:
 
 
 def _new_class(name: str, classes: Sequence[type]) -> type[_DeclaredFailure] | None:
-    """Make the class. It derives from as little as it can: from nothing, or from the base that defines the layout."""
+    """Make a failure class that has ``classes`` in its method resolution order; None if Python refuses.
+
+    Python accepts a class in that order only if the instances have its memory layout. Usually they do. Otherwise, as
+    for an `OSError`, the new class must really derive from a base with that layout, so each base is tried in turn.
+    """
     bases = [base for kind in classes for base in reversed(kind.__mro__) if base not in _ROOTS]
     for layout in (None, *dict.fromkeys(bases)):
         with suppress(Exception):  # The layouts conflict, the base is final, or it needs arguments.

@@ -1,8 +1,9 @@
 """The law of doubt: what may happen while it is unknown whether an attempt has done its work.
 
-An order's saga has charged a card, and calls ``ship``. The customer cancels while the carrier takes 12 s to respond.
-If the step simply ended, the saga would refund the charge, and the goods would be free. If an operator terminated
-the run instead and then retried it, they would be shipped twice.
+A *saga* undoes (*compensates*) its finished steps if it fails or is cancelled. An order's saga has charged a card, and
+calls ``ship``. The customer cancels while the carrier takes 12 s to respond. If the step simply ended, the saga would
+refund the charge, and the goods would be free. If an operator terminated the run instead and then retried it, they
+would be shipped twice.
 
 Such a step is *in doubt*. It may be *held*: it stays open without a new attempt, until an operator gives a *verdict*
 (done, failed, or attempt it again).
@@ -17,15 +18,16 @@ Meanwhile nothing happens that is right only if it had not worked:
 - No fallback. Where there is nothing to undo, the step ends in doubt, and clean-up and the run's end go on. But the
   branch's next work waits for a verdict (`relies_on`).
 
-A ``best_effort`` step is exempt, since its author has said that its work may be repeated or lost. The notification of
-an approval leaves no doubt once it has ended, since that approval is then withdrawn.
+A ``best_effort`` step is exempt, since its author has said that its work may be repeated or lost. So is the step that
+notifies a person of an approval (`NOTIFY`), once it has ended: the approval is then withdrawn.
 
-These functions are pure, so nodes, the test world and the debugger agree. Other modules only carry them out:
+These functions are pure, so nodes, the in-memory engine for tests and the debugger agree. Their ``wait`` is the record
+of a pending step. Other modules only carry them out:
 
 - `raftoral.replay.scheduler` notes what is at stake when it cancels a step or a child, and makes a fallback wait.
-- `raftoral.owner.decisions` stops or holds the step, and `raftoral.owner.holds` judges it again after a release.
+- `raftoral.owner.decisions` stops or holds the step, and `raftoral.owner.holds` judges it again under new code.
 - `raftoral.owner.stops` holds a step that a graceful stop has cut off.
-- `raftoral.owner.core` parks a restored run before a step that the original cluster may have done.
+- `raftoral.owner.core` blocks a run from a backup before a step that the original cluster may have done.
 - `raftoral.machines.runs.unrecorded_doubts` lists the steps that a termination has cut off.
 """
 
@@ -52,7 +54,11 @@ if TYPE_CHECKING:
 
 # ------------------------------------------------------------------ repeating
 def may_repeat(wait: ComputeWait, declared: Repetition, *, is_transactional: bool) -> bool:
-    """Return whether a step's author allows another attempt after one that may have worked."""
+    """Return whether a step's author allows another attempt after one that may have worked.
+
+    ``declared`` is what its activity says of that. A *transactional* step records its result in the same database
+    transaction as its work, so a repetition finds it. ``options.once`` is ``at_most_once``.
+    """
     options = wait.effect.options
     if options.best_effort and not options.once:
         return True
@@ -77,14 +83,16 @@ def may_resume(wait: ComputeWait, declared: Repetition) -> bool:
 
 
 def lacked_key(failure: Failure | None) -> bool:
-    """Return whether a held attempt was neither declared idempotent nor has read its idempotency key.
+    """Return whether the attempt that led to a hold was not declared idempotent, and did not read its idempotency key.
 
     Suppose that ``charge`` times out and is held, and the next release declares it idempotent. That release has
     probably just begun to send the key. The service has then never seen the key, and a repetition would charge again.
-    The failure of an attempt that was only refused has no such mark, and gives False.
+
+    A failure without a note on the key, such as that of an attempt that was only refused, gives False.
     """
     details = failure_details(failure) if failure else {}
-    # Release 2.0 recorded only which declaration was missing.
+    # Release 2.0 did not note whether the key was read. It only noted which declaration would have allowed a retry. If
+    # that was `idempotent=True` (`ALWAYS`), assume that the key was not read.
     return not details.get(HAS_READ_KEY, details.get(MISSING_REPETITION) != Repetition.ALWAYS)
 
 
@@ -122,6 +130,7 @@ def has_work_to_undo(saga: Undo | None) -> bool:
 def halt(wait: ComputeWait, *, is_transactional: bool) -> Halt:
     """Return how to stop the running attempt of a cancelled step."""
     options = wait.effect.options
+    # With a compensation at stake, its own or that of an earlier step, an interruption would leave the outcome unknown.
     if wait.in_saga or options.undo is not None or wait.effect.call.uninterruptible:
         return Halt.LET_END
     # A transaction may be left behind: the commit check that follows keeps it from committing.
@@ -162,7 +171,7 @@ def relies_on(effect: object, doubts: Iterable[Doubt], *, is_cleanup: bool) -> l
 class Termination(NamedTuple):
     """The end of a run by `terminate`, at the time ``at`` and after ``length`` events.
 
-    ``spared`` has the paths of the steps whose fate is known, and which so do not count as cut off.
+    ``spared`` has the paths of the steps whose outcome is known from elsewhere, and which so do not count as cut off.
     """
 
     at: int

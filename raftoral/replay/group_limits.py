@@ -1,14 +1,14 @@
 """The recorded concurrency limits of groups of branches.
 
 A run sends 100 mails with ``ForEach(..., limit=10)``, and mail 7 finishes first. Then the code is edited to
-``limit=2``. A replay would start only mails 0 and 1, and could not place the recorded result of mail 7. Python code can
-also be rolled back without any check. So its groups record their limits in `BranchesOpened`, and a replay uses those. A
-recorded limit of 0 means that the code decides.
+``limit=2``. A replay would start only mails 0 and 1, and could not place the recorded result of mail 7. A check of the
+new code could not prevent that, since Python code can be rolled back without one. So each group of Python code records
+its limit in the event `BranchesOpened`, and a replay uses that. A recorded limit of 0 means that the code decides.
 
-This module handles the retry of a failed run, which truncates the history. The retry may drop the `BranchesOpened`, and
-still reuse the results of steps in the group or after it. If the code's limit has been edited, the group starts again
-with the recorded one (`inherited`). Otherwise the code decides, since it may compute its limit from a new result
-(`as_retried`).
+This module handles one moment of that: the run has failed, and an operator retries it. A retry truncates the history,
+and may drop the `BranchesOpened`. It still reuses the results of the dropped steps, such as that of mail 7. If the
+code's limit has been edited, the group therefore starts again with the recorded one (`inherited`). Otherwise the code
+decides, since it may compute its limit from a step that the retry repeats (`as_retried`).
 """
 
 from __future__ import annotations
@@ -22,18 +22,23 @@ if TYPE_CHECKING:
 
 
 def inherited(earlier: BranchesOpened, limit: int | None) -> int | None:
-    """Return the limit of a group that starts again, perhaps with more branches, on code that has ``limit``."""
-    # If the earlier limit held branches back, keep it. Otherwise all `n` branches ran at once, and must be able to do
-    # so again.
+    """Return the limit of a group that starts again after a retry; None for no limit.
+
+    ``earlier`` is its dropped event, with ``n`` branches, and ``limit`` is that of the edited code. The group may have
+    more branches now.
+    """
+    # If the earlier limit kept some branches waiting, keep it. Otherwise all `n` branches ran at once, and must be able
+    # to do so again.
     if earlier.limit < earlier.n:
         return earlier.limit
     return None if limit is None else max(limit, earlier.n)
 
 
 def as_retried(ended: Sequence[bytes], kept: Sequence[bytes]) -> list[bytes]:
-    """Return the ``ended`` history as a retry replays it, whose truncated history is ``kept``.
+    """Return the failed run's whole history, ``ended``, without the limits that a retry loses.
 
-    The limit of each group that has no recorded limit in ``kept`` is set to 0.
+    ``kept`` is the truncated history. Each group that has no limit there gets the limit 0, so that a dry run of the
+    result takes the code's limit, as the retry will.
     """
     recorded = {group.path for _, group in _groups(kept) if group.limit}
     events = [*ended]
@@ -44,6 +49,7 @@ def as_retried(ended: Sequence[bytes], kept: Sequence[bytes]) -> list[bytes]:
 
 
 def _groups(events: Sequence[bytes]) -> Iterator[tuple[int, BranchesOpened]]:
+    """Yield each `BranchesOpened` with its position."""
     for position, data in enumerate(events):
         if is_kind(data, BranchesOpened):
             yield position, cast("BranchesOpened", decode(data))

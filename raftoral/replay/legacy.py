@@ -70,10 +70,11 @@ def mark_as_legacy(data: bytes) -> bytes:
     if is_kind(data, RunStarted) or history.is_beside(data):
         match decode(data):
             case RunStarted() as started:
+                # `rules` selects the release whose behaviour a replay of this run repeats.
                 return encode(started._replace(rules=LEGACY.number), floats=True)
             case AttemptFailed() as failed:
-                # It is in a history, and must keep its position there. Without `kept`, most failures after a step's
-                # tenth are stored outside the history.
+                # Today, most failures after a step's tenth are stored outside the history (`is_beside`). This one is in
+                # a history, and `kept` makes it keep its position there.
                 return encode(failed._replace(kept=True), floats=True)
             case _:
                 pass
@@ -101,6 +102,7 @@ def estimated_times(events: Sequence[bytes], ended_at: int = 0) -> list[int]:
     """
     # The known times, by history position.
     known = {0: 0}
+    # The due time of each timer, by its step's path, and the positions at which timers fired.
     timers: dict[str, int] = {}
     fired: set[int] = set()
     kinds = (RunStarted, history.TimerStarted, history.TimerFired, history.ValueRecorded)
@@ -122,6 +124,7 @@ def estimated_times(events: Sequence[bytes], ended_at: int = 0) -> list[int]:
     times: list[int] = []
     latest = 0
     for position in range(len(events)):
+        # `before` is the last position with a known time up to this one, and `after` the next, if there is one.
         at = bisect_right(known_positions, position)
         before, after = known_positions[at - 1], known_positions[min(at, len(known_positions) - 1)]
         is_nearer = after - position < position - before and after not in fired

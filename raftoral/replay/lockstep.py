@@ -29,7 +29,12 @@ if TYPE_CHECKING:
 
 
 class Lockstep:
-    """Says when the code of one replay may continue. The scheduler continues it."""
+    """Says when the code of one replay may continue. The scheduler continues it.
+
+    ``pending`` has the events that the code has yielded and the history has not reached, numbered in sequence. A
+    *branch* is one generator of the run: ``root`` is the workflow's own, and ``branch_of`` has that of each step, by
+    its path.
+    """
 
     __slots__ = ("_branch_of", "_next", "_pending", "_released", "_root")
 
@@ -40,6 +45,7 @@ class Lockstep:
         self._released = 0
         """The sequence number of the last yielded event that the code does not wait for."""
         self._next: Callable[[], None] | None = None
+        """What the code does first when it is released."""
 
     @property
     def is_held(self) -> bool:
@@ -52,11 +58,11 @@ class Lockstep:
         return self.is_held and self._pending.sequence not in self._pending.entries
 
     def hold(self, then: Callable[[], None]) -> None:
-        """Keep what the code does first when it continues."""
+        """Keep ``then``, the rest of the scheduler's work that the hold has interrupted."""
         self._next = then
 
     def release(self) -> Callable[[], None] | None:
-        """Let the code continue until it yields another event, and return the function of `hold`."""
+        """Let the code continue until it yields another event. Return the function that `hold` has kept."""
         then, self._next, self._released = self._next, None, self._pending.sequence
         return then
 
@@ -71,8 +77,10 @@ class Lockstep:
         if type(event) is Logged:
             return branch is not None and bool(branch.uncommitted)
         if branch is None:
-            # If it has yielded something else, the code diverges, and the debugger shows that statement.
+            # The code has not yielded this step yet, so look at the branch that would. If that has yielded something
+            # else, the code differs from the history, and the debugger shows that statement.
             branch = branch_around(self._root, path)
+        # An end that an operator has forced comes from outside too.
         elif not isinstance(event, Yielded) or is_forced_end(event):
             return False
         # Pending log lines do not count, since they are never compared.

@@ -33,8 +33,12 @@ LEAD_TO_STEPS: Final = (
     h.ChildRequested,
     h.ChildAbandoned,
 )
-"""The events past which the code continues, so that its next step can start before they are recorded."""
+"""The events that the code yields without waiting for their commit.
 
+So the step after one of them can start, and do its work, while the history still lacks the event.
+"""
+
+# The attributes that this module sets on exceptions: see `mark`, `add_siblings` and `set_context`.
 _ORIGIN: Final = "_raftoral_origin"
 _SIBLINGS: Final = "_raftoral_siblings"
 _CONTEXT: Final = "_raftoral_context"
@@ -60,10 +64,12 @@ class Evidence(NamedTuple):
 
     - ``causes``: the steps whose failures caused the run's error.
     - ``timeouts``: if that error is the code's own, the last timer that ended a wait or a group in each branch.
-    - ``alternatives``: the groups that had enough successes, or that start some branches only if others fail.
+    - ``alternatives``: the groups of concurrent branches that had enough successes, or that start some branches only if
+      others fail.
     - ``winners``: the branches that won a race, or whose success was enough.
 
-    Only a replay finds the others. The first three of them describe the run at its first cancellation or `HistoryFull`:
+    Only a replay finds the others. The first three of them describe the run when it was first cancelled, or its history
+    filled up:
 
     - ``interrupted``: its open activities, and its open steps on other runs.
     - ``repeatable``: those of the activities that are ``idempotent`` or ``best_effort``.
@@ -92,12 +98,15 @@ def origin_of(error: BaseException) -> Origin | None:
 
 
 def add_siblings(error: BaseException, others: Iterable[BaseException]) -> None:
-    """Record that a group raises ``error`` for the errors of its other branches too."""
+    """Record that several branches of a group have failed, and that ``error`` is raised for them all."""
     vars(error).setdefault(_SIBLINGS, []).extend(each for each in others if each is not error)
 
 
 def set_context(error: BaseException, handled: BaseException) -> None:
-    """Record that ``error`` left the handler of another. Unlike ``__context__``, this changes no stored traceback."""
+    """Record that ``error`` was raised while ``handled`` was being handled.
+
+    Python's ``__context__`` says the same, but setting that would change the traceback that the history stores.
+    """
     if error is not handled:
         vars(error).setdefault(_CONTEXT, handled)
 
@@ -113,10 +122,13 @@ def copy_marks(source: BaseException, copy: BaseException) -> None:
 def causes_of(error: BaseException, run_id: str) -> list[str]:
     """Return the paths of a run's steps whose failures caused an error, in the order in which they failed.
 
-    A failure with a fallback is no cause of an error that wraps it: the fallback may have done the work.
-    An error that is a constant of a module can still refer to the failures of other runs.
+    A failure with a fallback is no cause of an error that wraps it: the fallback may have done the work. Only the steps
+    of ``run_id`` count. An exception object that a module keeps as a constant is shared by all runs, and can have marks
+    from others.
     """
+    # The history position of each cause, by path.
     found: dict[str, int] = {}
+    # Each pending error is paired with whether another error has wrapped it.
     pending, seen = [(error, False)], set[int]()
     while pending:
         error, is_wrapped = pending.pop()
@@ -151,6 +163,7 @@ def _context_of(error: BaseException) -> BaseException | None:
 
 
 def _wrapped_by(error: BaseException) -> Sequence[BaseException]:
+    """Return the errors that a traceback would show as the cause of this one, or as the members of its group."""
     if isinstance(error, BaseExceptionGroup):
         return error.exceptions
     wrapped = error.__cause__ if error.__suppress_context__ else _context_of(error)

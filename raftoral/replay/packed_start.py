@@ -32,9 +32,10 @@ class PackedStart(RunStarted):
         return packed
 
     def arguments(self) -> dict[str, bytes]:
-        """Return the packed arguments of an input that is a map, with or without a tag."""
+        """Return the bytes of each argument, by name. The input must be a map of named arguments."""
+        # `wire.split` splits a packed list or map into its items, which stay packed.
         parts = wire.split(cast("list[bytes]", wire.split(self.data))[_INPUT])
-        # A value with a type tag is packed as a list, which has the map as its third item.
+        # A map that also records its Python type is packed as a list: a marker, the type's tag, and the map itself.
         if isinstance(parts, list):
             _mark, _tag, payload, *_ = parts
             parts = wire.split(payload)

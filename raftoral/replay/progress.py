@@ -49,6 +49,7 @@ def progress_of(replay: Scheduler | None) -> tuple[Progress, ...]:
 
 
 def _count_items(join: Join) -> Progress:
+    # `outcomes` has the ended items, and `done` counts the successful ones among them.
     unsuccessful = len(join.outcomes) - join.done
     # Fast path: if all ended items have succeeded, their outcomes need no scan.
     cancelled = (

@@ -4,8 +4,9 @@ A run waits with ``ReceiveSignal("approve").timeout("2d")``, and the two days pa
 and the code after the wait assumes an approval. A replay would resume that code from the recorded timeout, as if the
 signal had come.
 
-So `raftoral.replay.interpreter` treats this as a divergence, with one of these reasons. The run is then *parked*: it is
-blocked until the code is corrected. The same applies to an activity's deadline and a callback's timeout.
+So `raftoral.replay.interpreter` treats this as a mismatch between the code and the history, and gives one of this
+module's reasons. The run is then *parked*: it is blocked until the code is corrected. The same applies to an activity's
+deadline and a callback's timeout.
 """
 
 from __future__ import annotations

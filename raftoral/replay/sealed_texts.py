@@ -2,9 +2,11 @@
 
 An operator pauses a run "until Ann is out of hospital". Its Raft group copies that reason into the run's record and
 history, and has no key. So the encrypted reason, a *sealed text*, is a string too, and fits wherever the plain one
-does. It is `PREFIX`, the digest in hex, a colon, and the ciphertext in base64.
+does. It is `PREFIX`, a keyed digest of the plaintext in hex, a colon, and the ciphertext in base64.
 
-Its ciphertext holds a whole failure, ``[name, text, {}]``. So a group can end a run with it, as `terminate` does.
+What is encrypted is not the bare text, but a stored failure with it: ``[name, text, {}]``. So without a key, a group
+can turn the reason into the run's encrypted error (`failure`), as `terminate` needs. `Sealed` is the class of any
+encrypted value.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ ENCRYPTED: Final = "encrypted"
 PREFIX: Final = "\0sealed:"
 LENGTH_MAX: Final = 64 * 1024
 
+# It captures the digest and the ciphertext. This base64 has `_` in place of `/`.
 _FORM: Final = re.compile(
     rf"{PREFIX}([0-9a-f]{{{2 * DIGEST_BYTES}}}):((?:[\w+]{{4}})*(?:[\w+]{{2}}==|[\w+]{{3}}=)?)",
     re.ASCII,

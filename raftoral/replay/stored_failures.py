@@ -12,7 +12,11 @@ from __future__ import annotations
 from typing import Any, Final
 
 _REFUSED_RETRY: Final = "raftoral.refused_retry"
-"""A key in the details of the failure that a retried parent gets if its child cannot be retried."""
+"""A key in a failure's details.
+
+An operator's retry of a run also retries its failed child. If that child cannot be retried, the parent gets a failure
+with this key.
+"""
 
 
 def failure_name(failure: Any) -> str:
@@ -32,7 +36,7 @@ def failure_details(failure: Any) -> dict[str, Any]:
 
 
 def failure_origin(failure: Any) -> dict[str, Any]:
-    """Return the failure's own map with ``classes`` and ``traceback``; an empty one if it has none."""
+    """Return the map with ``classes`` and ``traceback``, the fifth item, without a copy; empty if there is none."""
     return failure[4] if failure[4:] else {}
 
 
@@ -69,5 +73,6 @@ def with_message(failure: Any, message: str) -> list[Any]:
 def without_traceback(failure: Any) -> list[Any]:
     """Return a failure whose traceback is empty."""
     if origin := failure_origin(failure):
+        # The first four items are the name, the message, the details and the source line.
         return [*failure[:4], {**origin, "traceback": ""}]
     return [*failure]

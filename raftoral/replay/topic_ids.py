@@ -11,7 +11,8 @@ the events and the subscribers:
 
 An *outbox* is a table in the application's database, through which a transaction can publish an event.
 
-These names are apart from the effects (`raftoral.replay.effects.topics`), which the checker of `.rwf` does not import.
+These names are not in `raftoral.replay.effects.topics`, because the checker of `.rwf`, Raftoral's own workflow
+language, needs them without importing the effects.
 """
 
 from __future__ import annotations
@@ -31,12 +32,13 @@ EVENT: Final = "event"
 SUBSCRIBE, UNSUBSCRIBE = "subscribe", "unsubscribe"
 """The names of a subscriber's steps on a hub."""
 EXPIRE: Final = "expire"
-"""The name of the step by which a hub drops its old events. Its target is `PREFIX`.
+"""The name of the step by which a hub has its Raft group drop the old events.
 
-How long the topic keeps events (``keep``) follows the name, in milliseconds: ``expire 604800000``.
+The step has the form of a message to another run, with `PREFIX` in place of a run's id. Its full name also says how
+long the topic keeps events (``keep``), in milliseconds: ``expire 604800000``.
 """
 MUST_READ: Final = " must_read"
-"""Follows ``keep`` in that name, if the topic has this option."""
+"""Ends that name if the topic reports events that expire unread: ``expire 604800000 must_read``."""
 
 DELIVERED: Final = "topic:"
 """The start of an event's id in the mailbox of a subscriber."""
@@ -71,7 +73,10 @@ def key_text(key: object) -> str:
 
 
 def published_key(key: object) -> str:
-    """Like `key_text`, with the limit. `Subscribe` has none, since a replay must accept the key of a stored run."""
+    """Like `key_text`, but also refuse a key above `PUBLISHED_KEY_LENGTH_MAX`.
+
+    Subscribing has no such limit, since a replay must accept whatever key a stored run has used.
+    """
     if len(text := key_text(key)) > PUBLISHED_KEY_LENGTH_MAX:
         raise InvalidInput(
             f"the key of an event has at most {PUBLISHED_KEY_LENGTH_MAX:,} characters, not {len(text):,}; use an "
@@ -82,6 +87,7 @@ def published_key(key: object) -> str:
 
 def hub_id(topic: str, key: object) -> str:
     """Return the id of a key's hub. Different keys have different ids."""
+    # Escaping removes `/`, which marks the id of a child, and `#`, so that no whole key looks like a shortened one.
     text = quote(key_text(key), safe=":@+=, ", errors="surrogatepass")
     if len(text) > KEY_LENGTH_MAX:
         digest = sha256(text.encode()).hexdigest()[:32]
@@ -104,7 +110,7 @@ def is_hub(run_id: str, workflow: str) -> bool:
 
 
 def is_subscription(verb: str, target: str, name: str) -> bool:
-    """Return whether a step on another run is a `Subscribe` or an `Unsubscribe`."""
+    """Return whether a message to the run ``target`` is a `Subscribe` or an `Unsubscribe`."""
     return name in (SUBSCRIBE, UNSUBSCRIBE) and verb == "signal" and is_hub_id(target)
 
 
@@ -124,9 +130,10 @@ def key_of(hub: str) -> str:
 
 
 def event_id(given: str) -> str:
-    """Return the stored form of the id by which a publisher deduplicates an event.
+    """Return the stored form of the id by which a publisher deduplicates an event: a digest of 32 digits.
 
-    An outbox's row has the same form, so an event counts once even if it is sent both directly and through an outbox.
+    An outbox's row stores the same form, so an event counts once even if it is sent both directly and through an
+    outbox.
     """
     return sha256(given.encode()).hexdigest()[:32]
 
@@ -137,13 +144,16 @@ def with_time(stored_id: str, written_at: int) -> str:
 
 
 def split_time(signal_id: str) -> tuple[str, int]:
-    """Return the arguments of `with_time`, or any other id and 0."""
+    """Reverse `with_time`: return the stored id and the time. Any other id is returned as it is, with the time 0."""
     found = re.fullmatch("~written:(?P<time>[0-9]{1,15}):(?P<id>.+)", signal_id)
     return (found["id"], int(found["time"])) if found else (signal_id, 0)
 
 
 def delivered_id(hub: str, stored_id: str) -> str:
-    """Return the id of an event in a mailbox, which may have the events of several keys."""
+    """Return the id of an event in a subscriber's mailbox.
+
+    It includes the hub, because a run may subscribe to several keys whose events have equal ids.
+    """
     return f"{origin_of(hub)}:{event_id(f'{hub}/{stored_id}')}"
 
 
@@ -153,12 +163,12 @@ def is_delivered_id(signal_id: str) -> bool:
 
 
 def origin_of(hub: str) -> str:
-    """Return what precedes the last colon in each `delivered_id` of a hub."""
+    """Return the start of each `delivered_id` of a hub, such as ``topic:1a2b3c4d``."""
     return DELIVERED + event_id(hub)[:8]
 
 
 def keep_in(step: str) -> int:
-    """Return the ``keep`` in the name of a hub's own step; 0 for any other name."""
+    """Return the milliseconds in the name of an `EXPIRE` step; 0 for any other name."""
     found = re.fullmatch(f"{EXPIRE} ([0-9]{{1,17}})(?:{MUST_READ})?", step)
     return int(found[1]) if found else 0
 

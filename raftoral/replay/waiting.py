@@ -68,15 +68,18 @@ def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
             return Awaited(path, "sleep", last_key(path), line, span, wait.due or 0)
         case w.UpdateWait():
             return Awaited(path, "update", wait.effect.name, line)
+        # A step on another run. Its description, such as "send signal add to run cart-7", starts with a verb.
         case w.AskWait(effect=ask):
             kind, _, name = describe_ask(ask.verb, ask.name, ask.target).partition(" ")
             return Awaited(path, kind, name, line)
         case w.ChildWait():
             return Awaited(path, "call", wait.effect.name, line)
+        # The branch waits for an operator to say whether an earlier step has done its work.
         case w.VerdictWait():
             return Awaited(path, "verdict", f"on {wait.step}", line)
         case w.ValueWait():
             return Awaited(path, w.value_kind(wait.effect), last_key(path), line)
+        # A callback, which an external system completes. That of an approval has a fixed name.
         case _:
             return Awaited(
                 path, "approval" if path.endswith(DECISION) else "callback", last_key(path), line
@@ -101,6 +104,7 @@ def waits_in_source(steps: Sequence[Awaited], notation: Notation) -> list[Waitin
     for step in steps:
         # The outermost race with a timeout, since its limit applies to everything inside it.
         race = min((each for each in limits if step.path.startswith(f"{each}/")), default="")
+        # The arms of an unnamed race without a timeout form one entry too.
         if not race and _enclosing_group(step.path).rpartition("/")[2].startswith("race#"):
             race = _enclosing_group(step.path)
         groups.setdefault(race or step.path, []).append(step)
@@ -149,6 +153,7 @@ def _step_text(step: Awaited) -> str:
     if step.kind == "sleep":
         until = f" until {text_of(instant_of(step.due))}" if step.due else ""
         return f"sleep{f' {text_of(span_of(step.span_ms))}' if step.span_ms else until}{line}"
+    # A compensation undoes an earlier step. Its path is that step's, with this prefix.
     if step.path.startswith(UNDO):
         return f"compensation {step.name}{line}"
     # An unnamed step has a number, as in `compute#0`. A name is shown only if it differs from that of the callee.

@@ -50,10 +50,12 @@ class _EarlierCalls:
 
 
 def warn_of_dropped_calls(context: ActivityContext) -> None:
-    """Check an attempt, or the part of ``context``, that has just succeeded."""
+    """Log the calls that were dropped inside the attempt, or the part of ``context``, that has just succeeded."""
     memory = context.memory
+    # A first attempt has nothing to drop. An attempt that cannot read its parts, or is cancelled, has not finished.
     if not memory.has_earlier_parts or memory.unreadable or context.pulse.cancelled:
         return
+    # This index is built once for each attempt.
     calls = memory.shared(_EarlierCalls)
     dropped = {
         without_digests(call)
@@ -71,9 +73,12 @@ def warn_of_dropped_calls(context: ActivityContext) -> None:
 
 
 def _is_dropped(memory: Memory, call: str, part: str) -> bool:
-    """Return whether this attempt has ignored an earlier ``call``, which ``part`` shows."""
-    # A recalled result stands for the calls inside it, but a response does not stand for the calls that it requests.
+    """Return whether this attempt has ignored an earlier ``call``. ``part`` is the stored part that shows the call."""
+    # If the attempt has reused an enclosing part, such as an outer tool call, that covers the calls inside it. The
+    # model's response is an exception: its name encloses the calls that it requests, but it does not include their
+    # results.
     calls = [call, *(each for each in _enclosing(call) if not _REQUEST.fullmatch(each))]
+    # A call that was deferred, as for an approval, has its outcome under one of these suffixes.
     results = (each + end for each in calls for end in ("", "/deferred", "/deferred-again"))
     if any(map(memory.has_result, (part, *results))):
         return False
@@ -82,7 +87,9 @@ def _is_dropped(memory: Memory, call: str, part: str) -> bool:
         case [str(kind), _, dict(), list()]:
             return kind != RETRY
         case _:
-            return part != call  # Otherwise a hook has remembered a value under a similar name.
+            # No outcome is stored. Then `part` is a mark that the call has started, or else it is no call at all, but
+            # a value that a hook has remembered under a similar name.
+            return part != call
 
 
 def _enclosing(part: str) -> list[str]:

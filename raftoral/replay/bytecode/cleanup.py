@@ -8,14 +8,17 @@ A run is cancelled while it waits at the last line::
         yield from Compute("unlock", unlock, room)
 
 Raising `Cancelled` there would interrupt ``unlock``, and could leave the room locked. So `raftoral.replay.scheduler`
-defers a cancellation while a branch cleans up. A handler that can recover is no clean-up, since its fallback may wait
-forever. Python has no API that tells in which block a generator is suspended, but its exception table shows it.
+defers a cancellation while a branch cleans up. An `except` block that can recover is no clean-up, since it may wait
+forever for a fallback. Python has no API that tells in which block a generator is suspended, but its exception table
+shows it.
 
 Clean-up is a `finally` block, or a part of an `except` block that can only end by raising. Replay depends on the
 result, so it must be the same on every node. It therefore needs neither source files nor column positions, and
 relies only on what all supported versions of Python compile alike:
 
-- A handler starts with ``PUSH_EXC_INFO``, and the exception table maps its whole body to one *exit* block.
+- A *handler*, the code of an `except` or a `finally` that an exception enters, starts with ``PUSH_EXC_INFO``. The
+  exception table maps its whole body to one *exit* block, which runs if the handler itself raises. So the exit
+  identifies the handler.
 - A `finally` block is compiled once as a handler, and again for each normal way out of its `try`. All copies have
   the same line numbers, and no other statement can share those lines.
 """
@@ -66,11 +69,15 @@ def is_in_handler(generator: object) -> bool:
 
 
 def is_in_try_except(generator: object) -> bool:
-    """Return whether the clean-up code in which a generator is suspended lies in a `try` that has an `except`."""
+    """Return whether the clean-up code in which a generator is suspended lies in a `try` that has an `except`.
+
+    Such an `except` may be meant to catch the cancellation that the clean-up has deferred.
+    """
     for frame in _delegation_frames(generator):
         handlers = _analyze(frame.f_code)
         if frame.f_lineno in handlers.guarded:
             return True
+        # The frames inside this one are helpers of the clean-up, so their `try` blocks do not enclose it.
         if frame.f_lineno in handlers.cleanup:
             break
     return False
@@ -101,6 +108,7 @@ class Handlers:
         self._exception_target: dict[int, int] = {
             self._index[offset]: self._index[entry.target]
             for entry in dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
+            # An instruction takes two bytes. The offsets of inline caches are not in `_index`.
             for offset in range(entry.start, entry.end, 2)
             if offset in self._index
         }
@@ -115,6 +123,7 @@ class Handlers:
                     self._except_exits.add(self._exception_target[n])
             elif instruction.opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH"):
                 self._except_exits.add(self._exception_target[n])
+        # The index and the line of each `yield`, which are the places at which a generator can be suspended.
         yields = [
             (n, instruction.positions.lineno)
             for n, instruction in enumerate(self._instructions)
@@ -138,6 +147,7 @@ class Handlers:
             for instruction in self._instructions[n : n + 2]
         }
         """The same for any handler, whether or not it is clean-up."""
+        # A line can have several copies, as in a `finally`. It is guarded only if all of them are.
         unguarded = {line for n, line in yields if not self._is_guarded(n)}
         self.guarded = {line for _, line in yields} - unguarded
 
@@ -148,7 +158,7 @@ class Handlers:
             yield n
 
     def _is_guarded(self, n: int) -> bool:
-        """Return whether a `try` with an `except` encloses an instruction, and all the clean-up that it is in."""
+        """Return whether a `try` with an `except` encloses an instruction, and any clean-up code that it is in."""
         return any(
             self._instructions[block].opname == "PUSH_EXC_INFO"
             and self._exception_target[block] in self._except_exits
@@ -167,12 +177,17 @@ class Handlers:
     def _enclosing_exits(self, n: int) -> Iterator[int]:
         """Yield the exit of each handler whose body contains an instruction, innermost first."""
         for block in self._unwind_blocks(n):
+            # A handler's first instruction leads to its exit too, but an exception that arrives there was not raised in
+            # it.
             if block in self._exits and self._instructions[n].opname != "PUSH_EXC_INFO":
                 yield block
             n = block
 
     def _only_raises(self, start: int, exit_block: int, depth: int) -> bool:
-        """Return whether `raise` is the only way out of a handler, from an instruction ``depth`` handlers inside it."""
+        """Return whether `raise` is the only way from the instruction ``start`` out of the handler with this exit.
+
+        ``depth`` is the number of inner handlers that ``start`` is in.
+        """
         raises = False
         for instruction, open_handlers in self._reachable(start, exit_block, depth):
             if open_handlers < 0:
@@ -185,7 +200,8 @@ class Handlers:
     ) -> Iterator[tuple[dis.Instruction, int]]:
         """Yield what can run in a handler from ``start`` on, each with the number of nested handlers that are open.
 
-        Below 0, the handler itself was left without an exception.
+        ``PUSH_EXC_INFO`` opens a handler, and ``POP_EXCEPT`` closes one. A number below 0 therefore means that the
+        handler itself was left without an exception. The search stops at ``exit_block``.
         """
         todo, seen = [(start, depth)], {exit_block}
         while todo:

@@ -1,7 +1,8 @@
 """Tells whether the result of a call is thrown away, as in a line that only says ``Schedule("nightly", ...)``.
 
-`Registry.of` finds only the schedules that a module keeps in variables, so that one would silently never fire. The
-constructor of `Schedule` asks here, and raises an error instead.
+`Registry.of`, which collects an application's workflows and schedules, finds only the schedules that a module keeps in
+variables. One that is thrown away would silently never fire. So the constructor of `Schedule` calls
+`is_bare_statement`, and raises an error instead.
 """
 
 from __future__ import annotations

@@ -34,14 +34,19 @@ NEWEST_PYTHON: Final = (3, 15)
 """The newest Python whose frames this module is known to read correctly."""
 
 _SAGA: Final = Saga.__iter__.__code__
+"""The code of a *saga*, a block that undoes its steps if it fails. It stops the run at any bug that reaches it."""
 
 
 def bug_in_flight(
     generator: Any, is_bug: Callable[[BaseException], bool]
 ) -> tuple[BaseException | None, bool]:
-    """Return the undeclared exception that a branch is cleaning up after, and whether nothing can handle it."""
+    """Return the undeclared exception that a generator is cleaning up after, and whether nothing can handle it.
+
+    Returns ``(None, False)`` if there is none, or if this Python is too new to tell.
+    """
     if sys.version_info[:2] > NEWEST_PYTHON:
         return None, False
+    # The generator and those that it delegates to with `yield from`, outermost first.
     chain: list[Any] = []
     while type(generator) is GeneratorType:
         chain.append(generator)
@@ -60,9 +65,12 @@ def bug_in_flight(
 def _handled_by(generator: Any) -> Exception | None:
     """Return the exception that a generator is handling in its own clean-up code."""
     frame = generator.gi_frame
+    # `unwinding` has the offsets at which a frame is in clean-up code that an exception has led to.
     if frame.f_code is _SAGA or frame.f_lasti not in _analyze(frame.f_code).unwinding:
         return None
-    for error in gc.get_referents(generator)[-1:]:  # Python has no attribute for it.
+    # Python has no attribute for the exception that a suspended generator is handling. But that is the last object
+    # which the garbage collector sees in it. Its traceback confirms that it has come through this frame.
+    for error in gc.get_referents(generator)[-1:]:
         traceback = error.__traceback__ if isinstance(error, Exception) else None
         if traceback is not None and traceback.tb_frame is frame:
             return error  # type: ignore[no-any-return]
@@ -81,15 +89,20 @@ def _escapes(error: Exception, callers: list[Any], handling: Any, helpers: list[
         return False
     for each in (handling, *reversed(callers)):
         if each.gi_code is _SAGA:
-            break  # A saga parks at a bug, whatever handlers are around it.
+            break  # The saga stops the run, so the handlers around it never see the bug.
         if not _analyze(each.gi_code).passes(each, type(error), is_handling=each is handling):
             return False
     return True
 
 
 def _may_restart(used: Collection[str], frame: FrameType) -> bool:
-    """Return whether code that uses these names in a frame can reach `ContinueAsNew`, also in functions and methods."""
+    """Return whether code that uses the names ``used`` in a frame can reach `ContinueAsNew`.
+
+    It follows the functions and methods that those names may refer to. It does not know which attribute belongs to
+    which object, so it tries each name on each value.
+    """
     variables = [*frame.f_locals.values()]
+    # Each item of `todo` is one piece of code: the names that it uses, its globals, and further values that it may use.
     todo, seen = [(used, frame.f_globals, variables)], set[FunctionType]()
     for names, namespace, known in todo:  # The list grows during iteration.
         values = [*known, *(read_global(namespace, name) for name in names)]
@@ -107,6 +120,7 @@ def _may_restart(used: Collection[str], frame: FrameType) -> bool:
 
 
 def _is_ours(function: FunctionType) -> bool:
+    """Return whether a function is Raftoral's or the standard library's. Those are not searched."""
     package = str(function.__module__).partition(".")[0]
     return package == "raftoral" or package in sys.stdlib_module_names
 
@@ -117,16 +131,25 @@ def _analyze(code: CodeType) -> _Routes:
 
 
 class _Routes(Handlers):
-    """The way that an exception takes through the handlers of one function."""
+    """The way that an exception takes through the handlers of one function.
+
+    As in `Handlers`, ``n`` and ``block`` are indexes of instructions. A handler's *exit* is the block that runs if the
+    handler itself raises, and ``_except_exits`` has the exits of `except` blocks.
+    """
 
     def passes(self, generator: Any, kind: type, *, is_handling: bool) -> bool:
-        """Return whether an exception must leave a generator that ``is_handling`` it, or will get it from a helper."""
+        """Return whether an exception of the class ``kind`` must leave a generator.
+
+        With ``is_handling``, the generator is in a handler for it now. Otherwise it will get it from its `yield from`.
+        """
         frame = generator.gi_frame
         start = n = self._index[frame.f_lasti]
         if is_handling:
             n = next(self._enclosing_exits(start))
+            # Only a `finally` that passes the exception on is understood. The search continues from its exit.
             if n in self._except_exits or not self._reraises(start, n, frame):
                 return False
+        # The number of `with` blocks on the way.
         managers = 0
         for block in self._handlers_around(n):
             exit_block = self._exception_target[block]
@@ -140,7 +163,7 @@ class _Routes(Handlers):
         return not managers or self._are_scopes(generator, start, managers)
 
     def _handlers_around(self, n: int) -> Iterator[int]:
-        """Yield the handlers from the source that an exception passes. The compiler's own blocks always re-raise."""
+        """Yield the start of each handler that an exception passes. The compiler's own blocks only re-raise."""
         for block in self._unwind_blocks(n):
             if self._instructions[block].opname == "PUSH_EXC_INFO":
                 yield block
@@ -149,10 +172,14 @@ class _Routes(Handlers):
         return self._instructions[block + 1].opname == "WITH_EXCEPT_START"
 
     def _are_scopes(self, generator: Any, n: int, count: int) -> bool:
-        """Return whether the ``count`` outermost context managers are scopes. Any other may suppress an exception."""
+        """Return whether the ``count`` outermost context managers are Raftoral's `scope`, which only names steps.
+
+        Any other context manager may suppress an exception.
+        """
         # Each open `with` keeps its `__exit__` on the frame's stack.
         methods = (each for each in gc.get_referents(generator) if isroutine(each))
         exits = [getattr(each, "__func__", each) for each in methods if each.__name__ == "__exit__"]
+        # If the numbers differ, we have missed an `__exit__` or found a stray one, and cannot tell which is which.
         is_complete = len(exits) == sum(map(self._is_with, self._handlers_around(n)))
         return is_complete and all(each is scope.__exit__ for each in exits[:count])
 
@@ -190,7 +217,7 @@ class _Routes(Handlers):
                     return True
 
     def _constant(self, name: str, frame: FrameType) -> object:
-        """Return the value of a variable, or None if clean-up code may still assign it."""
+        """Return the value of a variable, or None (unknown) if a handler assigns it, and so may still change it."""
         for n, instruction in enumerate(self._instructions):
             is_assigned = "STORE_" in instruction.opname and name in _variables(instruction)
             if is_assigned and any(self._enclosing_exits(n)):

@@ -22,6 +22,7 @@ def explain(step: Work[Any], error: LimitExceeded) -> LimitExceeded:
     call = step.call
     named = [(f"number {at + 1}", each) for at, each in enumerate(call.args)]
     if call.function is not None:
+        # Name the arguments if possible. Without a signature that fits them, they keep their numbers.
         with suppress(TypeError, ValueError):
             bound = signature_of(call.function).bind_partial(*call.args)
             named = [(f"`{name}`", each) for name, each in bound.arguments.items()]

@@ -28,7 +28,8 @@ def corrected(
 ) -> list[bytes]:
     """Return ``events`` with the code's calls at the ``refused`` paths.
 
-    They are unchanged if they replay as they are, or do not replay even so.
+    ``begin`` starts the edited code. The events are returned unchanged if they replay as they are, and also if they do
+    not replay even with the new calls.
     """
     if not refused or _replayed(run_id, begin, events, refused=()) is not None:
         return [*events]
@@ -57,12 +58,14 @@ def _as_called(replay: Replay, data: bytes, refused: Collection[str]) -> bytes:
     assert isinstance(recorded, ChildRequested | RunAsked)
     if recorded.path not in refused:
         return data
+    # A message to another run is a pending step, whose `request` is the event that it would record. It keeps its id.
     if isinstance(recorded, RunAsked):
         wait = replay.waits.get(recorded.path)
         ask = decode(wait.request) if isinstance(wait, AskWait) else None
         if isinstance(ask, RunAsked) and ask.verb == recorded.verb:
             return encode(ask._replace(id=recorded.id), floats=True)
         return data
+    # A request for a child is among the events that the code has yielded, and that the history has yet to confirm.
     for each in map(decode, filter(is_child, replay.uncommitted)):
         if isinstance(each, ChildRequested) and each.path == recorded.path:
             request = recorded._replace(name=each.name, version=each.version, input=each.input)

@@ -6,7 +6,8 @@ been removed, moved or renamed. So the code is run further, and the report says:
 `charge`".
 
 `explain` builds two lists of steps, from the history and from the code, and the pure function `compare` finds
-their first difference. Steps are compared branch by branch, since only the log decides how branches interleave.
+their first difference. A step is identified by its *path*, its unique name in the run, and has a *kind*, such as
+``compute`` for an activity. Steps are compared branch by branch, since only the log decides how branches interleave.
 
 Throughout, ``old`` and ``was`` are recorded steps, and ``new`` and ``now`` are the steps that the code yields
 today. `render` shows the two side by side in a table.
@@ -89,7 +90,7 @@ class Divergence:
     - ``line``: the location in the code.
     - ``ended``: the code ran to its end, so any missing step was really removed.
     - ``error``: the exception that kept the code from a recorded step.
-    - ``position``: that of the first event of the recorded step, if the steps were compared.
+    - ``position``: the history position of the recorded step's first event, if the steps were compared.
     """
 
     cause: str
@@ -121,8 +122,9 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
     except UnreadableValue as error:
         return _without_table("unreadable", str(error), line="")
     except NonDeterminismError as error:
-        hints = getattr(error, "__notes__", ())  # Comparing the steps explains the rest better.
-        # But each branch may take the same steps, and only a race have another winner.
+        # Keep the error's advice. Comparing the steps below usually explains the divergence better than its message.
+        hints = getattr(error, "__notes__", ())
+        # That may find nothing, as when each branch takes the same steps, and only a race has another winner.
         unexplained = _without_table("other", str(error), error.where)
     yielded, ended, bugs, *_ = yielded_steps(run_id, begin, history)
     found = compare(recorded_steps(events), yielded, ended=ended, bugs=bugs)
@@ -144,7 +146,8 @@ def compare(
     """Return the first difference between the steps of a history and those of the code.
 
     ``ended`` means that the code ran to its end, so any step that it did not yield was removed. Returns None if
-    the code yields every recorded step, in the recorded order within each branch. For ``bugs``, see `Yielded`.
+    the code yields every recorded step, in the recorded order within each branch. ``bugs`` has the description and the
+    exception of each bug that has stopped a branch, by the branch's path.
     """
     branches = branches_of(recorded, yielded)
     recorded_by_branch = steps_by_branch(recorded, branches)
@@ -172,6 +175,7 @@ def compare(
         recorded_by_branch[branch][index:], yielded_by_branch[branch][index:], yielded_names, ended
     )
     error = None
+    # The step may only seem to be removed, because an exception has kept the code from reaching it.
     if bugs and cause == "removed":
         bug, error = bugs.get(branch) or next(iter(bugs.values()))
         if now:  # Such as a step in a `finally`, which the exception leads to.
@@ -198,11 +202,12 @@ def _is_same_step(old: Step, new: Step) -> bool:
 
 
 def _is_same_kind(old: Step, new: Step) -> bool:
+    """Return whether two steps are of one kind. A recorded timer (`WAIT`) does not show which kind has started it."""
     return old.kind == new.kind or (old.kind == WAIT and new.kind in _TIMERS)
 
 
 def _has_same_arguments(old: Step, new: Step) -> bool:
-    # Plain `==` would treat True, 1 and 1.0 as equal.
+    # None means that the arguments are unknown. Plain `==` would treat True, 1 and 1.0 as equal.
     return (
         old.arguments is None
         or new.arguments is None
@@ -245,6 +250,7 @@ def _diagnose(
         if was.name in later:
             return "moved", f"{_label(was)} came before {_label(now)}, and comes after it now", []
         before = [step for step in old if step.position < recorded_later[now.name].position]
+        # `CLOSED` is the end of a group of branches, which is no statement in the code.
         skipped = [
             step for step in before if step.name not in yielded_names and step.kind != CLOSED
         ]
@@ -274,6 +280,7 @@ def _diagnose_rename(was: Step, now: Step) -> tuple[str, str, list[str]] | None:
         return "renamed", f"{_label(was)} is called {_label(now)} now", []
     from difflib import SequenceMatcher
 
+    # The ratio is 1 for equal paths, and 0 if they have nothing in common.
     if SequenceMatcher(None, was.path, now.path).ratio() > 0.7:
         message = f"{_label(now)} is new here; did you rename {_label(was)}, and change it?"
         return "renamed", message, _differences(was, now)
@@ -290,6 +297,7 @@ def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
     if was.kind == "child":
         changes = "; it ".join(_child_changes(was.arguments, now.arguments))
         return "arguments", f"{_label(was)} {changes}", differences
+    # An activity, or a step on another run.
     if was.kind in ("compute", "ask"):
         # A recorded call is a list that starts with the name of its activity.
         before, after = unpack(was.arguments), unpack(now.arguments)
@@ -326,6 +334,7 @@ def _child_changes(was: ChildCall, now: ChildCall) -> Iterator[str]:
 
 def _end_change(was: Step, now: Step) -> str:
     """Explain how two ends of a run differ."""
+    # They are `(status, value)`, or `("restart", input, on the newest version)` for a run that continues as new.
     match was.arguments, now.arguments:
         case ("completed", _), ("completed", _):
             return "the code ends with a different result"
@@ -347,15 +356,20 @@ def _noun(step: Step) -> str:
 
 
 def _label(step: Step) -> str:
+    """Return how a message names a step."""
     if step.kind == CLOSED:
         return f"the end of `{step.path}`"
     if step.kind == "ask" and (effect := _subscription_in(step.arguments)):
-        return f"`{effect}`"  # Its path has a name that the code does not.
+        # The path of a subscription is generated, so its author would not recognize it.
+        return f"`{effect}`"
     return "the end" if step.path == END else f"`{step.path}`"
 
 
 def _subscription_in(call: bytes) -> str:
-    """Return the `Subscribe` or `Unsubscribe` that a recorded call stands for, if any."""
+    """Return the `Subscribe` or `Unsubscribe` that a recorded call stands for, or "".
+
+    Both are recorded as a message to a *hub*, the built-in run for one key of a topic.
+    """
     match unpack(call):
         case [str(verb), [str(hub), str(name), *_], dict()] if topic_ids.is_subscription(
             verb.removeprefix(CALL_PREFIX), hub, name
@@ -383,6 +397,7 @@ def _differences(was: Step, now: Step) -> list[str]:
 
 
 def _call_differences(before: object, after: object) -> list[str]:
+    """Return the differing arguments of two calls. Each is ``[activity, args, kwargs]``, or a digest if it is long."""
     match before, after:
         case [str(), list(args), dict(kwargs)], [str(), list(new_args), dict(new_kwargs)]:
             return _truncate([*_diff("argument ", args, new_args), *_diff("", kwargs, new_kwargs)])
@@ -422,6 +437,7 @@ def _diff(location: str, old: object, new: object) -> Iterator[str]:
 def _diff_item(
     location: str, old: dict[Any, object], new: dict[Any, object], key: object
 ) -> Iterator[str]:
+    """Like `_diff` for the item at ``key``, which one side may lack."""
     if key not in old:
         yield f"{location}: nothing -> {short(new[key], 50)}"
     elif key not in new:
@@ -437,6 +453,7 @@ def _build_table(
     """Return all rows in recorded order, and the index of the divergent row."""
     by_name = {step.name: step for step in yielded}
     names = {step.name for step in recorded}
+    # The steps that only the code has. They come last, unless one stands in the divergent row.
     extra = [step for step in yielded if step.name not in names and step.kind != CLOSED]
     rows: list[Row] = []
     divergent_row = 0
@@ -463,11 +480,13 @@ def render(divergence: Divergence) -> list[str]:
     shown = divergence.rows[first : divergence.at + CONTEXT_ROWS + 1]
     cells = [("#", "recorded", "  replayed now", "line")]
     cells += [_columns(row, divergence.ended) for row in shown]
+    # The last column needs no padding.
     widths = [max(len(row[n]) for row in cells) for n in range(3)]
     lines = [divergence.words, *(f"  {one}" for one in divergence.differences), ""]
     if first:
         lines.append(f"  {_steps_text(first, 'earlier')}")
     for index, (number, old, new, location) in enumerate(cells):
+        # Row 0 is the heading.
         here = "> " if index == divergence.at - first + 1 else "  "
         text = f"{here}{number.rjust(widths[0])}  {old.ljust(widths[1])}  {new.ljust(widths[2])}"
         lines.append(f"{text}  {location}".rstrip())

@@ -54,7 +54,10 @@ class Plan(NamedTuple):
 
 
 def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
-    """Replay a run as it is, and then with its last `HistoryIsLong` true."""
+    """Decide whether a run can continue as new now. ``own`` starts its current code.
+
+    The run is replayed as it is, and then again up to its last `HistoryIsLong`, with that answered by true.
+    """
     decoded = [*map(h.decode, events)]
     at = max((at for at, each in enumerate(decoded) if _is_length_check(each)), default=0)
     started, check = decoded[0], decoded[at]
@@ -69,6 +72,7 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
         return Plan(started, why_later, waits)
     with replayed(run_id, own, [*events[:at], h.encode(check._replace(value=True))]) as replay:
         takes_step = "its code takes a step between `HistoryIsLong` and `ContinueAsNew`"
+        # These are the events that the code has yielded after the invented answer.
         match [*map(h.decode, replay.uncommitted)]:
             case [*before, h.ContinuedAsNew(new_input)]:
                 why_later = why_later or ("" if all(map(_is_no_work, before)) else takes_step)
@@ -82,7 +86,11 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
 
 
 def lost_field(replay: Replay) -> str:
-    """Return why a new generation would lose a stored field for good, or ""."""
+    """Return why continuing as new would lose a stored field for good, or "".
+
+    The code may have read an object without a field that its class no longer has. The new input would be built from
+    that, and the history that still has the field would be gone.
+    """
     if replay.left_out is None or not replay.left_out.undeclared:
         return ""
     return (
@@ -92,8 +100,12 @@ def lost_field(replay: Replay) -> str:
 
 
 def _why_busy(replay: Replay, since_check: Sequence[h.Event]) -> str:
-    """Return what a run has done or is doing that a true result of its last check would have skipped, or ""."""
-    for wait in replay.waits.values():  # An activity may have been attempted without an event.
+    """Return what a run has done or is doing that a true result of its last check would have skipped, or "".
+
+    ``since_check`` has the events after that check.
+    """
+    # The events are not enough, since an attempt of an activity leaves none until it ends.
+    for wait in replay.waits.values():
         is_unawaited = isinstance(wait, CallbackWait) and not replay.callbacks.is_awaited(wait)
         if not (is_unawaited or isinstance(wait, SignalWait | UpdateWait | TimerWait)):
             return f"it is in the middle of an iteration, at step `{wait.path}`"
@@ -112,6 +124,7 @@ def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event
     For each timer, the new code must begin with exactly one wait of the same length. The old generation's clock is
     ``ahead`` of the new one's by that many milliseconds.
     """
+    # The length and the due time of each timer that has started.
     timers = [(_span(each), due) for each in waits if (due := getattr(each, "due", None))]
     timers = [(span, due) for span, due in timers if span is not None]
     if not timers:
@@ -128,7 +141,7 @@ def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event
         if len(paths) != 1:
             return None
         first.append(h.TimerStarted(unused.pop(paths[0]).path, Millis(due - ahead)))
-    # The id of a child, for example, would depend on the generation.
+    # Other events cannot be written in advance. The id of a child, for example, would depend on the generation.
     return first if all(_is_no_work(each) or _is_length_check(each) for each in first) else None
 
 
@@ -145,6 +158,7 @@ def _is_length_check(event: h.Event) -> bool:
 
 def _is_no_work(event: h.Event) -> bool:
     """Return whether an event has brought nothing into the code, and has done nothing outside the run."""
+    # An update counts unless it was refused, and its handler has changed no variable.
     if isinstance(event, h.UpdateAnswered):
         return not (event.ok or event.replayed)
     return isinstance(

@@ -13,8 +13,8 @@ A step is one effect in the workflow's source. It can have several events: a tim
 fails and the next succeeds. `recorded_steps` reads steps from events. `yielded_steps` runs the code with the
 recorded answers, and continues past a divergence so that a step that only moved is not reported as removed.
 
-An *answer* is an event that resolves a wait, such as an activity's result. A *path* is a step's name in its run,
-such as ``pages[7]/fetch``, and a *group* is a set of concurrent branches.
+A *wait* is a pending step, and an *answer* is an event for it, such as an activity's result. A *path* is a step's name
+in its run, such as ``pages[7]/fetch``, and a *group* is a set of concurrent branches.
 """
 
 from __future__ import annotations
@@ -117,10 +117,13 @@ class Limit(NamedTuple):
 class Step:
     """One effect that a workflow yielded.
 
-    ``path`` and ``count`` identify it. ``count`` is the number of earlier steps with that path, since a
-    checkpoint can be set many times. ``arguments`` holds its arguments, for comparison, and ``text`` describes it for
-    display. A recorded step has ``position``, that of its first event; a yielded step has ``line``, its location
-    in the code, its ``limit``, which no replay compares, and an activity's ``call`` and ``options``.
+    - ``kind`` is a word such as ``compute`` (an activity), ``set`` (a checkpoint) or ``ask`` (a step on another run).
+    - ``path`` and ``count`` identify it. ``count`` is the number of earlier steps with that path, since a checkpoint
+      can be set many times.
+    - ``arguments`` is what is compared, such as a packed call; None if that is unknown. ``text`` is for display.
+    - A recorded step has ``position``, the index of its first event.
+    - A yielded step has ``line``, its location in the code, and its time ``limit``. That of an activity also has its
+      ``call`` and ``options``.
     """
 
     kind: str
@@ -156,6 +159,7 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
     """Return the steps of a history, in the order in which they were first recorded."""
     steps: list[Step] = []
     counts: defaultdict[str, int] = defaultdict(int)
+    # The index in `steps` of the latest step at each path.
     open_at: dict[str, int] = {}
     for position, event in enumerate(events):
         step = _step_of(event)
@@ -164,8 +168,9 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
         index = open_at.get(step.path)
         if index is not None and step.kind not in _ONE_STEP_PER_EVENT:
             before = steps[index]
+            # This is another event of a known step. It may say more than the first: a timer's start does not show what
+            # the step is, and a failed attempt lacks its call.
             if step.kind != WAIT and before.arguments is None:
-                # The event that ends a wait reveals the kind of step.
                 steps[index] = _with_location(step, before.position, before.count)
             continue
         open_at[step.path] = len(steps)
@@ -237,6 +242,7 @@ def _step_of(event: Event) -> Step | None:
         case ContinuedAsNew(run_input, newest, migrated=False):
             text = f"restart with {short(run_input)}{' on newest' if newest else ''}"
             return Step("end", END, ("restart", run_input, newest), text)
+        # An operator has forced this end, so it is no step of the code.
         case RunEnded("terminated") | ContinuedAsNew():
             return None
         case RunEnded(status, value):
@@ -251,7 +257,7 @@ def _accepting_step(path: str) -> Step:
 
 def _comparable(status: str, value: Any) -> Any:
     """Return the part of a run's end that is compared: the result, or the failure's name."""
-    # A failure's message may differ between processes, but its name may not.
+    # A failure is `[name, message, details]`. Its message may differ between processes, but its name may not.
     return value if status == "completed" else value[0]
 
 
@@ -264,8 +270,8 @@ class Yielded(NamedTuple):
     """The ``steps`` that code yields, and whether it ran to its end.
 
     ``bugs`` holds the description and the exception of each bug that stopped a branch, by the branch's path.
-    ``stop`` says why the code could not go on otherwise. ``responses`` has what the handlers have responded, by the
-    position of the recorded response.
+    ``stop`` says why the code could not go on, apart from that. ``responses`` has the new response to each update, with
+    the position of the recorded one.
     """
 
     steps: list[Step]
@@ -287,7 +293,11 @@ def yielded_steps(
 
 
 class _Lookahead:
-    """Runs the code past the point where it diverges from the history."""
+    """Runs the code past the point where it diverges from the history.
+
+    A normal replay feeds the events in their recorded order. This one sorts them by path, and gives the code whichever
+    it needs next. The events that the code yields itself are accepted as they are.
+    """
 
     def __init__(
         self, run_id: RunId, begin: Begin, history: Sequence[bytes], respond: Respond | None
@@ -337,13 +347,15 @@ class _Lookahead:
             bugs = {branch.path: bug for branch, bug in self._replay.bugs.items()}
             still_open = set(self._replay.waits)
             self._replay.close()
-        # A wait that lost can have an event after the winner's, such as the start of its timer.
+        # Leave out the waits that have ended without a recorded event, such as the loser of a race: the recorded list
+        # lacks them too. A loser that does have one, such as the start of its timer, stays.
         recorded = self._answered | {step.path for step in recorded_steps(self._events)}
         dropped = self._waited - recorded - still_open
         steps = [each for each in self._steps if each.path not in dropped]
         return Yielded(steps, ended, bugs, stop, self._responses)
 
     def _unanswered(self) -> str:
+        """Return why the code cannot go on: its first pending step has no recorded result."""
         path = next(iter(self._replay.waits), None)
         if path is None:
             return "the history ends before the code does"
@@ -375,6 +387,7 @@ class _Lookahead:
             # If a replay would accept the recorded event, use that, so that a tolerated change is not reported.
             candidate = recorded.popleft()
             event = candidate if self._replay.repeats(encode(candidate, floats=True)) else event
+        # That event belongs to the step that has requested the child.
         step = None if isinstance(event, ChildAbandoned) else _step_of(event)
         if step is not None:
             self._add_step(step, line)
@@ -403,10 +416,12 @@ class _Lookahead:
         self._answered.add(path)
         _, event = self._answers[path].popleft()
         wait = self._replay.waits[path]
+        # Rewrite the event so that the replay accepts it even if the step's arguments have changed.
         if isinstance(wait, WorkWait):
             recorded, event = event, as_called(event, wait.call)
             if isinstance(recorded, ActivityEnded) and isinstance(event, ActivityEnded):
-                event = event._replace(fields=recorded.fields)  # They shape its compensation.
+                # Keep the digests of its fields, which decide what values the step's compensation gets.
+                event = event._replace(fields=recorded.fields)
         elif self._respond and isinstance(wait, UpdateWait) and isinstance(event, UpdateAnswered):
             event = self._respond(wait, event)
             self._responses.append((position, event))
@@ -414,9 +429,13 @@ class _Lookahead:
         return True
 
     def _feed_renamed(self) -> bool:
-        """Answer an unrecorded activity call with the result of an identical call under another path."""
+        """Answer an unrecorded activity call with the result of an identical call under another path.
+
+        The step was probably renamed. Returns whether there was such a call.
+        """
         for path, wait in self._replay.waits.items():
             for recorded_path, answers in self._answers.items():
+                # Each answer is `(position, event)`. A step's last one is its end.
                 last = answers[-1][1] if answers else None
                 if (
                     recorded_path not in self._waited
@@ -442,8 +461,10 @@ class _Lookahead:
 
 
 def _limit_of(wait: Wait) -> Limit | None:
+    """Return the time limit of a pending step; None if it has none."""
     match wait:
         case TimerWait(_, effect) | SignalWait(_, effect):
+            # A timer that starts at time 0 is due at its length, or at its date.
             due = timer_due(effect, Millis(0))
             return None if due is None else Limit(due, is_date=isinstance(effect, SleepUntil))
         case ComputeWait():
@@ -456,6 +477,7 @@ def _limit_of(wait: Wait) -> Limit | None:
 
 
 def _step_of_wait(wait: Wait) -> Step | None:
+    """Return the step for a pending wait; None if the wait is no new step."""
     match wait:
         case ComputeWait(path, effect, call):
             text = f"compute {path} = {describe_call(call)}"
@@ -475,7 +497,8 @@ def _step_of_wait(wait: Wait) -> Step | None:
         case TokenWait(path):
             return Step("callback", path, arguments=None, text=f"callback {path}")
         case CallbackWait() | ChildWait() | VerdictWait():
-            return None  # Its step was added when it was opened or requested.
+            # A callback or a child was added when it was opened or requested. Waiting for an operator is no step.
+            return None
 
 
 # What a branch adds to the path of its group: `/hotel` or `[7]`.
@@ -508,8 +531,12 @@ def steps_by_branch(steps: Iterable[Step], branches: dict[str, str]) -> dict[str
 
 
 def _innermost_branch(path: str, groups: set[str]) -> tuple[str, str]:
-    """Return the innermost branch that a path is in, and the group of that branch."""
-    if path.startswith(UNDO):  # Compensations can run concurrently, in any order.
+    """Return the innermost branch that a path is in, and the group of that branch.
+
+    For ``pages[7]/fetch``, that is ``("pages[7]", "pages")``. Both are empty for a step of the workflow itself.
+    """
+    # Compensations, which undo earlier steps, can end in any order. So each counts as a branch of its own.
+    if path.startswith(UNDO):
         return path.removesuffix(OUTCOME), ""
     innermost = "", ""
     for group in groups:

@@ -1,8 +1,8 @@
 """Finds what other code would have decided in one finished run.
 
 A release halves the fee for charities. A replay of a charity's run stops at the first changed value, and says only
-that the code is incompatible. A canary would not notice at all, since nothing fails. But the author wants to know which
-runs would have paid another amount, and how much.
+that the code is incompatible. Trying the release on a share of new runs would show nothing, since no run fails. But the
+author wants to know which runs would have paid another amount, and how much.
 
 So the code runs on past each difference, and every step gets its recorded result, even if its arguments have changed
 (`raftoral.replay.checking.steps`). What follows the first difference is therefore a supposition. A step without a
@@ -47,12 +47,17 @@ if TYPE_CHECKING:
     """Returns the names of an activity's positional parameters, as far as they are known."""
 
 SETTLING_MS: Final = 2_000
-"""A history has a timer's due time, and when that was committed. The timer may have started this much earlier."""
+"""The tolerance with which a timer's length is estimated from a history.
+
+A history has the timer's due time, and when its event was committed. The timer may have started this much earlier.
+"""
 
 _INDEX: Final = re.compile(r"\[[^\]]*\]")
+"""Matches the index in a path such as ``pages[7]/fetch``."""
 _TIMED: Final = ("sleep", "receive", "callback", "compute")
+"""The kinds of step that can have a time limit."""
 _OPTIONS: Final = {"within": "timeout", "heartbeat": "heartbeat", "policy": "retry", "token": "key"}
-"""The options of a step that no history has, with their clauses."""
+"""The options of a step that no history records, each with the word by which a report names it."""
 
 
 class Outcome(StrEnum):
@@ -61,6 +66,7 @@ class Outcome(StrEnum):
     SAME = "same"
     DIFFERS = "differs"
     PARKS = "parks"
+    """The code would have stopped at a bug, and so blocked the run."""
     UNKNOWN = "unknown"
     """The history cannot tell, from some step on."""
 
@@ -70,9 +76,11 @@ class Absent:
 
 
 class Difference(NamedTuple):
-    """One changed value or step. ``what`` has no indexes, so that the items of a list and of a loop are one group.
+    """One changed value or step, at the source ``line``.
 
-    ``position`` is that of the first recorded event that is concerned. ``is_limit`` marks a changed time limit.
+    ``what`` describes it, as in ``pay.amount``. It has no indexes, so that a report can count the same change in all
+    items of a list or a loop together. ``position`` is the index of the first recorded event that is concerned.
+    ``is_limit`` marks a changed time limit or option.
     """
 
     line: str
@@ -101,15 +109,20 @@ class Past(NamedTuple):
 
 
 def what_if(past: Past, begin: Begin, parameters: Parameters, respond: Respond) -> WhatIf:
-    """Compare a finished run with what the code that ``begin`` starts would have done. No activity is called."""
+    """Compare a finished run with what the code that ``begin`` starts would have done. No activity is called.
+
+    ``respond`` calls the new handler of an update, a message whose sender has waited for a response.
+    """
     events = [*map(decode, past.history)]
     old = {step.name: step for step in recorded_steps(events)}
     now = yielded_steps(past.run_id, begin, past.history, respond)
     limits = _Limits(past, events)
     found: list[Difference] = []
+    # A new step has no event, so it is reported just after the last step that has one.
     position = 0
     for step in now.steps:
         if (before := old.get(step.name)) is None:
+            # `CLOSED` is the end of a group of branches, which is no step of the author's.
             if step.kind != CLOSED:
                 what = f"{_name(step)} is a new step"
                 found.append(Difference(step.line, what, position + 1, new=step.text))
@@ -136,6 +149,7 @@ def what_if(past: Past, begin: Begin, parameters: Parameters, respond: Respond) 
 
 
 def _name(step: Step) -> str:
+    """Return how a report names a step: by its path without indexes."""
     return "result" if step.path == END else _INDEX.sub("[]", step.path)
 
 
@@ -149,10 +163,13 @@ def _changed_responses(events: Sequence[Any], now: Yielded) -> Iterator[Differen
 
 
 def _response(event: Any) -> Any:
+    """Return the response in an `UpdateAnswered`. That of a refusal is a stored failure, which starts with its name."""
     return event.answer if event.ok else f"refused: {event.answer[0]}"
 
 
 def _changed_values(old: Step, new: Step, parameters: Parameters) -> Iterator[Difference]:
+    """Yield the differences between a recorded step and the code's step with the same name."""
+    # `WAIT` is a recorded timer, which does not show what kind of step has started it.
     if old.kind not in (new.kind, WAIT):
         yield Difference(new.line, _name(new), old.position, old.text, new.text)
     elif old.arguments is not None and old.arguments != new.arguments:
@@ -189,11 +206,13 @@ def _changed_call(old: Any, new: Any, names: Sequence[str]) -> Iterator[tuple[st
         yield " has other arguments", Absent, Absent
     else:
         found = [*_arguments(old_args, new_args, names), *_arguments(old_kwargs, new_kwargs)]
-        # A call leaves out the fields that have their defaults, except in the digest on its name.
+        # The calls differ, so report that even if no argument does. A call omits the fields that have their defaults,
+        # and only a digest covers those.
         yield from found or [(" has other arguments", Absent, Absent)]
 
 
 def _arguments(old: Any, new: Any, names: Sequence[str] = ()) -> Iterator[tuple[str, Any, Any]]:
+    """Like `_leaves`, but name the items of a list of arguments by their parameters, ``names``, or by their numbers."""
     if not (isinstance(old, list) and isinstance(new, list) and len(old) == len(new)):
         yield from _leaves(old, new, "")
         return
@@ -230,6 +249,7 @@ class _Limits:
 
     def __init__(self, past: Past, events: Sequence[Event]) -> None:
         self._past = past
+        # By path: the position of the event that has started each step's timer, and that of the step's last event.
         self._timers: dict[str, int] = {}
         self._last: dict[str, int] = {}
         self._events = events
@@ -237,12 +257,13 @@ class _Limits:
             if isinstance(event, TimerStarted | CallbackOpened) and event.due:
                 self._timers.setdefault(event.path, position)
             self._last[getattr(event, "path", END)] = position
+        # The cache of `_own_steps`.
         self._own: dict[tuple[str, int], Step] | None = None
         self.why_unknown = ""
-        """Why one of them cannot be compared."""
+        """Why one of the limits cannot be compared."""
 
     def compare(self, old: Step, new: Step) -> Iterator[Difference]:
-        """Yield the change of a step's time limit, if any."""
+        """Yield the change of a step's time limit, if any, and those of its other options."""
         if new.kind not in _TIMED:
             return
         own = self._own_steps().get(old.name)
@@ -250,10 +271,12 @@ class _Limits:
             for field, word in _OPTIONS.items():
                 before, now = getattr(own.options, field), getattr(new.options, field)
                 if before != now:
+                    # A retry policy is only reported as changed, without its values.
                     if field == "policy":
                         before = now = Absent
                     what = f"{_name(new)} {word}"
                     yield Difference(new.line, what, old.position, before, now, is_limit=True)
+        # Neither side has a limit.
         if new.limit is None and old.path not in self._timers:
             return
         was = own.limit if own else self._recorded(old, new)
@@ -264,6 +287,7 @@ class _Limits:
             )
 
     def _own_steps(self) -> dict[tuple[str, int], Step]:
+        """Return the steps of the run's own code, which show its exact limits; none if that code is unknown."""
         if self._own is None:
             run_id, history, _, own = self._past
             steps = yielded_steps(run_id, own, history).steps if own else ()
@@ -274,10 +298,12 @@ class _Limits:
         """Return a step's limit as the history shows it; that of ``new`` if the history agrees with that."""
         times, limit = self._past.times, new.limit
         if (position := self._timers.get(old.path)) is None:
-            # A signal that is already there starts no timer, so only a wait shows that there was no limit.
+            # The history has no timer. But a signal that is already there starts none, whatever the limit. So only a
+            # step that has really waited shows that it had no limit.
             waited = times[self._last[old.path]] - times[old.position - 1]
             return limit if new.kind == "receive" and waited <= SETTLING_MS else None
         timer: Any = self._events[position]
+        # Newer histories record the length or the date that the code gave.
         if limit is not None and (asked := getattr(timer, "asked", 0)):
             return Limit(asked, limit.is_date)
         if limit is not None and limit.is_date:
@@ -289,11 +315,13 @@ class _Limits:
             return limit
         first = self._events[0]
         if limit and limit.millis > rest and isinstance(first, RunStarted) and first.generation:
-            # A retry stores the timers of its earlier generation again, with the ends that they had.
+            # This is not the run's first history. An operator's retry stores the earlier timers again, with their old
+            # ends, so they look shorter than they were.
             self.why_unknown = (
                 f"{new.line}: a retry may have shortened the time limit of {_name(new)}"
             )
             return limit
+        # Round to whole seconds.
         return Limit(max(0, round(rest, -3)))
 
 

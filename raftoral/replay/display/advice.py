@@ -20,6 +20,7 @@ _EFFECTS: Final = (
     "Compute|Checkpoint|SetCell|ReceiveSignal|Update|Callback|AwaitCallback|CallWorkflow|StartWorkflow|Ask|"
     "Parallel|Race|ForEach|Group|Saga|Now|Random|Uuid|ThisRun|Sleep|ContinueAsNew|generator"
 )
+"""The classes whose objects need ``yield from``, as alternatives in a pattern."""
 
 
 def _naming(classes: str) -> str:
@@ -77,18 +78,22 @@ _ADVICE: Final = {
 def advice_for(error: BaseException, message: str) -> str:
     """Return how to correct the code that has raised an error; empty if that is unknown."""
     is_ours = type(error).__module__.startswith("raftoral.")
-    # A message that mentions `yield from` has its advice already.
+    # Only these errors can be about Raftoral's objects. A message that mentions `yield from` has its advice already.
     if not (is_ours or isinstance(error, TypeError | AttributeError)) or "yield from" in message:
         return ""
     fixes = (fix for pattern, fix in _ADVICE.items() if re.search(pattern, message[:500]))
     fix = next(fixes, "")
-    if fix.startswith("to get the result") or not fix:  # It may as well be a wrong option.
+    # The last pattern matches any message that names an effect. The mistake may as well be a wrong keyword or option.
+    if fix.startswith("to get the result") or not fix:
         return "; ".join(filter(None, [fix, _usage_of_effect(message)]))
     return fix
 
 
 def _usage_of_effect(message: str) -> str:
-    """Return what an effect offers, if the error is about one of its keywords or options."""
+    """Return the parameters or the options that an effect has, if the error is about one of them; otherwise "".
+
+    Such a message is ``Compute.retry() got an unexpected keyword ...``, or ``'Compute' object has no attribute ...``.
+    """
     wrong_call = r"(?P<called>\w+)\.(?P<method>\w+)\(\) (got an unexpected|missing)"
     wrong_attribute = r"'(?P<lacking>\w+)' object has no attr"
     found = re.match(f"{wrong_call}|{wrong_attribute}", message)

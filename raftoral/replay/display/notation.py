@@ -59,7 +59,7 @@ class Notation:
         return reword(text) if self.for_display else text
 
     def is_timeout(self, path: str) -> bool:
-        """Return whether the timer at ``path`` acts as a timeout: it is the ``after`` branch of an unnamed race."""
+        """Return whether the timer at a step's ``path`` is a timeout: the branch ``after`` of an unnamed race."""
         # The path is like `race#0/after/sleep#0`. The padding lets a shorter one be unpacked too.
         *outer, branch, _ = "", "", *path.split("/")
         return branch == "after" and outer[-1].startswith("race#")
@@ -81,6 +81,7 @@ class PythonNotation(Notation):
         """Format a value; see `Notation.value`."""
         # These maps are keyword arguments or fields, and are shown as `(name=value, ...)`.
         has_names = role in ("input", "child input", "error") and type(value) in _MAPS
+        # An input may have a tag that lists the arguments which equal their defaults. It names no type, so drop it.
         if tagged.outer_tag(value).startswith(tagged.DEFAULTS):
             value = tagged.remove_outer_tag(value)
         if has_names and not tagged.outer_tag(value):
@@ -106,20 +107,25 @@ def join_fragments(fragments: Iterable[str], columns: int) -> str:
 def _format_python(value: Any) -> Iterator[str]:
     """Yield the fragments of a stored value in Python syntax. Its tag, if any, names the original type."""
     tag = tagged.outer_tag(value)
+    # For the tag `@Claim`, the sign is `@` and the name is `Claim`.
     sign, name = tag[:1], tag[1:].partition(":")[0]
+    # Values that are stored as text, such as decimals.
     if tag in tagged.TEXT_PARSERS or tag in ("$date", "$time"):
         text = str(tagged.payload_of(value))
         yield f"'{text}'" if tag == "$text" else text
+    # A `datetime`.
     elif tag == tagged.MOMENT:
         yield value.isoformat().replace("+00:00", "Z")
     elif tag == tagged.SPAN:
         yield f"timedelta(microseconds={tagged.payload_of(value)})"
     elif tag == tagged.NUMBER:
         yield str(tagged.payload_of(value))
+    # An object that is stored as the map of its fields. Private and excluded fields are marked as `HIDDEN`.
     elif sign == tagged.RECORD and isinstance(value, dict):
         yield from _format_items(
             f"{name}(", _format_fields(tagged.omit_marked(value, tagged.HIDDEN)), ")"
         )
+    # An object that is stored as a list, such as a named tuple. `extra` has its marks, and then its field names.
     elif sign == tagged.RECORD and isinstance(value, tagged.TaggedList):
         yield from _format_items(
             f"{name}(", _format_fields(zip(value.extra[1:], value, strict=False)), ")"
@@ -128,6 +134,7 @@ def _format_python(value: Any) -> Iterator[str]:
         yield from _format_items("(", map(_format_python, value), ",)" if len(value) == 1 else ")")
     elif tag == "$set":
         yield from _format_items("{", map(_format_python, value), "}") if value else ["set()"]
+    # Any other tag, such as that of an enum's member.
     elif tag:
         yield from _format_items(f"{name}(", [_format_python(tagged.remove_outer_tag(value))], ")")
     elif isinstance(value, dict):
@@ -148,6 +155,7 @@ def _format_keys(value: dict[str, Any]) -> Iterator[str]:
 
 
 def _format_fields(fields: Iterable[tuple[str, Any]]) -> Iterator[Iterator[str]]:
+    """Yield the fragments of ``name=value`` for each field."""
     return (_format_pair(f"{name}=", item) for name, item in fields)
 
 

@@ -15,7 +15,7 @@ from typing import Final
 from raftoral.replay.history import EARLIER_TOO_LONG_ADVICE, TOO_LONG_ADVICE
 
 OUT_OF_FUEL: Final = "the code ran {} operations without a step (shorten the loop, or move the work into an activity)"
-"""The message of ``FuelExhausted`` under the current rules."""
+"""The message of ``FuelExhausted`` in new runs: code in Raftoral's own language has used up its budget of work."""
 
 _NUMBER: Final = r"(-?[\d,]+)"
 _NOUN: Final = r"((?:an?|the) [a-z ]{1,30}?)"

@@ -21,7 +21,7 @@ TEXT_MAX: Final = 20_000
 
 CLEANUP_WAITS: Final = "; its clean-up has not run"
 CLEANUP_HAS_RUN: Final = "; its clean-up has already run"
-"""How the description of a bug ends if clean-up code encloses it."""
+"""The endings of the description of a bug in workflow code, if a `finally` or similar clean-up encloses that bug."""
 
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
 
@@ -33,11 +33,13 @@ def visible(text: str, keep: str = "") -> str:
     """
     if text.isprintable():
         return text
+    # `[1:-1]` removes the quotes.
     return "".join(c if c.isprintable() or c in keep else repr(c)[1:-1] for c in text)
 
 
 def short(value: object, columns: int = 60) -> str:
     """Return `text_of` the value, truncated to ``columns`` characters."""
+    # With a limit, a huge list is not formatted in full only to be cut. The limit needs room for the three dots.
     text = _format_safely(value, columns) if 3 <= columns <= TEXT_MAX else text_of(value)
     return text if len(text) <= columns else f"{text[: columns - 3]}..."
 
@@ -57,6 +59,7 @@ def _format_safely(value: object, limit: float) -> str:
 
 
 def _join(items: Iterable[str], limit: float) -> str:
+    """Join items with commas, and consume no more of them once ``limit`` characters are exceeded."""
     text = []
     for item in items:
         text.append(item)
@@ -77,6 +80,7 @@ def _format(value: object, seen: frozenset[int], limit: float) -> str:
             return text.replace("+00:00", "Z").replace(".000Z", "Z")
         case Enum():
             return f"{type(value).__name__}.{value.name}"
+        # Containers and dataclasses are formatted below, after the check for a cycle.
         case Mapping() | list() | tuple():
             pass
         case _ if is_dataclass(value) and not isinstance(value, type):

@@ -22,10 +22,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 DEPTH_MAX: Final = 4
+"""How many decorators are followed. This also ends a ``__wrapped__`` that leads in a circle."""
 
 
 def wrapped_in(function: Any, kind: type[T], depth: int = 0) -> Iterator[T]:
     """Yield the objects of a ``kind`` that a function decorates or refers to. This does not call it."""
+    # `isinstance` would evaluate the application's lazy objects.
     if issubclass(type(function), kind):
         yield function
     elif depth < DEPTH_MAX and (inner := _wrapped_by(function)) is not None:
@@ -42,14 +44,18 @@ def _wrapped_by(function: Any) -> Any:
 
 
 def _references(function: FunctionType) -> Iterator[Any]:
-    """Yield the globals, closure variables and members of modules that a function uses whole, unlike ``x.name``."""
+    """Yield the values that a function's code refers to: globals, closure variables, and members of modules.
+
+    For ``payments.charge``, that is ``charge`` if ``payments`` is a module. The attribute of any other object gives
+    None, so ``charge.name`` does not count as a use of ``charge``.
+    """
     code = function.__code__
     for is_global, name, attributes in _loads(code):
         value = None
         if is_global:
             value = read_global(function.__globals__, name)
         elif function.__closure__:
-            with suppress(ValueError):  # The cell is empty.
+            with suppress(ValueError):  # The variable has no value yet.
                 value = function.__closure__[code.co_freevars.index(name)].cell_contents
         for attribute in attributes:
             value = read_global(vars(value), attribute) if type(value) is ModuleType else None

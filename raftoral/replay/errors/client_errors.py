@@ -72,10 +72,12 @@ class Resend(IntEnum):
 
 
 def _unrecorded(_error: Any, _frames: Sequence[FrameType]) -> Resend:
+    """The `Client.resend` of a library that may resend a request without a trace."""
     return Resend.POSSIBLE
 
 
 def _never(_error: Any, _frames: Sequence[FrameType]) -> Resend:
+    """The `Client.resend` of a library that resends nothing."""
     return Resend.NONE
 
 
@@ -107,7 +109,11 @@ def status_finding(status: object) -> Finding:
 
 
 def _rows(unknown: str = "", unreached: str = "", **others: Callable[[Any], Finding]) -> Rows:
-    """Return rows. ``unknown`` and ``unreached`` are class names, separated by spaces."""
+    """Build the rows of a library.
+
+    ``unknown`` and ``unreached`` list the class names with that finding, separated by spaces. Each other keyword is a
+    class name, with the function that derives its finding from the exception.
+    """
     listed = dict.fromkeys(unknown.split(), UNKNOWN) | dict.fromkeys(unreached.split(), UNREACHED)
     return {**listed, **others}
 
@@ -123,6 +129,7 @@ def _classify_response(error: Any) -> Finding:
 
 
 def _classify_os_error(error: OSError) -> str:
+    """Recognize a connection that could not be made. The text is that of asyncio's error for this."""
     no_route = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
     return UNREACHED if error.errno in no_route or "Connect call failed" in str(error) else ""
 
@@ -140,6 +147,7 @@ _REDIRECTS_AFTER_WORK: Final = (301, 302, 303)
 
 def _resend_after(responses: Iterable[tuple[str, int]]) -> Resend:
     """Judge the method and the status of each response that a client has followed, or answered with credentials."""
+    # A safe method does no work, so it does not matter how often that was sent.
     statuses = {status for method, status in responses if method.upper() not in _SAFE_METHODS}
     if not statuses.isdisjoint(_REDIRECTS_AFTER_WORK):
         return Resend.REDIRECTED
@@ -147,6 +155,7 @@ def _resend_after(responses: Iterable[tuple[str, int]]) -> Resend:
 
 
 def _locals_of(frames: Sequence[FrameType], *functions: str) -> list[Mapping[str, Any]]:
+    """Return the local variables of each frame that runs one of these ``functions``."""
     return [each.f_locals for each in frames if name_of(each) in functions]
 
 
@@ -166,6 +175,7 @@ def redirects_of(error: Any, finding: Finding, frames: Sequence[FrameType]) -> R
 
 def _method_of(error: Any, frames: Sequence[FrameType]) -> str:
     """Return the method of the request that has failed, or an empty string."""
+    # The attributes of httpx and requests, and that of aiohttp. The errors of urllib and botocore have none.
     for name in ("response.request.method", "request_info.method"):
         with suppress(Exception):  # The attribute is missing, or its property raises.
             return str(attrgetter(name)(error))
@@ -192,6 +202,7 @@ def _method_of_causes(error: BaseException, status: Finding) -> str:
 
 
 def _httpx_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
+    """Judge the redirects that httpx has followed, which it keeps in the local variable ``history``."""
     senders = (each for each in frames if each.f_code.co_name == "_send_handling_redirects")
     histories = [each.f_locals.get("history") for each in senders]
     return _resend_after(
@@ -204,6 +215,7 @@ def _aiohttp_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
     calls = _locals_of(frames, "aiohttp.client._request")
     histories = [getattr(error, "history", None), *(each.get("history") for each in calls)]
     redirects = ((each.method, each.status) for history in histories for each in history or ())
+    # aiohttp clears `retry_persistent_connection` when it uses its one repetition.
     may_have_repeated = any(
         each.get("method") in ("PUT", "DELETE") and not each.get("retry_persistent_connection")
         for each in calls
@@ -239,18 +251,21 @@ def _resend_of_retries(history: Sequence[Any]) -> Resend:
 
 
 def _urllib_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
+    """Judge the redirects that urllib has followed. Each one has left a frame of ``http_error_302``."""
     calls = _locals_of(frames, "urllib.request.http_error_302")
     return _resend_after((each["req"].get_method(), each["code"]) for each in calls)
 
 
 # ------------------------------------------------------------------ libraries that retry a function
 def _tenacity_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
+    """Read the number of the attempt from tenacity's frames. If it is not there, a resend is possible."""
     own = (each.f_locals for each in frames if name_of(each).startswith("tenacity"))
     attempts = [each["retry_state"].attempt_number for each in own if "retry_state" in each]
     return _recorded_if(max(attempts) > 1) if attempts else Resend.POSSIBLE
 
 
 def _backoff_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
+    """A count above 1 in backoff's frames proves a resend. Otherwise one is still possible."""
     calls = _locals_of(frames, "backoff._sync.retry", "backoff._async.retry")
     return _recorded_if(any(each.get("tries", 1) > 1 for each in calls)) or Resend.POSSIBLE
 
@@ -278,6 +293,7 @@ def _aws_resend(error: Any, _frames: Sequence[FrameType]) -> Resend:
 
 def _classify_stripe(error: Any) -> Finding:
     """Classify an error of Stripe's SDK, which resends a request after a lost response and reports only the last."""
+    # So a conflict or a server's error may be the echo of an earlier request that has worked.
     return INDETERMINATE if error.http_status in (409, 500) else status_finding(error.http_status)
 
 
@@ -316,7 +332,8 @@ _GRPC_STATUSES: Final = {
 
 def _classify_grpc(error: Any) -> str:
     code, details = error.code().name, error.details() or ""
-    # A server can pass on the status and the text of its own failure to connect.
+    # Even `UNAVAILABLE` does not prove that the request was never sent. A server can pass on the status and the text of
+    # its own failure to connect, after it has done some of the work.
     if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details:
         return UNKNOWN
     if code in ("ABORTED", "ALREADY_EXISTS", "INTERNAL", "UNKNOWN"):
@@ -328,7 +345,8 @@ def _grpc_status(error: Any) -> Finding:
     """Classify a code of gRPC. The library itself reports a message that is too large as ``RESOURCE_EXHAUSTED``."""
     details = error.details() or ""
     if re.search("(CLIENT: Sent|SERVER: Received) message larger", details):
-        return UNEXPLAINED  # It is a request, but perhaps one that the server has made.
+        # A request was too large. But it may be one that the server has made, after some of the work.
+        return UNEXPLAINED
     if re.search("RST_STREAM|message larger than max|metadata size exceeds", details):
         return UNKNOWN
     return _GRPC_STATUSES.get(error.code().name, "")
@@ -336,6 +354,7 @@ def _grpc_status(error: Any) -> Finding:
 
 # ------------------------------------------------------------------ databases and mail
 def _sqlstate(error: Any) -> str | None:
+    """Return PostgreSQL's error code, which psycopg2 calls ``pgcode``."""
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
 
 
@@ -387,6 +406,7 @@ def _redis_refusal(error: Any) -> str:
 
 def _classify_smtp(error: Any) -> str:
     """Classify a reply to a mail. After 4xx the server has not accepted the mail, and may do so later."""
+    # If the recipients were refused, the error has a code for each of them.
     codes = [code for code, _ in getattr(error, "recipients", {}).values()] or [error.smtp_code]
     return UNREACHED if all(400 <= code < 500 for code in codes) else ""
 
@@ -428,6 +448,7 @@ _REDIS: Final = _rows(
     TimeoutError=_message_rule("connecting to"),
 )
 _PASSES_THROUGH: Final = Client(resend=_never)
+"""For a library whose frames may be in a traceback, but which sends no request again by itself."""
 
 CLIENTS: Final[Mapping[str, Client]] = {
     # The standard library. Its modules without a row resend nothing.

@@ -2,8 +2,8 @@
 
 A call of an HTTP client fails ten frames deep in that library. The useful line is the application's own, and a history
 stores only such frames, as in ``shop/pay.py:12 in charge``. Code is the application's *own* if it is not installed as a
-library. But an application may be installed too, so the package of the function that Raftoral has called (``package``)
-always counts, together with the rest of its distribution.
+library. But an application may be installed too, so the top-level package of the function that Raftoral has called
+(``package``) always counts. So do the other packages that were installed with it, its *distribution*.
 """
 
 from __future__ import annotations
@@ -61,12 +61,13 @@ def is_own_frame(frame: FrameType, package: str) -> bool:
 
 
 def is_own_class(kind: type, package: str) -> bool:
-    """Return whether a class is defined in such code as `is_own_frame` accepts."""
+    """Return whether a class is defined in the application's own code."""
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)
     return _is_own_module(kind.__module__, file or "", package)
 
 
 def _is_own_module(module: str, file: str, package: str) -> bool:
+    """Return whether a module is the application's own. Raftoral never is, even when it runs from a source tree."""
     top = module.partition(".")[0]
     return top not in ("raftoral", "raftoral_repl") and (
         top == package or not is_library(module, file) or is_installed_with(package, file)

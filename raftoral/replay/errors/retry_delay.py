@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 RETRY_AFTER: Final = "raftoral.retry_after"
-"""A temporary key in a failure's details, for the owner: the requested delay in milliseconds."""
+"""The key in a failure's details for the requested delay in milliseconds."""
 
 DELAY_MAX_S: Final = 86_400
 
@@ -33,6 +33,7 @@ def requested_delay(error: BaseException) -> int:
     with suppress(Exception):
         delay = error.retry_after  # type: ignore[attr-defined]
         if isinstance(delay, str):
+            # A span ends with its unit, as "5m" does.
             delay = parse_span(delay) if delay[-1].isalpha() else float(delay)
         if isinstance(delay, timedelta):
             delay = delay.total_seconds()

@@ -18,6 +18,7 @@ MESSAGE_MAX: Final = 500
 TRACEBACK_MAX: Final = 8_000
 
 _SEARCHED_MAX: Final = 200
+"""How many related exceptions are collected at most."""
 _CAUSE: Final = "The above exception was the direct cause of the following exception:"
 _CONTEXT: Final = "During handling of the above exception, another exception occurred:"
 _MEMBER: Final = "The above exception is a member of the exception group below."
@@ -38,6 +39,7 @@ def traceback_of(error: BaseException) -> str:
     if omitted > 0:
         chain = [*chain[: ERRORS_MAX - 1], chain[-1]]
     frames = [own_frames(link.error, package) for link in chain]
+    # There is no cause, no frame of the application, and no traceback from an earlier failure.
     if len(chain) == 1 and not frames[0] and not _stored_traceback(error):
         return ""
     blocks = [
@@ -48,10 +50,13 @@ def traceback_of(error: BaseException) -> str:
     ]
     if omitted > 0:
         blocks.insert(-1, f"[{omitted} more exceptions]")
+    # As in Python, the first cause comes first.
     text = "\n\n".join(reversed(blocks))
     if len(text) > TRACEBACK_MAX:
+        # Leave room for the `[...]` and its line breaks.
         half = TRACEBACK_MAX // 2 - 4
         text = f"{text[:half]}\n[...]\n{text[-half:]}"
+    # Replace lone surrogates, which cannot be stored.
     return text.encode("utf-8", "replace").decode()
 
 
@@ -124,10 +129,12 @@ def _stored_traceback(error: BaseException) -> str:
 def _last_line(error: BaseException) -> str:
     """Return the ``Name: message`` line that ends a traceback."""
     message = message_of(error)[:MESSAGE_MAX]
+    # Its text already starts with the name of the failure.
     if isinstance(error, WorkflowFailed):
         return message
     kind = type(error)
     name = kind.__name__
+    # As in Python's own tracebacks, built-in classes and those of the script (`__main__`) have no module.
     if kind.__module__ != "builtins" and not kind.__module__.startswith("__"):
         name = f"{kind.__module__}.{name}"
     return f"{name}: {message}" if message else name

@@ -1,8 +1,9 @@
 """Tell from the stack whether workflow code has made a call, and refuse it if that was a call of an activity.
 
 A workflow writes ``charge(order)`` instead of ``yield from Compute("pay", charge, order)``. That seems to work. But
-nothing is recorded, so every replay charges the card again. The lint finds such a call if it can see it, under the code
-`DIRECT_CALL`. This check finds the others when they happen: `Activity.__call__` asks `check_caller`.
+nothing is recorded, so every replay charges the card again. Raftoral's linter reports such a call if it can see it in
+the source, under the code `DIRECT_CALL`. This module finds the others when they happen: `Activity.__call__` calls
+`check_caller`.
 
 A direct call is fine anywhere else, as in a test or in another activity. A replay sets `current_log_fields` while it
 runs workflow code, but also runs other code in that time, such as validators and log handlers. Only the stack tells
@@ -26,11 +27,11 @@ if TYPE_CHECKING:
 DIRECT_CALL: Final = "RPY05"
 
 CHECKS_PER_SITE_MAX: Final = 20
-"""How often a replay checks one call site. A check costs many calls, so a long loop would count as slow code."""
+"""How often a replay checks one call site. The check is slow, and counts towards workflow code's time limit."""
 CALLS_PER_SITE_MAX: Final = 2_000
 """After this many calls from one site, a replay no longer even counts those of that activity."""
 exempt_replays: Final[dict[str, object]] = {}
-"""The `current_log_fields` of the last such replay, by the activity's name."""
+"""The last replay that has reached that number, by the activity's name. Its `current_log_fields` identifies it."""
 # How often each call site was reached. A site is the id of a code object, an offset in it, and the activity's name.
 _checks: Final[ContextVar[dict[tuple[int, int, str], int]]] = ContextVar("direct_call_checks")
 
@@ -38,7 +39,11 @@ _OTHER_CALLERS: Final = tuple(
     f"raftoral.replay.{each}"
     for each in ("calls", "display", "errors", "slips", "effects.activities")
 )
-"""The parts of a replay that call the application only to handle a value, or for a direct call of an activity."""
+"""The modules of a replay that do not run workflow code.
+
+They call the application only to handle a value, as through a validator, or are passing on a direct call of an
+activity.
+"""
 
 
 def workflow_stack(frame: FrameType | None) -> list[FrameType] | None:
@@ -53,6 +58,7 @@ def workflow_stack(frame: FrameType | None) -> list[FrameType] | None:
         module = module_of(frame)
         if module in ("logging", "weakref") or frame.f_code.co_name in ("<module>", "__del__"):
             break
+        # The scheduler, or the like, has called the code above this frame, so that is workflow code.
         if module.startswith("raftoral.replay.") and not module.startswith(_OTHER_CALLERS):
             return stack
         if module.startswith(("raftoral.", "raftoral_repl.")):
@@ -63,7 +69,7 @@ def workflow_stack(frame: FrameType | None) -> list[FrameType] | None:
 
 
 def is_allowed_in(stack: list[FrameType], code: str) -> bool:
-    """Return whether a comment allows a lint code on the current line of any frame."""
+    """Return whether the current line of any frame has a comment such as ``# raftoral: allow RPY05``."""
     return any(slips.is_allowed(at, code) for at in map(location_of, stack) if at)
 
 
@@ -81,7 +87,7 @@ def check_caller(caller: FrameType | None, name: str, function: Callable[..., An
     if count > CHECKS_PER_SITE_MAX:
         return
     stack = workflow_stack(caller)
-    # Calling a generator function does no work yet.
+    # The caller is no workflow code, the call only creates a generator and does no work yet, or a comment allows it.
     if stack is None or inspect.isgeneratorfunction(function) or is_allowed_in(stack, DIRECT_CALL):
         return
     is_async = inspect.iscoroutinefunction(function)

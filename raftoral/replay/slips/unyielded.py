@@ -41,6 +41,7 @@ _PUBLIC_NAMES: Final = {
     "Ask": "step on another run",
     "Group": "group",
 }
+"""How a message calls the effects whose class names the user never writes."""
 
 
 class Leftovers:
@@ -65,6 +66,7 @@ class Leftovers:
         while frame is not None and (at := location_of(frame)) is None:
             if frame.f_code.co_name == "__init__":
                 return  # It is part of another effect.
+            # Raftoral has created this effect for itself, and not for a line of the application. It is not tracked.
             if frame.f_code.co_flags & CO_GENERATOR or not module_of(frame).startswith(_BUILDERS):
                 break
             inputs += frame.f_locals.values()
@@ -79,6 +81,7 @@ class Leftovers:
             )
 
     def _drop(self, key: int) -> None:
+        """Note that an effect was never used, when it is freed or when the run ends."""
         if (entry := self._unused.pop(key, None)) is not None:
             _reference, name, at = entry
             self._dropped.append((name, at))
@@ -93,7 +96,7 @@ class Leftovers:
         self._unused.clear()
 
     def on_recorded(self, cell: Cell[Any], where: tuple[str, int]) -> None:
-        """Note a checkpoint's recorded value. It keeps the location of its first one."""
+        """Note the value that the checkpoint ``cell`` has recorded. ``where`` counts only the first time."""
         known = self._cells.get(cell.path)
         if known is None:
             at = slips.Location(*where)
@@ -102,7 +105,7 @@ class Leftovers:
         self._cells[cell.path] = cell, _fingerprint(cell.value), at
 
     def take(self, *, has_ended: bool) -> Iterator[tuple[str, slips.Location]]:
-        """Yield the message and the location of each new leftover."""
+        """Yield the message and the location of each new leftover. With ``has_ended``, any unused effect is one."""
         for key in [*self._unused] if has_ended else ():
             self._drop(key)
         dropped, self._dropped = self._dropped, []
@@ -115,6 +118,7 @@ class Leftovers:
             )
         for cell, recorded, at in [*self._cells.values()]:
             if _fingerprint(cell.value) != recorded:
+                # Report each change only once.
                 self.on_recorded(cell, at)
                 yield (
                     "this checkpoint's `.value` was changed in place, so queries and filters see the old one; "
@@ -143,9 +147,11 @@ def _state_of(value: Any) -> object:
     if isinstance(value, Enum):
         return id(value)
     if isinstance(value, str | int | float | bytes):
-        return value, value == -1  # It has the hash of -2.
+        # In Python, -1 and -2 have the same hash.
+        return value, value == -1
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return repr(value)
+    # An object of the application. Add its slots, and leave out cached properties, which appear when they are read.
     fields = {**getattr(value, "__dict__", {})}
     for base in kind.__mro__:
         for name, member in vars(base).items():
@@ -176,6 +182,7 @@ def warn_unless_started(generator: Any, workflow: str) -> None:
         else "`node.start(workflow, ...)` or `node.run`"
     )
 
+    # `f_lasti` moves as soon as the generator runs.
     def check() -> None:
         if frame.f_lasti == start:
             slips.warn(f"calling a workflow starts no run; use {fix}", at, workflow=workflow)
