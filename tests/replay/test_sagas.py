@@ -574,7 +574,7 @@ def test_a_run_that_its_code_would_end_so_again_is_not_retried() -> None:
     one = world(gateway, goes_on, work=NO_STOCK, send=None)
     one.start("goes-on")
     one.run()
-    with pytest.raises(UsageError, match=r"taken back `payment`.*`raftoral fork --at 1`"):
+    with pytest.raises(UsageError, match=r"taken back `payment`.*`raftoral fork RUN --at 1`"):
         retry(one)
     assert one.status("run") == "failed"
     one.close()

@@ -48,9 +48,9 @@ from raftoral.replay.bytecode.expressions import (
     Assignment,
     Attribute,
     Call,
-    Collection,
     Computed,
     Constant,
+    Display,
     Each,
     Either,
     Expression,
@@ -127,7 +127,7 @@ class _Instance(NamedTuple):
 class _Unbuilt(NamedTuple):
     """A display, the code of an inner function, or the call in a `partial`; with the scope of its variables."""
 
-    source: Collection | CodeType | Call
+    source: Display | CodeType | Call
     scope: Scope
 
 
@@ -283,7 +283,7 @@ class Evaluator:
                 return self._call(expression, scope)
             case Joined(parts):
                 return _joined([self._values(each, scope) for each in parts])
-            case Collection():
+            case Display():
                 return [_Unbuilt(expression, scope)]
             case _Argument(value, caller):
                 return self._values(value, caller)
@@ -347,7 +347,7 @@ class Evaluator:
         """Return what a loop over a value may give."""
         if type(collection) is dict:
             return [*collection]
-        if type(collection) is _Unbuilt and isinstance(source := collection.source, Collection):
+        if type(collection) is _Unbuilt and isinstance(source := collection.source, Display):
             return self._all(source.keys or source.values, collection.scope)
         return self._items(collection, [_UNKNOWN])
 
@@ -363,7 +363,7 @@ class Evaluator:
             return self._computed_from([collection])
         if kind in _SEQUENCES:
             return [*collection]
-        if kind is _Unbuilt and isinstance(collection.source, Collection):
+        if kind is _Unbuilt and isinstance(collection.source, Display):
             return self._all(collection.source.values, collection.scope)
         # It may already be an element, which `_computed_from` has put in the place of its collection.
         return [_UNKNOWN, collection]
@@ -439,7 +439,7 @@ class Evaluator:
         """Return what a call gives. A generator function, or *helper*, stands for its last effects."""
         function = scope.function
         if scope.code.co_name == "<genexpr>":
-            return [_Unbuilt(Collection([*function.yields.values()]), scope)]
+            return [_Unbuilt(Display([*function.yields.values()]), scope)]
         if not scope.code.co_flags & CO_GENERATOR:
             return self._all(function.returns.values(), scope)
         effects, may_pass = self._last_effects(scope, [*function.returns, *function.raises])
@@ -467,7 +467,7 @@ class Evaluator:
         return _plain_effect(kind)
 
 
-def _standard_call(callee: Any, call: Call) -> Collection | Call | None:
+def _standard_call(callee: Any, call: Call) -> Display | Call | None:
     """Return what those functions of Python give with which code often builds its branches; None for any other."""
     if not call.args or call.unpacked:
         return None
@@ -475,9 +475,9 @@ def _standard_call(callee: Any, call: Call) -> Collection | Call | None:
     if callee is partial:
         return Call(first, (*others,), call.keywords)
     if callee is map:
-        return Collection([Call(first, (*map(Each, others),))])
+        return Display([Call(first, (*map(Each, others),))])
     is_copy = any(callee is each for each in (list, tuple, sorted, reversed))
-    return Collection([Each(first)]) if is_copy else None
+    return Display([Each(first)]) if is_copy else None
 
 
 def _completed(given: Call, scope: Scope, call: Call) -> Call:
@@ -500,7 +500,7 @@ def _is_ours(module: object) -> bool:
 
 def _is_collection(value: Any) -> bool:
     if type(value) is _Unbuilt:
-        return isinstance(value.source, Collection)
+        return isinstance(value.source, Display)
     return type(value) is dict or type(value) in _SEQUENCES
 
 
@@ -644,9 +644,9 @@ def _parameters(
     # `*args` and `**kwargs` follow the named parameters.
     rest = iter(code.co_varnames[count:])
     if code.co_flags & CO_VARARGS:
-        extra = Collection([*call.args[code.co_argcount :], *call.unpacked])
+        extra = Display([*call.args[code.co_argcount :], *call.unpacked])
         found[next(rest)] = _Argument(extra, caller)
     if code.co_flags & CO_VARKEYWORDS:
         values = [each for name, each in call.keywords.items() if name not in found]
-        found[next(rest)] = _Argument(Collection([*values, *call.unpacked], [ANYTHING]), caller)
+        found[next(rest)] = _Argument(Display([*values, *call.unpacked], [ANYTHING]), caller)
     return found

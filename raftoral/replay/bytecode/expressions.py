@@ -99,8 +99,8 @@ class Joined(Expression):
 
 
 @dataclass(eq=False, slots=True)
-class Collection(Expression):
-    """A display or a comprehension. Only a dict has ``keys``."""
+class Display(Expression):
+    """A list, tuple, set or dict that the code writes out, or builds by a comprehension. Only a dict has ``keys``."""
 
     values: list[Expression]
     keys: list[Expression] | None = None
@@ -299,7 +299,7 @@ class Function:
                 self.assignments.setdefault(name, []).append(Assignment(n, stack[-2]))
             case "STORE_SUBSCR":
                 value, collection, key = stack[-3:]
-                self._add_to(collection, n, Collection([value], [key]))
+                self._add_to(collection, n, Display([value], [key]))
             case _:
                 pass
 
@@ -312,15 +312,15 @@ class Function:
         if not isinstance(method := call.callee, Attribute):
             return
         if method.name in _ADDING_METHODS:
-            self._add_to(method.of, n, Collection([*call.args[-1:]]))
+            self._add_to(method.of, n, Display([*call.args[-1:]]))
         elif method.name in _EXTENDING_METHODS:
-            added = Collection([*call.keywords.values(), *call.unpacked], [ANYTHING])
+            added = Display([*call.keywords.values(), *call.unpacked], [ANYTHING])
             self._add_to(method.of, n, Either((*call.args, added)) if call.args else added)
 
     def _add_to(self, collection: Expression, n: int, added: Expression) -> None:
         # In `names["claim"]["stop"] = x`, it is `names` that gains a collection with `x`.
         while isinstance(collection, Item):
-            added = Collection([added], [collection.index])
+            added = Display([added], [collection.index])
             collection = collection.of
         if isinstance(collection, Variable | Attribute):
             name = collection.name if isinstance(collection, Variable) else f".{collection.name}"
@@ -368,7 +368,7 @@ def _changes_in_place(instruction: dis.Instruction, stack: _Stack) -> bool:
 def _fill(
     collection: Expression, values: Iterable[Expression], keys: Iterable[Expression] = ()
 ) -> None:
-    if isinstance(collection, Collection):
+    if isinstance(collection, Display):
         collection.values += values
         if collection.keys is not None:
             collection.keys += keys
@@ -405,9 +405,9 @@ def _result_of(instruction: dis.Instruction, stack: _Stack) -> tuple[int, Expres
         case "BUILD_STRING":
             return taken, Joined(tuple(operands))
         case "BUILD_LIST" | "BUILD_TUPLE" | "BUILD_SET":
-            return taken, Collection(operands)
+            return taken, Display(operands)
         case "BUILD_MAP":
-            return taken, Collection(values=operands[1::2], keys=operands[::2])
+            return taken, Display(values=operands[1::2], keys=operands[::2])
         case _:
             return taken, Computed(tuple(operands))
 
@@ -438,7 +438,7 @@ def _call_of(opname: str, operands: _Stack) -> Call:
 def _unpacking_call(callee: Expression, positional: Expression, named: Expression) -> Call:
     """Return a call with ``*`` or ``**``. Only the arguments before the first ``*`` have a known position."""
     values: list[Expression] = [Each(positional)]
-    if isinstance(positional, Collection):
+    if isinstance(positional, Display):
         values = positional.values
     elif isinstance(positional, Constant) and type(positional.value) is tuple:
         values = [*map(Constant, positional.value)]
