@@ -56,8 +56,9 @@ def enclosing() -> list[str]:
 
 def report(entry: list[Any]) -> None:
     """Add a call's entry to the running calls, from the innermost outwards, until one has the call inside its part."""
+    part, *_ = entry
     for outer in reversed(_running.get()):
-        if outer.memory is not current().memory or is_inside(entry[0], [outer.part]):
+        if outer.memory is not current().memory or is_inside(part, [outer.part]):
             return
         outer.inner.append(entry)
 
@@ -65,5 +66,6 @@ def report(entry: list[Any]) -> None:
 def count_as_reached(entries: Iterable[list[Any]]) -> None:
     """Record that a stored result stands for these calls."""
     for entry in entries:
-        current().memory.note_used(entry[0])
+        part, *_ = entry
+        current().memory.note_used(part)
         report(entry)

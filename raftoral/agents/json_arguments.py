@@ -43,8 +43,8 @@ def as_text(value: object) -> str:
 
 def read_json(function: Callable[..., Any], text: str) -> dict[str, Any]:
     """Return the arguments that a function gets for the JSON of a call."""
-    # The second item has the keyword arguments.
-    return as_in_2_0(arguments_by_name)(function, (), json.loads(text), None)[1]
+    _, kwargs = as_in_2_0(arguments_by_name)(function, args=(), kwargs=json.loads(text), form=None)
+    return kwargs
 
 
 def effect_of_reading(function: Callable[..., Any], text: str) -> str:

@@ -75,8 +75,8 @@ def read_arguments(function: Callable[..., Any], packed: bytes) -> dict[str, Any
     if not binds(function, (), stored):
         # A decorator supplies some, or the call will say what is wrong.
         return {name: EXACT_VALUES.read(shown.get(name, it), Any) for name, it in stored.items()}
-    # The second item has the keyword arguments.
-    return map_arguments(function, (), forms, lambda each, name: _read(function, name, *each))[1]
+    _, kwargs = map_arguments(function, (), forms, lambda each, name: _read(function, name, *each))
+    return kwargs
 
 
 def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> Any:
@@ -138,28 +138,30 @@ def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
     ``named`` and ``shown`` are the same value's JSON without and with aliases, so their keys pair up by position. The
     values come from ``data``, since a serializer may have masked the others.
     """
-    parts: Any
+    members: Any
     if all(isinstance(each, dict) for each in (data, named, shown)) and len(named) == len(shown):
         if getattr(data, "extra", None) is not None:  # Its keys are no texts.
-            parts = {key: _rekeyed(it, named.get(key), shown.get(key)) for key, it in data.items()}
+            members = {
+                key: _rekeyed(it, named.get(key), shown.get(key)) for key, it in data.items()
+            }
         else:
-            parts = {
+            members = {
                 key: _rekeyed(data[name], named[name], item)
                 if name in data
                 else EXACT_VALUES.encode(item)
                 for name, (key, item) in zip(named, shown.items(), strict=True)
             }
-            parts |= {key: it for key, it in data.items() if key not in named and key not in parts}
+            members |= {
+                key: it for key, it in data.items() if key not in named and key not in members
+            }
     elif all(isinstance(each, list) and len(each) == len(data) for each in (data, named, shown)):
         # The JSON of a set has another order.
-        parts = [*data] if outer_tag(data) in _SETS else [*map(_rekeyed, data, named, shown)]
+        members = [*data] if outer_tag(data) in _SETS else [*map(_rekeyed, data, named, shown)]
     else:
         return EXACT_VALUES.encode(shown) if _is_other_number(data, shown) else data
     if isinstance(data, Tagged):
-        return tagged(data.tag, parts, data.extra)
-    return (
-        tagged("", parts, None) if isinstance(parts, dict) else parts
-    )  # The tag keeps the order of keys.
+        return tagged(data.tag, members, data.extra)
+    return tagged("", members, extra=None) if isinstance(members, dict) else members
 
 
 def _is_other_number(data: Any, shown: Any) -> bool:
@@ -207,8 +209,10 @@ def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
         if len(named) < len(given):
             return False
         given = named
-    is_nested = given.keys() <= got.keys() or got.keys() <= given.keys()
-    return is_nested and all(_keeps(item, got[key]) for key, item in given.items() if key in got)
+    one_has_all_keys = given.keys() <= got.keys() or got.keys() <= given.keys()
+    return one_has_all_keys and all(
+        _keeps(item, got[key]) for key, item in given.items() if key in got
+    )
 
 
 def _bare(key: str) -> str:
@@ -245,14 +249,14 @@ def _without_classes(stored: Any) -> Any:
     """Return a stored value with its objects as raw data. Unlike JSON, this keeps their excluded fields."""
     stored = _unwrapped(stored)
     if isinstance(stored, dict):
-        parts: Any = {key: _without_classes(item) for key, item in stored.items()}
+        members: Any = {key: _without_classes(item) for key, item in stored.items()}
     elif isinstance(stored, list):
-        parts = [*map(_without_classes, stored)]
+        members = [*map(_without_classes, stored)]
     else:
         return stored
     if isinstance(stored, Tagged) and stored.tag[:1] != RECORD:
-        return tagged(stored.tag, parts, stored.extra)
-    return parts
+        return tagged(stored.tag, members, stored.extra)
+    return members
 
 
 def agree(given: Any, converted: Any) -> bool:

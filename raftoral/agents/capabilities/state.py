@@ -86,9 +86,8 @@ def _is_copy(ctx: RunContext[Any], capability: AbstractCapability[Any]) -> bool:
     A copy does not count if a ``for_run`` of Pydantic AI or of Raftoral has made it.
     """
     kind = type(capability)
-    if kind.for_run.__module__.startswith(("pydantic_ai.", "raftoral.")) or not takes_part_in_calls(
-        kind
-    ):
+    has_builtin_for_run = kind.for_run.__module__.startswith(("pydantic_ai.", "raftoral."))
+    if has_builtin_for_run or not takes_part_in_calls(kind):
         return False
     return ctx.agent is not None and all(
         each is not capability for each in outermost_first(ctx.agent.root_capability)

@@ -47,8 +47,9 @@ if TYPE_CHECKING:
     from raftoral.replay.activity.remembered import Memory
 
 _SCALARS: Final = (str, bytes, Number, date, time, timedelta, UUID, Enum, PurePath)
+_NOT_STORED: Final = ""
 
-_depth: ContextVar[int] = ContextVar("depth", default=0)
+_turn_depth: ContextVar[int] = ContextVar("depth", default=0)
 """How many turns enclose the current code. That is more than one inside a sub-agent."""
 
 
@@ -58,7 +59,7 @@ class Deps:
     def __init__(self, ctx: RunContext[Any], paths: tuple[str, ...] | None) -> None:
         self._ctx = ctx
         self._paths = paths or ()
-        self._is_declared = paths is not None
+        self._has_stored_deps = paths is not None
         if "deps" in self._paths and not _is_container(ctx.deps):
             raise UsageError(
                 "these deps cannot be restored as a whole: list their fields in `stored_deps`"
@@ -74,52 +75,52 @@ class Deps:
         of one would overwrite what the other has added. A sub-agent may use its parent's field, since it runs inside
         one of the parent's calls.
         """
-        owners, depth, keys = memory.shared(AttemptTurns).owners, _depth.get(), set()
+        first_users, depth, keys = memory.shared(AttemptTurns).owners, _turn_depth.get(), set()
         for field in map(self._field, self._paths):
             # A list or a dict is identified by itself, since two deps may share it. Any other value is identified by
             # its owner and its name.
             is_mutable = type(field.value).__hash__ is None
-            held, name = (field.value, "") if is_mutable else (field.owner, field.key)
-            key = f"{depth} {id(held)} {name}"
-            owner, _ = owners.setdefault(key, (turn_id, held))
-            # A turn at this depth is using the field now, or a top-level turn with another id has used it.
-            if key in memory.running_names or (owner != turn_id and not depth):
+            shared, name = (field.value, "") if is_mutable else (field.owner, field.key)
+            key = f"{depth} {id(shared)} {name}"
+            first_turn_id, _ = first_users.setdefault(key, (turn_id, shared))
+            is_in_use = key in memory.running_names
+            belongs_to_other_id = first_turn_id != turn_id and depth == 0
+            if is_in_use or belongs_to_other_id:
                 raise UsageError(
                     f"two turns share the stored `{field.path}`: give each its own, and join them afterwards"
                 )
             keys.add(key)
         memory.running_names.update(keys)
-        token = _depth.set(depth + 1)
+        token = _turn_depth.set(depth + 1)
         try:
             yield
         finally:
-            _depth.reset(token)
+            _turn_depth.reset(token)
             memory.running_names.difference_update(keys)
 
     def fingerprint(self) -> dict[str, str]:
         """Return a short digest of the user, and of the plain data in each field that is not stored."""
-        inputs = {"user_id": self._ctx.user_id, **self._unstored()}
+        inputs = {"user_id": self._ctx.user_id, **self._unlisted_data()}
         return {name: digest(each)[:8] for name, each in inputs.items()}
 
     def watch(self, actor: str) -> Callable[[], dict[str, list[Any]]]:
         """Return a function that returns the changes since now. Pass them to `check_stored` once the call is stored."""
-        unstored = self._unstored()
+        unlisted_before = self._unlisted_data()
         before = {path: (self._encode(path), self._containers(path)) for path in self._paths}
 
         def changes() -> dict[str, list[Any]]:
             found: dict[str, list[Any]] = {}
-            now = self._unstored()
-            for path in unstored | now:
-                if unstored.get(path) == now.get(path):
+            unlisted_now = self._unlisted_data()
+            for path in unlisted_before | unlisted_now:
+                if unlisted_before.get(path) == unlisted_now.get(path):
                     continue
-                if self._is_declared:
+                if self._has_stored_deps:
                     warn_once(f"{_undeclared(path, actor)}, unless it is only a cache")
                     break
-                # A change without a text, for which `check_stored` raises.
-                found[path] = ["", []]
+                found[path] = [_NOT_STORED, []]
             for path, (old_text, old) in before.items():
                 encoded, new = encode_output(read_path(self._ctx, path)), self._containers(path)
-                text = "" if encoded.obstacle else encoded.text
+                text = _NOT_STORED if encoded.obstacle else encoded.text
                 # The containers that are other objects than before the call.
                 replaced = [each for each in new if old.get(each, new[each]) is not new[each]]
                 if replaced or text != old_text:
@@ -132,7 +133,7 @@ class Deps:
         """Repeat the changes of a stored call."""
         self.check_stored(changes, "a stored call")
         for path, (text, replaced) in changes.items():
-            if not text:
+            if text == _NOT_STORED:
                 # The user has listed the field since, but its value from that call is lost.
                 if any(_overlap(path, each) for each in self._paths):
                     park(
@@ -153,11 +154,11 @@ class Deps:
     def check_stored(self, changes: Mapping[str, list[Any]], actor: str) -> None:
         """Raise `UsageError` if a call has changed a field that is undeclared, or now cannot be stored."""
         for path, (text, _) in changes.items():
-            if not text and not self._is_declared:
+            if text == _NOT_STORED and not self._has_stored_deps:
                 raise UsageError(
                     f"{_undeclared(path, actor)}. If it is only a cache, write `stored_deps=[]`"
                 )
-            if not text and path in self._paths:
+            if text == _NOT_STORED and path in self._paths:
                 self._encode(path)  # Raises if the value cannot be stored.
 
     def _field(self, path: str) -> Member:
@@ -178,7 +179,7 @@ class Deps:
             )
         return encoded.text
 
-    def _unstored(self) -> dict[str, object]:
+    def _unlisted_data(self) -> dict[str, object]:
         """Return a copy of the plain data in each public field that is not stored."""
 
         def skips(member: Member) -> bool:
@@ -197,7 +198,7 @@ class Deps:
                 root.child(*each) for each in (named or getattr(root.value, "__dict__", {})).items()
             ]
         return {
-            field.path: {each.path: _plain(each.value) for each in walk(field, skips)}
+            field.path: {each.path: _comparable(each.value) for each in walk(field, skips)}
             for field in fields
             if not skips(field)
         }
@@ -215,12 +216,12 @@ def _overlap(first: str, second: str) -> bool:
     return f"{first}.".startswith(f"{second}.") or f"{second}.".startswith(f"{first}.")
 
 
-def _plain(value: object) -> object:
+def _comparable(value: object) -> object:
     """Return what is compared of a value, apart from its members."""
     if isinstance(value, set | frozenset):
-        return frozenset(map(_plain, value))
+        return frozenset(map(_comparable, value))
     if isinstance(value, tuple | deque):
-        return tuple(map(_plain, value))
+        return tuple(map(_comparable, value))
     return value if isinstance(value, _SCALARS) else type(value)
 
 

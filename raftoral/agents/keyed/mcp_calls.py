@@ -54,13 +54,13 @@ async def call_once(
     number = next(each for each in count() if turn.peek(f"{part}/~closed-{each}") is None)
     sent, closed = f"{part}/~sent-{number}", f"{part}/~closed-{number}"
     if turn.peek(sent) is not None:
-        await turn.save_outcome(closed, True)
+        await turn.save_outcome(closed, value=True)
         _hold(tool)
-    await turn.save_outcome(sent, True)
+    await turn.save_outcome(sent, value=True)
     try:
         return await send()
     except Exception as error:
-        await turn.save_outcome(closed, True)
+        await turn.save_outcome(closed, value=True)
         if _is_unanswered(error):
             _hold(tool)
         raise
