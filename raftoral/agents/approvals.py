@@ -32,8 +32,11 @@ class ApprovedCalls:
     def check(self, turn: Turn, request: str, node: object) -> None:
         """Park if a finished node of the agent's graph has dropped an approved call of the response to ``request``.
 
-        A call that an earlier attempt has started is left to the turn, which parks with a reason of its own.
+        If an earlier attempt of the activity has already started the call, the turn parks by itself, with another
+        reason.
         """
+        # Only this kind of node runs tools, and it has `tool_call_results` when it applies the answers to deferred
+        # calls.
         if not (isinstance(node, CallToolsNode) and node.tool_call_results):
             return
         for call in node.model_response.tool_calls:
@@ -48,6 +51,7 @@ class ApprovedCalls:
                 )
 
     def _is_dropped(self, call: ToolCallPart, approval: ToolApproved) -> bool:
+        """Return whether an approved call has not run because its tool is gone or has other parameters."""
         # The call was never validated. That is a loss only if its tool is gone.
         if call.tool_call_id not in self.fits:
             return call.tool_name not in self.offered

@@ -7,11 +7,13 @@ object with the name of its class:
     {"shop:Order": {"cents": 500}}    Pydantic's JSON, if validating that gives the same object back
     {"=shop:Order": "BASE64"}         otherwise the *stored form*, which `raftoral.convert` reads without validators
 
-Pydantic's JSON fails for a validator that multiplies, or for the name of a time zone. Runs without
-`Rules.keeps_agent_values`, from earlier releases, have only the first form.
+Pydantic's JSON is not enough if a validator turns 5 euros into 500 cents, since reading would multiply again. It also
+loses the name of a time zone. Runs from before release 3.0 (``rules.keeps_agent_values`` is false) have only the first
+form.
 
-The text goes into a `ToolPart`, the stored outcome of a call. If a value cannot be stored, that has an *obstacle*
-instead: the reason, with which a later attempt that needs the value stops.
+The text goes into a `ToolPart`, the stored outcome of a call. If a value cannot be stored, the outcome has an
+*obstacle* in place of the text: a sentence that says why. A later attempt that needs the value stops with that
+sentence.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ _SPARE_BYTES: Final = 6 * 1024
 """Room for what is stored beside the text, such as the usage."""
 _COLLECTIONS: Final = (tuple, set, frozenset)
 _PACKED: Final = "="
+"""The prefix of a class's name that says that the object is in the stored form."""
 
 
 def encode_output(result: Any) -> ToolPart:
@@ -47,6 +50,7 @@ def encode_output(result: Any) -> ToolPart:
         is_exact = bool(decode_output(json.loads(text)) == result)
     except Exception:  # The serializers and comparisons are the application's.
         is_exact = False
+    # Runs of early releases cannot store large values.
     limit = LARGE_BYTES_MAX if current().rules.large_values else VALUE_BYTES_MAX
     if is_exact and size <= limit - _SPARE_BYTES:
         return ToolPart("Output", text)
@@ -55,13 +59,17 @@ def encode_output(result: Any) -> ToolPart:
 
 
 def encode_if_json_changes(value: object) -> Any:
-    """Return the data for `decode_output` if Pydantic's JSON would change an object; otherwise None."""
+    """Return the data for `decode_output` if Pydantic's JSON would change an object.
+
+    Return None if that JSON is exact, or if the object cannot be stored exactly in this run.
+    """
     if not (current().rules.keeps_agent_values and _packed_unless_json_is_exact(value)):
         return None
     return json.loads(encode_output(value).text or "null")
 
 
 def _encode(value: Any) -> Any:
+    """Return a value as JSON data, in the forms that the top of this file shows."""
     kind: type = type(value)
     if value is None or kind in (bool, int, float, str):
         return value
@@ -69,6 +77,7 @@ def _encode(value: Any) -> Any:
         return [*map(_encode, value)]
     name = f"{kind.__module__}:{kind.__qualname__}"
     if kind is dict:
+        # A list of pairs, since the keys need not be strings.
         return {name: [[_encode(key), _encode(each)] for key, each in value.items()]}
     if kind in _COLLECTIONS:
         return {name: [*map(_encode, value)]}
@@ -95,7 +104,7 @@ def _packed_unless_json_is_exact(value: Any) -> bytes | None:
 
 
 def decode_output(stored: Any) -> Any:
-    """Reverse `_encode`. It imports nothing."""
+    """Reverse `_encode`. A class is looked up among the loaded modules, so stored data cannot cause an import."""
     if isinstance(stored, list):
         return [*map(decode_output, stored)]
     if not isinstance(stored, dict):

@@ -12,7 +12,8 @@ calls of a sub-agent in an output function or in a capability's operation are in
 nested names, since idempotency keys contain the names.
 
 An *entry* of that list is ``[full name of the part, tool, id of the call]``. If the inner call's own stored result was
-reused, the entry ends with its `raftoral.agents.steering.Recording.position`.
+reused, numbers follow that say when: the actions of the call, such as ``ctx.enqueue``, must be repeated at that point
+(`raftoral.agents.steering.Recording.position`).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class _Outer(NamedTuple):
-    """A running call: the `Memory` of its attempt, the full name of its part, and the entries of its inner calls."""
+    """A running call: the ``memory`` that identifies its attempt, the name of its part, and its inner calls so far."""
 
     memory: object
     part: str
@@ -55,16 +56,18 @@ def enclosing() -> list[str]:
 
 
 def report(entry: list[Any]) -> None:
-    """Add a call's entry to the running calls, from the innermost outwards, until one has the call inside its part."""
+    """Add a call's entry to the lists of the calls in which it is made, from the innermost outwards."""
     part, *_ = entry
     for outer in reversed(_running.get()):
+        # A call of another attempt has nothing to do with this one. And a call whose part contains this one's needs no
+        # entry, since a stored result stands for all parts inside it. That also covers the calls further out.
         if outer.memory is not current().memory or is_inside(part, [outer.part]):
             return
         outer.inner.append(entry)
 
 
 def count_as_reached(entries: Iterable[list[Any]]) -> None:
-    """Record that a stored result stands for these calls."""
+    """Count the inner calls of a reused result as made by this attempt, so that they do not look lost."""
     for entry in entries:
         part, *_ = entry
         current().memory.note_used(part)

@@ -1,17 +1,19 @@
 """Finds the arguments that JSON would change on their way from an agent's tool to a step of the workflow.
 
 A tool may defer its call, and the workflow then runs a function for it as a step (`raftoral.agents.running`). A person
-approves an `Order` whose validator has turned 5 euros into 500 cents. A run that started before the upgrade to 3.0 (one
-without `Rules.keeps_agent_values`) records the call as JSON, which release 2.0 must be able to replay. The step's
-function validates that again, to 50,000. So the run is *parked*, blocked until its code changes, before the call is
-recorded. Newer runs use `raftoral.agents.step_values` instead.
+approves an `Order` whose validator has turned 5 euros into 500 cents. A run that started before the upgrade to 3.0
+records the call as JSON, which release 2.0 must be able to replay. The step's function validates that again, to 50,000.
+So the run is *parked*, blocked until its code changes, before the call is recorded. Newer runs use
+`raftoral.agents.step_values` instead.
 
 Each side knows only half:
 
-- The agent has the objects, but not the function. With an approval, the workflow sends it the `effect_of_reading`.
-  Otherwise the function is taken to declare the classes that the tool got (`is_changed`).
+- The agent has the objects, but not the function. If the call needs an approval, the workflow tries the function's
+  validation (`effect_of_reading`), and sends the result with the approval. Otherwise the agent assumes that the
+  function declares the classes that the tool got (`is_changed`).
 - The workflow has the function, but only the JSON. So it sees what a validator changes, but not what a serializer has
-  dropped. It checks that much once more before the step, which covers a call that release 2.0 has recorded.
+  dropped. It calls `effect_of_reading` once more before the step, since release 2.0 has recorded calls without any
+  check.
 """
 
 from __future__ import annotations
@@ -42,18 +44,19 @@ def as_text(value: object) -> str:
 
 
 def read_json(function: Callable[..., Any], text: str) -> dict[str, Any]:
-    """Return the arguments that a function gets for the JSON of a call."""
+    """Return the keyword arguments that a function gets for the JSON of a call, validated as release 2.0 did."""
     _, kwargs = as_in_2_0(arguments_by_name)(function, args=(), kwargs=json.loads(text), form=None)
     return kwargs
 
 
 def effect_of_reading(function: Callable[..., Any], text: str) -> str:
-    """Return whether a function keeps or changes the data of a call; "" if that is not known."""
+    """Return `_KEEPS` or `CHANGES`: what validating a call's JSON for a function does to it; "" if that is unclear."""
     with suppress(Exception):  # The serializers and validators are the application's.
         once = as_text(read_json(function, text))
         if agree(json.loads(text), json.loads(once)):
             return _KEEPS
-        # A conversion that only gives the data another form, such as that of a time, is stable.
+        # The data differs, but perhaps only in form, such as another spelling of a time. A second validation then
+        # changes nothing more, while a validator that multiplies does.
         if not agree(json.loads(once), json.loads(as_text(read_json(function, once)))):
             return CHANGES
     return ""
@@ -73,12 +76,15 @@ def is_changed(args: Mapping[str, Any], effect: str) -> bool:
     """Return whether a step would get other data than ``args``. ``effect`` is from `effect_of_reading`, or ""."""
     if effect == CHANGES:
         return True
+    # The function keeps what the JSON has. That is enough if no serializer has masked or dropped anything in it.
     if effect == _KEEPS and _data(args) == _loaded(args):
         return False
     return any(map(_is_changed_by_own_class, args.values()))
 
 
 def _is_changed_by_own_class(value: Any) -> bool:
+    """Return whether a value would differ after it is written as JSON, and validated by its own class again."""
+    # The JSON of a secret is a row of asterisks.
     if isinstance(value, _SECRETS):
         return True
     if isinstance(value, dict):
@@ -94,8 +100,10 @@ def _is_changed_by_own_class(value: Any) -> bool:
     step.__annotations__ = {"value": type(value)}
     try:
         restored = read_json(step, as_text({"value": value}))["value"]
-    except Exception:  # A function with this class parks the run itself.
+    except Exception:
+        # The step would get no wrong value either: reading its arguments fails in the same way, and parks the run.
         return False
+    # Objects may be unequal in private attributes alone, which `_data` leaves out.
     return bool(restored != value and _data(restored) != _data(value))
 
 

@@ -22,9 +22,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 Counts: TypeAlias = "dict[str, Any]"
+"""Counters by name, such as ``{"input_tokens": 3000, "details.reasoning_tokens": 40}``."""
 
 _DETAIL: Final = "details."
 _meters: ContextVar[tuple[tuple[object, Counts], ...]] = ContextVar("meters", default=())
+"""For each open `measure` block of this task: the usage object that it watches, and its counts."""
 _measuring: Final[Counter[int]] = Counter()
 """The number of calls being measured, keyed by the ``id`` of their usage object."""
 
@@ -54,7 +56,7 @@ def measure(usage: Any) -> Iterator[Counts]:
 
 
 def encode_counters(spent: Counts, *without: Any) -> dict[str, int | str]:
-    """Return the counters in stored form, after subtracting the usages in ``without``."""
+    """Return the positive counters for storing, less the usages in ``without``. Fractions, such as a cost, are text."""
     remaining = dict(spent)
     for usage in without:
         for name, number in read_counters(usage).items():
@@ -97,17 +99,20 @@ def _make_reporting_class(plain: Any) -> type:
         plain.__setattr__(self, name, value)
 
     def incr(self: Any, increment: Any) -> None:
+        # Details are updated inside a dict, so `set_counter` does not see them.
         for name, number in read_counters(increment).items():
             if name.startswith(_DETAIL):
                 _report(self, name, number)
         plain.incr(self, increment)
 
+    # A copy gets the plain class, since no `measure` block would ever swap its class back.
     def copy(self: Any, _memo: object = None) -> Any:
         new = plain.__new__(plain)
         vars(new).update(vars(self), details=dict(self.details))
         return new
 
     members = {
+        # Python lets an object change its class only if both classes have the same layout.
         "__slots__": (),
         "__setattr__": set_counter,
         "__copy__": copy,

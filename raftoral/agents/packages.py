@@ -26,10 +26,12 @@ def is_own(module: str, file: str) -> bool:
     if not is_library(module, file):
         return True
     context = attempt_context.get(None)
-    # The parts of an older run were named as if all installed code were libraries.
+    # A run of release 0.4 or earlier has computed its digests as if all installed code were libraries. With other
+    # digests, it would not find its stored results.
     if context is None or context.rules.number <= RELEASE_0_4.number:
         return False
     folders = (each for each in PurePath(file).parents if each.name.endswith("-packages"))
+    # The file is in neither `site-packages` nor `dist-packages`, as with the standard library.
     if (folder := next(folders, None)) is None:
         return False
     package = module.partition(".")[0]
@@ -42,10 +44,12 @@ def is_own(module: str, file: str) -> bool:
 def _is_application(folder: str, top: str) -> bool:
     """Return whether the file or directory ``top`` in ``folder`` was not installed as a library."""
     owners = [each for each in distributions(path=[folder]) if _provides(each, top)]
+    # This is also true if no distribution has installed it.
     return all(_is_from_directory(each) or _requires_raftoral(each) for each in owners)
 
 
 def _provides(distribution: Distribution, top: str) -> bool:
+    """Return whether a distribution has installed ``top``, a file or directory directly in ``site-packages``."""
     if record := distribution.read_text("RECORD"):
         # Each line of RECORD starts with a path, followed by a comma.
         return any(f"\n{top}{end}" in f"\n{record}" for end in "/,")
@@ -55,7 +59,8 @@ def _provides(distribution: Distribution, top: str) -> bool:
 
 
 def _is_from_directory(distribution: Distribution) -> bool:
-    """Return whether it was installed as by ``pip install .``. All of conda's packages were built that way."""
+    """Return whether a distribution was installed as by ``pip install .``."""
+    # Conda builds its packages in that way, so its libraries would look like the application.
     is_conda = (distribution.read_text("INSTALLER") or "").strip() == "conda"
     return not is_conda and "dir_info" in json.loads(
         distribution.read_text("direct_url.json") or "{}"

@@ -8,8 +8,10 @@ travelled as JSON, the step would validate it again, and pay 50,000. Serializers
 arguments travel in their *stored form*: plain data with *tags* that name the classes (`raftoral.values.tagged`), from
 which objects are rebuilt without their validators. A *record* is a model or a dataclass in that form.
 
-A function that declares another class gets the tool's values under the keys that the approver saw, such as aliases.
-That reading counts only if it changes no value, and drops none while another field takes its default.
+The step's function may declare another class than the tool. That class must be built from *raw data*, without the tags
+of classes. It gets the tool's values under the keys that the approver saw, such as the alias ``orderId``. Building it
+runs its validators, so the result is compared with what was given (`_keeps`). It is refused if a value has changed, or
+if one was dropped while another field took its default.
 """
 
 from __future__ import annotations
@@ -50,8 +52,9 @@ _SETS: Final = ("$set", "$frozenset")
 def pack_arguments(args: Mapping[str, Any]) -> bytes:
     """Return the stored form of a call's arguments. Raises `InvalidInput` for one that has none.
 
-    An approver may see an argument under other keys, such as aliases. The result is then a record whose first field
-    has those forms by argument, and is hidden from displays.
+    Usually that is a map of the arguments. But an approver may see an argument under other keys, such as aliases. The
+    result is then a record with an additional first field, which displays hide, and which has those forms: ``{"~order":
+    {"order": {"orderId": 7}}, "order": Order(order_id=7)}``.
     """
     stored = {name: EXACT_VALUES.encode(value, name) for name, value in args.items()}
     data = {name: _without_classes(each) for name, each in stored.items()}
@@ -61,6 +64,7 @@ def pack_arguments(args: Mapping[str, Any]) -> bytes:
     }
     if not other:
         return pack_value(stored)
+    # It is longer than the name of any argument.
     unused_name = f"~{max(stored, key=len)}"
     return pack_value(tagged(f"{RECORD}Arguments", {unused_name: other, **stored}, bytes([HIDDEN])))
 
@@ -73,23 +77,28 @@ def read_arguments(function: Callable[..., Any], packed: bytes) -> dict[str, Any
     shown = stored.pop(next(iter(stored))) if _is_record(unpacked) else {}
     forms = {name: (each, shown.get(name, _without_classes(each))) for name, each in stored.items()}
     if not binds(function, (), stored):
-        # A decorator supplies some, or the call will say what is wrong.
+        # The arguments do not match the signature, so their types are unknown. Either a decorator supplies the missing
+        # ones, or the call will raise an error that says what is wrong.
         return {name: EXACT_VALUES.read(shown.get(name, it), Any) for name, it in stored.items()}
     _, kwargs = map_arguments(function, (), forms, lambda each, name: _read(function, name, *each))
     return kwargs
 
 
 def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> Any:
-    """Read one argument. If the function declares another type than the tool, convert it, but keep its data."""
+    """Return one argument as the type that the function declares. Raises `InvalidInput` if that would change it.
+
+    It tries the ``stored`` form first, and then raw data, starting with the form that the approver was ``shown``.
+    """
     try:
         value = read_argument(function, stored, name)
-        # A validator in the annotation itself also runs for an object of the tool's class.
+        # `_keeps` trusts an object of the tool's own class, whose validators do not run again. But a validator in the
+        # annotation, as in `Annotated[Order, AfterValidator(...)]`, does run. So compare the raw data then.
         is_checked = name in checked_annotations(function)
         if _has_data(value, _without_classes(stored) if is_checked else stored):
             return value
         refusal = f"{name}: its declared type would change or drop a value"
     except InvalidInput as error:
-        # Its text may quote an excluded field.
+        # Keep only the path at the start of the message, since the rest may quote a field that must stay hidden.
         refusal = f"{str(error).partition(': ')[0]}: its value does not fit the declared type"
     for form in _raw_forms(shown, _without_classes(stored)):
         with suppress(InvalidInput):
@@ -104,7 +113,7 @@ def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> A
 
 
 def _raw_forms(*values: Any) -> Iterator[Any]:
-    """Yield each value, then its JSON, and then that with 3 for 3.0."""
+    """Yield the forms in which a declared type may accept each value: itself, its JSON, and that with 3 for 3.0."""
     for value in values:
         yield value
         yield (data := from_json(to_json(value)))
@@ -140,27 +149,32 @@ def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
     """
     members: Any
     if all(isinstance(each, dict) for each in (data, named, shown)) and len(named) == len(shown):
-        if getattr(data, "extra", None) is not None:  # Its keys are no texts.
+        # A dict whose keys are not strings has the original ones in `extra`, so its keys must stay as they are.
+        if getattr(data, "extra", None) is not None:
             members = {
                 key: _rekeyed(it, named.get(key), shown.get(key)) for key, it in data.items()
             }
         else:
+            # A key that only the JSON has, such as a computed field, gets the value that was shown.
             members = {
                 key: _rekeyed(data[name], named[name], item)
                 if name in data
                 else EXACT_VALUES.encode(item)
                 for name, (key, item) in zip(named, shown.items(), strict=True)
             }
+            # Add the fields that the JSON excludes.
             members |= {
                 key: it for key, it in data.items() if key not in named and key not in members
             }
     elif all(isinstance(each, list) and len(each) == len(data) for each in (data, named, shown)):
-        # The JSON of a set has another order.
+        # The JSON of a set has another order, so its items cannot be paired up.
         members = [*data] if outer_tag(data) in _SETS else [*map(_rekeyed, data, named, shown)]
     else:
+        # If the approver saw 5.00 for 500 cents, then 5.00 is the amount that belongs to the shown key.
         return EXACT_VALUES.encode(shown) if _is_other_number(data, shown) else data
     if isinstance(data, Tagged):
         return tagged(data.tag, members, data.extra)
+    # A map is stored with sorted keys, unless it has the empty tag.
     return tagged("", members, extra=None) if isinstance(members, dict) else members
 
 
@@ -168,7 +182,7 @@ def _is_other_number(data: Any, shown: Any) -> bool:
     """Return whether a serializer shows a number in another unit, such as cents as euros."""
     with suppress(InvalidInput, Unreadable, ArithmeticError):
         return Decimal(str(EXACT_VALUES.read(data, Any))) - Decimal(str(shown)) != 0
-    # Such as "5.00 EUR". A mask or a date has no single amount.
+    # The shown value is no plain number. Look for one amount in it, as in "5.00 EUR". A mask or a date has none.
     amounts = re.findall(r"(?<!\S)\W?(\d+\.\d+)(?!\S)", shown) if isinstance(shown, str) else ()
     return type(data) is int and len(amounts) == 1 and Decimal(amounts[0]) != data
 
@@ -180,7 +194,7 @@ def _has_data(value: Any, given: Any) -> bool:
 
 
 def _keeps(given: Any, got: Any) -> bool:
-    """Return whether one stored value has the data of another."""
+    """Return whether ``got`` still has the data of ``given``, from which it was read. Both are in the stored form."""
     given, got = _unwrapped(given), _unwrapped(got)
     if _is_record(given) and outer_tag(given) == outer_tag(got):
         return True  # It was rebuilt without validators, perhaps after an edit of its class.
@@ -191,9 +205,11 @@ def _keeps(given: Any, got: Any) -> bool:
     if not (isinstance(given, list) and isinstance(got, list)):
         return _is_same_scalar(given, got)
     if outer_tag(got) in _SETS:
+        # Order does not count in a set, and duplicates may have merged.
         return {*map(to_json, given)} == {*map(to_json, got)} or (
             all(any(_keeps(old, new) for new in got) for old in given) and len(got) <= len(given)
         )
+    # A record that is a list, such as a named tuple, may have further fields with defaults.
     fits = len(given) == len(got) or (_is_record(got) and len(given) < len(got))
     return fits and all(map(_keeps, given, got))
 
@@ -201,11 +217,15 @@ def _keeps(given: Any, got: Any) -> bool:
 def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
     """Return whether the fields ``got`` have the data of those ``given``.
 
-    A class may omit fields, or add some. If it does both, a default may stand in for a value that was given.
+    A class may omit fields, or add some, but not both. If it drops ``cents=500`` and adds ``amount=0``, the default has
+    probably taken the place of the given value.
     """
-    if _is_record(got):  # A validation alias such as `orderId` is in no dump of the class.
+    # The class may read `orderId` into its field `order_id`, by an alias that no dump of it shows. So pair up the keys
+    # that differ only in case, underscores and hyphens.
+    if _is_record(got):
         spelled = {_bare(key): key for key in got if key not in given}
         named = {k if k in got else spelled.get(_bare(k), k): item for k, item in given.items()}
+        # Two given keys would go into one field.
         if len(named) < len(given):
             return False
         given = named
@@ -220,9 +240,10 @@ def _bare(key: str) -> str:
 
 
 def _is_same_scalar(given: Any, got: Any) -> bool:
-    """Return whether two stored values are equal, or one is a text or a number for the other."""
+    """Return whether two stored scalars mean the same, such as "5" and 5, or a date and its text."""
     if bytes not in (type(given), type(got)) and to_json(given) == to_json(got):
         return True
+    # Values that cannot be converted into each other are different.
     with suppress(InvalidInput, Unreadable, ValueError, ArithmeticError):
         old, new = EXACT_VALUES.read(given, Any), EXACT_VALUES.read(got, Any)
         if isinstance(new, int | float | Decimal):

@@ -6,11 +6,12 @@ summary. Pydantic AI lets only a durable engine store such results, so ``stored_
 
 A *durable engine* is the capability to which Pydantic AI dispatches the *operations* of the other capabilities (their
 ``@durable_operation`` methods, and calls of the workspace) and their waits for external events. Here a *run*, or
-*turn*, is one run of an agent, and a *part* is a stored intermediate result of the activity.
+*turn*, is one run of an agent, and a *part* is a named result that the activity stores for its later attempts.
 
 Two capabilities enclose the application's:
 
-- `OperationScope` is the outermost. It creates the run's `Operations`, which holds the run's state.
+- `OperationScope` is the outermost. It creates the run's `Operations`, which stores the results. If the run fails, that
+  object forgets the results on which the agent has not acted yet, so that the next attempt computes them anew.
 - `StoredCapabilities`, the engine, is the innermost. It tells `Operations` when the model or a tool is called, and
   gives the run the same id in each attempt.
 
@@ -87,6 +88,8 @@ class OperationScope(AbstractCapability[Any]):
         """Run the agent. Tools run one at a time if there is state, so that none stores half of another's changes."""
         if not is_in_attempt() or ctx.agent is None:
             return await handler()
+        # `identity` names the part for the operations before the first request, so a later attempt must get the same
+        # one. The responses in the history tell a follow-up from the first turn with that id.
         if self._id_of is None:
             identity = digest_arguments(
                 [ctx.prompt, ctx.messages, ctx.deps, ctx.user_id, ctx.metadata]
@@ -119,13 +122,18 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         return _Waiter(copy_context())
 
     def get_default_run_id(self) -> str | None:
-        """Number the runs of the agent in each part. Pydantic AI shows this hook none of a run's arguments."""
+        """Return an id for the agent's run that is the same in each attempt.
+
+        Pydantic AI shows this hook none of the run's arguments. So the id says which run of this agent it is, the first
+        or a later one, within the current part of the workflow's step.
+        """
         if not is_in_attempt():
             return None
         context = current()
         numbers = context.memory.shared(_run_numbers)
         key = context.part, self.agent and self.agent.name
         numbers[key] += 1
+        # A workflow's run id can be used again, and `generation` tells those uses apart. `path` names the step.
         name = digest(context.run_id, context.generation, context.path, key, numbers[key])
         return conversation_id_from_run_id(name)  # It makes a UUID, as other run ids are.
 
@@ -140,6 +148,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         """
         if ctx.agent is None or not isinstance(ctx.model, Model) or not is_in_attempt():
             return self
+        # The engine is already bound to the agent, and the run's model is the agent's own, or has an id.
         if self.agent is not None and (ctx.model is ctx.agent.model or ctx.model_id):
             return self
         bound = StoredCapabilities(name=self.name, models={"run": ctx.model}).for_agent(ctx.agent)
@@ -147,7 +156,10 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
 
     @property
     def has_on_event(self) -> bool:
-        """False, since a listener makes a run stream. `on_event` matters only if there is another listener."""
+        """False, since a listener would make each run stream its responses.
+
+        `on_event` is still called if another capability listens, and only then is it needed.
+        """
         return False
 
     async def on_event(self, ctx: RunContext[Any], *, event: object) -> None:
@@ -197,15 +209,19 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
 
 
 def _operations_of(ctx: RunContext[Any]) -> Operations | None:
+    """Return the `Operations` of this run; None if the code has none, or only those of an enclosing agent's run."""
     operations = running.get()
     return operations if operations is not None and operations.run_id == ctx.run_id else None
 
 
 def _run_numbers(_memory: object) -> Counter[object]:
+    """Create the count of agent runs by (part, agent's name), which ``memory.shared`` keeps for one attempt."""
     return Counter()
 
 
 class _Backend(DurableOperationBackend[None]):
+    """Routes each operation through `_BoundOperation`. Tools need no configuration, and nothing is registered."""
+
     def bind(self, operation: DurableOperation[Any, Any, Any]) -> Any:
         return _BoundOperation(operation)
 
@@ -249,6 +265,7 @@ class _Waiter(ExternalEventWaiter):
         async def body() -> dict[str, Any]:
             variables = self._outside.copy()
             variables.run(attempt_context.set, current())
+            # In a context with this waiter, the call would come back to this method.
             waiting = wait_for_external_event(name, ask=ask, timeout=timeout)
             try:
                 return {"payload": await asyncio.create_task(waiting, context=variables)}
@@ -256,6 +273,7 @@ class _Waiter(ExternalEventWaiter):
                 return {"error": str(error)}
 
         operations = running.get()
+        # A wait belongs to no capability (None). It is stored as the operation "wait", with its name as the argument.
         outcome = await (body() if operations is None else operations.run(None, "wait", name, body))
         if "error" in outcome:
             raise ExternalEventError(outcome["error"])

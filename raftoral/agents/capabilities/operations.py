@@ -1,4 +1,4 @@
-"""Stores the operations of one agent run, and forgets those that have led to its error.
+"""Stores the results of an agent run's ``@durable_operation`` calls, and forgets those that led to its error.
 
 A capability, which is a plug-in of the agent, reads a budget in an operation, and then raises because that is used up.
 An operator raises the budget, and the step is attempted again. If the stored reading were reused, it would fail for
@@ -76,6 +76,7 @@ class Operations:
         self._turn_parts = {self._outer.part}
         """The parts in which hooks run outside requests and calls."""
         self._pending: list[_Pending] = []
+        """The operations on which the agent has not acted yet, the oldest first."""
         self._returned: set[str] = set()
         """The calls whose tools have returned."""
         self._handled: dict[int, object] = {}
@@ -121,6 +122,7 @@ class Operations:
     def note_tool_call(self) -> None:
         """Record that a call acts on the operations so far, except for those of parallel calls."""
         calls, own = f"{self._scope.part}/", current().part
+        # Only the operations of the latest request's other tool calls stay pending.
         self._pending = [
             each
             for each in self._pending
@@ -169,15 +171,20 @@ class Operations:
         return json.loads(stored["result"])
 
     def _forget(self, error: Exception) -> None:
-        """Forget the pending operations, unless the error is an outage. If a capability raised it, only its own."""
+        """Forget the pending operations after the turn has failed, so that the next attempt runs them again.
+
+        If a capability has raised the error, only its own operations are forgotten. None are after an *outage*, where a
+        service was down or busy: their results are then not what made the turn fail.
+        """
         # A capability has raised the error if it is `self` in the traceback's innermost frame.
         *_, (frame, _) = walk_tb(error.__traceback__)
         raiser, own = frame.f_locals.get("self"), []
         if isinstance(raiser, AbstractCapability):
             own = [each for each in self._pending if each.capability == raiser.id]
         kind = kind_of_error(error)
-        # An error with a `retry_after` that has passed through a library has the kind `LOST`, like an outage. If the
-        # capability has raised it without an outage as its cause, it is the capability's own refusal.
+        # `LOST` is the kind of an error after which the work may be done, as when no response came. An error with a
+        # `retry_after` that has passed through a library gets that kind too. But if the capability has raised it
+        # without an outage as its cause, it is the capability's own refusal, such as "the budget is used up".
         asks_for_retry = outcomes.asks_for_retry(error, "") and not outcomes.declared_outcome(error)
         is_refusal = own and asks_for_retry and not any(map(_is_outage, causes_of(error)[1:]))
         if isinstance(error, _OUTAGES) or (kind == ErrorKind.LOST and not is_refusal):
@@ -200,7 +207,7 @@ def storing_in(operations: Operations | None) -> Iterator[None]:
 
 
 def kind_of_error(error: Exception) -> str:
-    """Return the `ErrorKind` of an error for a step that does not declare it."""
+    """Return the `ErrorKind` of an error, as it is classified for a step that does not list it in ``raises``."""
     return kinds_of(error, kind_of_failure(to_stored_failure(error, explained=True)))[0]
 
 

@@ -13,8 +13,8 @@ A *state* is one of these:
 - the copy that a capability's ``for_run`` returns, with the key ``CLASS#ID``. Only its scalar attributes count, since
   the others may be shared with other runs.
 
-The *changes* of a call map each state's key to its changed fields, and each of those to its new value as JSON. A
-state that is a container has one field, whose name is empty.
+The *changes* of a call map each state's key to its changed fields, and each of those to its new value as JSON, as in
+``{"Budget.state#1": {"calls": "3"}}``. A state that is a container has one field, whose name is empty.
 """
 
 from __future__ import annotations
@@ -89,13 +89,14 @@ def _is_copy(ctx: RunContext[Any], capability: AbstractCapability[Any]) -> bool:
     has_builtin_for_run = kind.for_run.__module__.startswith(("pydantic_ai.", "raftoral."))
     if has_builtin_for_run or not takes_part_in_calls(kind):
         return False
+    # `for_run` may return the capability itself. It is a copy only if it is not among the agent's own.
     return ctx.agent is not None and all(
         each is not capability for each in outermost_first(ctx.agent.root_capability)
     )
 
 
 class StateWatch:
-    """The states of a run's capabilities at the start of a call. It has none unless the turn stores them."""
+    """The states of a run's capabilities at the start of a call. It is empty without ``stored_capabilities=True``."""
 
     def __init__(self, turn: Turn, ctx: RunContext[Any]) -> None:
         self._turn, self._ctx = turn, ctx
@@ -109,8 +110,10 @@ class StateWatch:
         changes: dict[str, dict[str, str]] = {}
         for key, value in _read(self._turn, self._ctx).items():
             for name, each in _fields(value).items():
+                # A state that could not be read at the start, such as that of a capability loaded since, is left out.
                 if key not in self._before or self._before[key].get(name) == digest(each):
                     continue
+                # If the value cannot be stored, `obstacle` says why: "returned a Lock that cannot be restored ...".
                 encoded = encode_output(each)
                 if encoded.obstacle and isinstance(each, dict):  # Such as a `defaultdict`.
                     encoded = encode_output(dict(each))
@@ -126,7 +129,10 @@ class StateWatch:
 
 
 def restore_state(turn: Turn, ctx: RunContext[Any], changes: Changes) -> None:
-    """Repeat the changes of a stored call. Park if a release has changed the class of a value."""
+    """Repeat the changes of a stored call.
+
+    If a release has changed the class of a value, *park* the workflow's run: block it until its code is corrected.
+    """
     for key, value in _read(turn, ctx).items() if changes else ():
         for name, text in changes.get(key, {}).items():
             try:
@@ -147,7 +153,7 @@ def _read(turn: Turn, ctx: RunContext[Any]) -> dict[str, Any]:
         if each.id is None:
             positions[kind] += 1
         if each.defer_loading and each.id not in ctx.active_capability_ids:
-            continue  # Its activation sets its state up, in each attempt.
+            continue  # It is not loaded yet. Each attempt sets up its state when it loads the capability.
         if _is_copy(ctx, each):
             values[f"{kind}#{each.id or positions[kind]}"] = each
         for name in declared_states(type(each)):
@@ -157,6 +163,7 @@ def _read(turn: Turn, ctx: RunContext[Any]) -> dict[str, Any]:
 
 
 def _fields(value: Any) -> dict[str, Any]:
+    """Return the fields of a state by name. A container, or a value without fields, is one field named ""."""
     if isinstance(value, _CONTAINERS):
         return {"": value}
     if isinstance(value, AbstractCapability):
@@ -176,6 +183,7 @@ def _assign(value: Any, name: str, new: Any) -> None:
 
 
 def _refill(container: Any, contents: Any) -> Any:
+    """Replace the contents of a container, and return it."""
     if not isinstance(container, type(contents)):
         raise TypeError("the class of the state has changed")
     container.clear()

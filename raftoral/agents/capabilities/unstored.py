@@ -1,4 +1,7 @@
-"""Refuses the capabilities whose state or operations a later attempt loses without ``stored_capabilities``.
+"""Refuses an agent whose plug-ins (*capabilities*) would lose their work in a retry, unless the user has chosen.
+
+One capability allows three calls of ``search``, and counts them. After a crash, it would count from zero. The user must
+either store such work, with ``Durable(stored_capabilities=True)``, or accept its loss, with ``False``.
 
 A later attempt of the activity reuses the stored results of tool calls. It therefore lacks what those calls changed
 in a capability's *state*, its `CapabilityState` attributes. It also repeats the capability's *operations*, its
@@ -47,7 +50,10 @@ def refuse_unstored(ctx: RunContext[Any], agent: str) -> None:
 
 @by_type
 def _loss(kind: type) -> str:
+    """Return what a later attempt loses of a class of capabilities, such as "state"; "" if nothing."""
     states, losses = declared_states(kind).values(), []
+    # A state is lost only if a tool call can change it: through the class's own tools or hooks, or because the state is
+    # open to any tool (`tool_access="copy"`). Other hooks run again, and rebuild their changes.
     if any(takes_part_in_calls(kind) or each.tool_access == "copy" for each in states):
         losses.append("state")
     # `inspect.isfunction` would evaluate a lazy object among the members.

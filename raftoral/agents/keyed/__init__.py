@@ -1,21 +1,26 @@
 """Finds the stored work of an agent by an id that the user names: ``Durable(by="deps.ticket_id")``.
 
-One run of an agent is a *turn*, and these turns are *keyed* by that id. `turn` has the case that needs this.
+An AI agent inside an activity refunds ticket 7, and its node dies. The activity's next attempt starts the agent again,
+with a prompt that now has another time in it. If stored work were found by the prompt, the agent would refund again. So
+the work is stored under the ticket's id. One run of an agent is a *turn*, and each of its requests to the model is a
+*step*.
 
-A response is *kept* once a tool call has started after it: in its turn, or in another after its turn ended. A later
-attempt reuses a kept response by its position, and any other only for an equal request.
+A model's response is *kept* once a tool call may have acted on it: the call has started after it in the same turn, or
+in another turn after this one ended. A later attempt reuses a kept response by the number of its step, and any other
+response only for an equal request.
 
 Invariant: a turn does new work only after it has reached the calls that earlier attempts started in its earlier steps.
 
-These names are permanent, since idempotency keys digest them. Capitals are digests, since names are not encrypted.
-Inside ``desk~by.deps.id-ID``::
+The work is stored as named results in the history of the workflow's run. The names are permanent, since idempotency
+keys digest them. Names are not encrypted, so they contain digests of the user's data, shown here in capitals. For the
+agent ``desk``, these names are inside ``desk~by.deps.id-ID``::
 
     turn-RESPONSES-INPUT   a turn, named after the responses in its first history, and that history with the prompt
     ~begun                 an attempt has sent this prompt, if ``by`` names it
-    ~renamed               another agent's work for this id holds the step no more: it has once, or both agents have run
+    ~renamed               do not suspect a rename: an operator was asked already, or two agents share this id
     ~several               an attempt had several turns with this id
-    ~several-RESPONSES     and their histories had the same responses
-    ~ambiguous             and they were refused
+    ~several-RESPONSES     two of those turns had the same responses in their histories
+    ~ambiguous             two of those turns could not be told apart, and were refused
 
 Inside a turn::
 

@@ -7,15 +7,14 @@ reuses the tool's stored result without calling it. The findings would be empty.
 
     {"deps.findings": ['["late delivery"]', []]}      {path: [the field's new value as JSON text, replaced]}
 
-Objects are restored in place, since the activity may hold them too. ``replaced`` has the exceptions: the paths to which
-the call itself has assigned another object.
+A list or another container is restored in place, since the activity may have its own reference to it. But if the tool
+has assigned a new one, as in ``deps.findings = []``, the old one must stay as it was. ``replaced`` lists such paths.
 
-The text is empty for a change that could not be stored, or that ``stored_deps`` does not list. The call itself is still
-stored, so that it is not repeated, and the attempt then fails. If the user has given any ``stored_deps``, a change of
-an unlisted field only draws a warning.
+Two kinds of change cannot be repeated. The call's result is stored all the same, so that the tool is not called again:
 
-A *turn* is one run of an agent (`raftoral.agents.keyed.turn`). To *park* is to block the workflow's run until its code
-is corrected.
+- A listed field gets a value that cannot be stored, such as an open file. The attempt then fails.
+- A field changes that is not listed. The attempt fails too, unless the user has passed some ``stored_deps``, even an
+  empty list. The field may then be a mere cache, so there is only a warning.
 """
 
 from __future__ import annotations
@@ -47,41 +46,49 @@ if TYPE_CHECKING:
     from raftoral.replay.activity.remembered import Memory
 
 _SCALARS: Final = (str, bytes, Number, date, time, timedelta, UUID, Enum, PurePath)
+"""The types whose values are compared to notice a change. With the containers around them, they are *plain data*."""
 _NOT_STORED: Final = ""
+"""Stands in a call's changes in place of the JSON text, if the field's new value was not stored."""
 
 _turn_depth: ContextVar[int] = ContextVar("depth", default=0)
-"""How many turns enclose the current code. That is more than one inside a sub-agent."""
+"""How many *turns*, runs of an agent, enclose the current code. That is more than one inside a sub-agent."""
 
 
 class Deps:
-    """The deps of one turn. ``paths`` is ``stored_deps``; if that is None, tools must change no plain data in them."""
+    """The deps of one turn. ``paths`` is the option ``stored_deps``, or None if the user has not passed it."""
 
     def __init__(self, ctx: RunContext[Any], paths: tuple[str, ...] | None) -> None:
         self._ctx = ctx
         self._paths = paths or ()
         self._has_stored_deps = paths is not None
+        # The deps object itself cannot be swapped for another, so it can be restored only by changing its contents.
         if "deps" in self._paths and not _is_container(ctx.deps):
             raise UsageError(
                 "these deps cannot be restored as a whole: list their fields in `stored_deps`"
             )
         for path in self._paths:
-            self._encode(path)  # Raise before a request is paid for.
+            # If the field is missing or cannot be stored, raise now, before a request to the model is paid for.
+            self._encode(path)
 
     @contextmanager
     def owned(self, memory: Memory, turn_id: str) -> Iterator[None]:
-        """Reserve the stored fields for this turn while the block runs. Raises `UsageError` if another turn has one.
+        """Reserve the listed fields for this turn while the block runs. Raises `UsageError` if another turn has one.
 
         Each call stores a field's whole value. If the turns of tickets 7 and 8 appended to one list, restoring a call
         of one would overwrite what the other has added. A sub-agent may use its parent's field, since it runs inside
-        one of the parent's calls.
+        one of the parent's calls. So a field is reserved only against turns at the same depth.
+
+        ``turn_id`` identifies the piece of work, such as the ticket. ``memory`` has what the turns of one attempt
+        share.
         """
         first_users, depth, keys = memory.shared(AttemptTurns).owners, _turn_depth.get(), set()
         for field in map(self._field, self._paths):
-            # A list or a dict is identified by itself, since two deps may share it. Any other value is identified by
-            # its owner and its name.
+            # An unhashable value, such as a list, is identified by its address, since two deps objects may share it.
+            # Any other value, such as a number, is identified by the object that has it and by the field's name.
             is_mutable = type(field.value).__hash__ is None
             shared, name = (field.value, "") if is_mutable else (field.owner, field.key)
             key = f"{depth} {id(shared)} {name}"
+            # The entry keeps `shared` alive, so that no other object gets its address.
             first_turn_id, _ = first_users.setdefault(key, (turn_id, shared))
             is_in_use = key in memory.running_names
             belongs_to_other_id = first_turn_id != turn_id and depth == 0
@@ -99,12 +106,16 @@ class Deps:
             memory.running_names.difference_update(keys)
 
     def fingerprint(self) -> dict[str, str]:
-        """Return a short digest of the user, and of the plain data in each field that is not stored."""
+        """Return short digests of the user's id and of each unlisted field, to notice when turns have other deps."""
         inputs = {"user_id": self._ctx.user_id, **self._unlisted_data()}
         return {name: digest(each)[:8] for name, each in inputs.items()}
 
     def watch(self, actor: str) -> Callable[[], dict[str, list[Any]]]:
-        """Return a function that returns the changes since now. Pass them to `check_stored` once the call is stored."""
+        """Take a snapshot of the deps before a call. Return a function that gives the call's changes afterwards.
+
+        ``actor`` names the call in a warning, such as "the tool search". Pass the changes to `check_stored` once the
+        call's result is stored.
+        """
         unlisted_before = self._unlisted_data()
         before = {path: (self._encode(path), self._containers(path)) for path in self._paths}
 
@@ -117,6 +128,7 @@ class Deps:
                 if self._has_stored_deps:
                     warn_once(f"{_undeclared(path, actor)}, unless it is only a cache")
                     break
+                # `check_stored` raises for this entry, in this attempt and in each one that reuses the call.
                 found[path] = [_NOT_STORED, []]
             for path, (old_text, old) in before.items():
                 encoded, new = encode_output(read_path(self._ctx, path)), self._containers(path)
@@ -130,11 +142,15 @@ class Deps:
         return changes
 
     def restore(self, changes: Mapping[str, list[Any]], park: Callable[[str], NoReturn]) -> None:
-        """Repeat the changes of a stored call."""
+        """Repeat the changes of a stored call, when a later attempt reuses its result.
+
+        If that is impossible, call ``park`` with the reason. It raises, and blocks the workflow's run until a person
+        has corrected the code.
+        """
         self.check_stored(changes, "a stored call")
         for path, (text, replaced) in changes.items():
             if text == _NOT_STORED:
-                # The user has listed the field since, but its value from that call is lost.
+                # `stored_deps` lists the field now, so the user relies on it, but the value from that call is lost.
                 if any(_overlap(path, each) for each in self._paths):
                     park(
                         f"a finished call changed `{path}` before that could be stored. List its tool in "
@@ -152,26 +168,32 @@ class Deps:
                 )
 
     def check_stored(self, changes: Mapping[str, list[Any]], actor: str) -> None:
-        """Raise `UsageError` if a call has changed a field that is undeclared, or now cannot be stored."""
+        """Raise `UsageError` for a change that was not stored, unless the user's options accept that."""
         for path, (text, _) in changes.items():
             if text == _NOT_STORED and not self._has_stored_deps:
                 raise UsageError(
                     f"{_undeclared(path, actor)}. If it is only a cache, write `stored_deps=[]`"
                 )
             if text == _NOT_STORED and path in self._paths:
-                self._encode(path)  # Raises if the value cannot be stored.
+                self._encode(
+                    path
+                )  # Raises, with the reason, if the field's present value cannot be stored.
 
     def _field(self, path: str) -> Member:
+        """Return the value at a path such as ``deps.findings``, with the object that has it, so that it can be set."""
         owner, _, name = path.rpartition(".")
         return Member(path, read_path(self._ctx, path), read_path(self._ctx, owner), name)
 
     def _containers(self, path: str) -> dict[str, object]:
+        """Return the containers in a field, at any depth and including the field itself, by their paths."""
         return {
             each.path: each.value for each in walk(self._field(path)) if _is_container(each.value)
         }
 
     def _encode(self, path: str) -> str:
+        """Return a field's value as JSON text. Raises `UsageError` if it cannot be stored."""
         encoded = encode_output(read_path(self._ctx, path))
+        # The obstacle is the reason, worded for a result: "returned a Socket that cannot be restored from JSON".
         if encoded.obstacle:
             raise UsageError(
                 f"`{path}` is {encoded.obstacle.removeprefix('returned ')}. Store plain data, or list the tools "
@@ -180,15 +202,20 @@ class Deps:
         return encoded.text
 
     def _unlisted_data(self) -> dict[str, object]:
-        """Return a copy of the plain data in each public field that is not stored."""
+        """Return a snapshot of the public fields that ``stored_deps`` does not list, to compare with a later one.
+
+        Each field maps to the values in it, by path: ``{"deps.cart": {"deps.cart": list, "deps.cart[0]": "pen"}}``.
+        """
 
         def skips(member: Member) -> bool:
             return member.path in self._paths or str(member.key).startswith("_")
 
         root = self._field("deps")
+        # The deps count as one field if they are listed as a whole, or have no named fields.
         if skips(root) or isinstance(root.value, list | set):
             fields = [root]
         else:
+            # The deps may be a named tuple, a dict, a model or a dataclass. Any other object has its `__dict__`.
             named = (
                 root.value._asdict()
                 if hasattr(type(root.value), "_asdict")
@@ -217,7 +244,11 @@ def _overlap(first: str, second: str) -> bool:
 
 
 def _comparable(value: object) -> object:
-    """Return what is compared of a value, apart from its members."""
+    """Return what stands for a value in a snapshot. For a list, a dict or an object, that is just its class.
+
+    `walk` visits the members of lists, dicts, models and dataclasses by itself. It does not enter sets, tuples and
+    deques, so their items are copied here.
+    """
     if isinstance(value, set | frozenset):
         return frozenset(map(_comparable, value))
     if isinstance(value, tuple | deque):
@@ -230,7 +261,11 @@ def _is_container(value: object) -> bool:
 
 
 def _merge(member: Member, new: Any, replaced: Collection[str]) -> Any:
-    """Return the member's own object with the contents of ``new``, or ``new`` if the call replaced that object."""
+    """Return the value that ``member`` must have to equal the stored value ``new``.
+
+    If possible, that is the member's present container, which is refilled in place. It is ``new`` itself for a scalar,
+    for a value of another class, and at a path that the call has ``replaced``.
+    """
     old = member.value
     if member.path in replaced or type(old) is not type(new) or not _is_container(old):
         return new
@@ -239,6 +274,7 @@ def _merge(member: Member, new: Any, replaced: Collection[str]) -> Any:
         key: _merge(member.child(key, members.get(key)), each, replaced)
         for key, each in (members_of(new) or {}).items()
     }
+    # For a deque or a set, `members_of` gives nothing, so `merged` is empty and the items come straight from `new`.
     if isinstance(old, list | deque):
         old.clear()
         old.extend(merged.values() or new)

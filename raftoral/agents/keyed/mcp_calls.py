@@ -1,11 +1,11 @@
-"""Holds a step whose call of an MCP tool may have worked.
+"""Keeps an agent from repeating a call of an MCP (Model Context Protocol) tool that may have worked.
 
 The tool ``pay`` of an MCP server does its work, and its response comes too late. Pydantic AI would let the model call
 it again, and the next attempt of an ``idempotent`` activity would repeat the call. But that declaration rests on the
 idempotency key, which an MCP server never gets.
 
-So the step is *held*: it waits until an operator decides whether to call the tool again. That is needless if the server
-marks the tool as read-only or idempotent.
+So the workflow's step that runs the agent is *held*: it waits until an operator decides whether to call the tool again.
+That is needless if the server marks the tool as read-only or idempotent.
 
 Before request N of a call, the name ``~sent-N`` is stored in the run's history. ``~closed-N`` follows after an error,
 or when the step is held. An attempt that finds the first without the second knows that an earlier one died during that
@@ -31,14 +31,18 @@ if TYPE_CHECKING:
     from raftoral.agents.keyed.turn import KeyedTurn
 
 _NO_RESPONSE: Final = ("ConnectionClosedError", "RequestTimeoutError")
-"""The classes with which an MCP client reports a closed connection, and a timeout. Servers use their codes too."""
+"""The classes with which an MCP client reports a closed connection, and a timeout.
+
+They are matched by name and not by their error codes, since a server may respond with the same codes.
+"""
 _BROKEN_OFF: Final = ("Connection closed", "HTTP request failed", "SSE stream")
 """How the messages start that an HTTP transport, or a server that shuts down, reports as a plain error response."""
 _CONNECTION_CLOSED: Final = -32000
+"""The JSON-RPC error code of those responses."""
 
 
 def is_unsafe(tool: ToolDefinition) -> bool:
-    """Return whether a tool is one of an MCP server, which does not say that it may be called again."""
+    """Return whether a tool belongs to an MCP server, and is not marked there as safe to call again."""
     metadata = tool.metadata or {}
     # These keys show that the tool comes from an MCP server.
     if not {"meta", "annotations"} <= metadata.keys():
@@ -50,10 +54,15 @@ def is_unsafe(tool: ToolDefinition) -> bool:
 async def call_once(
     turn: KeyedTurn, part: str, tool: str, send: Callable[[], Awaitable[Any]]
 ) -> Any:
-    """Send the call that is stored as ``part``, unless an earlier request of it has an unknown outcome."""
+    """Return the result of ``send``, which calls the tool. Hold the step if a request has an unknown outcome.
+
+    ``part`` is the name under which the call's result will be stored. ``turn``, the agent's run, stores names with
+    ``save_outcome``, and finds those of earlier attempts with ``peek``.
+    """
     number = next(each for each in count() if turn.peek(f"{part}/~closed-{each}") is None)
     sent, closed = f"{part}/~sent-{number}", f"{part}/~closed-{number}"
     if turn.peek(sent) is not None:
+        # Close the request first, so that the next attempt sends a new one if the operator decides so.
         await turn.save_outcome(closed, value=True)
         _hold(tool)
     await turn.save_outcome(sent, value=True)
@@ -67,6 +76,7 @@ async def call_once(
 
 
 def _is_unanswered(error: Exception) -> bool:
+    """Return whether an error leaves open if the server has done the work. `ErrorKind.LOST` means that it may have."""
     return any(map(_is_broken_off, causes_of(error))) or kind_of_error(error) == ErrorKind.LOST
 
 
@@ -77,6 +87,7 @@ def _is_broken_off(error: BaseException) -> bool:
 
 
 def _hold(tool: str) -> NoReturn:
+    """End the attempt. Since ``memory.doubt`` is set, the step is held, and not retried or failed."""
     memory = current().memory
     memory.doubt = (
         f"the MCP tool {tool} was called and has not responded, and it gets no idempotency key. Check what it has "
