@@ -164,5 +164,7 @@ def _is_higher(count: int, total: int, other_count: int, other_total: int) -> bo
 
 def _log_likelihood_ratio(count: int, total: int, rate: float) -> float:
     """Return the log of how much likelier ``count`` of ``total`` is under its own rate than under ``rate``."""
-    cells = (count, total * rate), (total - count, total * (1 - rate))
-    return sum(seen * log(seen / expected) if expected else inf for seen, expected in cells if seen)
+    counts = (count, total * rate), (total - count, total * (1 - rate))
+    return sum(
+        seen * log(seen / expected) if expected else inf for seen, expected in counts if seen
+    )

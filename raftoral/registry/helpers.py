@@ -40,29 +40,29 @@ def diff_lines(old: Definition, new: Definition) -> list[str]:
     """Return the unified diff of two versions: of their sources, and of the helpers whose digests differ."""
     from difflib import unified_diff  # Every node imports this module, and few show a diff.
 
-    sides = [old.source.splitlines(), new.source.splitlines()]
+    old_lines, new_lines = old.source.splitlines(), new.source.splitlines()
     if old.kind == new.kind == "python":
         before, after = _helpers(old), _helpers(new)
         shared = {digest for _, digest, _ in before} & {digest for _, digest, _ in after}
         changed = {name for name, digest, _ in (*before, *after) if digest not in shared}
-        for lines, helpers in zip(sides, (before, after), strict=True):
+        for lines, helpers in ((old_lines, before), (new_lines, after)):
             for _, text in sorted({(name, text) for name, _, text in helpers if name in changed}):
                 lines.extend(["", *text.splitlines()])
     labels = f"{old.name}@{old.version}", f"{new.name}@{new.version}"
-    return [*unified_diff(sides[0], sides[1], *labels, lineterm="")]
+    return [*unified_diff(old_lines, new_lines, *labels, lineterm="")]
 
 
 def _helpers(definition: Definition) -> list[tuple[str, bytes, str]]:
-    """Return the unqualified name, the digest and the text of each piece. A model's field has those of its class."""
+    """Return the unqualified name, the digest and the text of each helper. A model's field has those of its class."""
     try:
         sources = dict(_read_helpers(definition.helpers)) if definition.helpers else {}
     except DECODE_ERRORS as error:
         raise CorruptionError(f"the helpers of {definition} cannot be read: {error}") from None
     helpers = []
     # The first piece is the workflow itself.
-    for piece, digest in Reach.of(definition).pieces[1:]:
-        owner = piece.rpartition(".")[0]
-        name = owner if piece not in sources and owner in sources else piece
+    for full_name, digest in Reach.of(definition).pieces[1:]:
+        owner = full_name.rpartition(".")[0]
+        name = owner if full_name not in sources and owner in sources else full_name
         text = (
             sources.get(name)
             or f"# {name}: digest {digest.hex()}; source not stored, or needs the scope `operate`"

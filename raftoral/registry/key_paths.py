@@ -93,10 +93,8 @@ def check(activity: Activity[Any, Any]) -> None:
     if activity.place is None or not (path := activity.place.key_path):
         return
     first, *parts = path.split(".")
-    kind, prefix = (
-        _bare(resolve(activity.function).hints.get(first, Any)),
-        f'activity {activity.name}: key="{path}"',
-    )
+    kind = _bare(resolve(activity.function).hints.get(first, Any))
+    prefix = f'activity {activity.name}: key="{path}"'
     for part in parts:
         if kind in (str, int, *_NO_KEYS) and kind is not dict:
             raise UsageError(f"{prefix} is wrong, since a {kind.__name__} has no field `{part}`")

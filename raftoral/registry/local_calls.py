@@ -66,9 +66,8 @@ def call_diagnostics(
             is_imported = contract.origin is not workflow.definitions
             span = file.import_span(contract.origin.path) if is_imported else contract.name.span
             for text in _compare(call, units, registry):
-                found[
-                    f"the contract of `{call.name}` does not match: {text}", span
-                ] = not isinstance(text, Caution)
+                message = f"the contract of `{call.name}` does not match: {text}"
+                found[message, span] = not isinstance(text, Caution)
         for call in event_calls(unit) if registry else ():
             span = signal_span(call, workflow)
             for text in (
@@ -77,8 +76,8 @@ def call_diagnostics(
                 message = f"this signal does not match its topic: {text}"
                 found[message, span] = not isinstance(text, Caution)
     return [
-        Diagnostic(CONTRACT_DIFFERS, *each, severity="warning", is_slip=is_slip)
-        for each, is_slip in found.items()
+        Diagnostic(CONTRACT_DIFFERS, message, span, severity="warning", is_slip=is_slip)
+        for (message, span), is_slip in found.items()
     ]
 
 

@@ -17,23 +17,23 @@ if TYPE_CHECKING:
 
     from raftoral.replay.transactional import Attachment
 
-_by_holder: Final[dict[int, tuple[bool, list[Any]]]] = {}
+_running: Final[dict[int, tuple[bool, list[Any]]]] = {}
 """For the `id` of each running node or worker: whether it is a node, and its outboxes."""
 
 
 def add(holder: object, attachments: Iterable[Attachment], *, is_node: bool) -> None:
     """Note that a node or a worker has started."""
-    _by_holder[id(holder)] = is_node, outboxes_of(attachments)
+    _running[id(holder)] = is_node, outboxes_of(attachments)
 
 
 def remove(holder: object) -> None:
     """Note that a node or a worker has stopped."""
-    _by_holder.pop(id(holder), None)
+    _running.pop(id(holder), None)
 
 
 def services() -> list[Any] | None:
     """Return the `raftoral.transactions.relay.Service` of each outbox; None if no node runs here."""
-    holders = _by_holder.copy().values()
-    if not any(is_node for is_node, _ in holders):
+    running = _running.copy().values()
+    if not any(is_node for is_node, _ in running):
         return None
-    return [service for _, outboxes in holders for service in outboxes]
+    return [service for _, outboxes in running for service in outboxes]

@@ -98,11 +98,12 @@ def _app(value: object, folder: Path, label: str) -> str:
         raise UsageError(
             f'{label} must be "MODULE:NAME" or "FILE.py", such as "shop.app:registry", not {value!r:.100}'
         )
-    if not match[1]:
-        return match[0]
-    if not (path := _path(match[1], folder, label)).is_file():
-        raise UsageError(f"{label} names {match[1]!r}, which is not a file")
-    return f"{path}{match[2] or ''}"
+    whole, file, colon_and_name = match.group(0, 1, 2)
+    if not file:
+        return whole
+    if not (path := _path(file, folder, label)).is_file():
+        raise UsageError(f"{label} names {file!r}, which is not a file")
+    return f"{path}{colon_and_name or ''}"
 
 
 def _workflows(value: object, folder: Path, label: str) -> str:

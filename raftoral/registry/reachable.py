@@ -105,7 +105,8 @@ class _Walk:
             variables = {}
         key = function, frozenset((name, id(value)) for name, value in variables.items())
         if key in self._calls:
-            return self._calls[key][0]
+            result, _ = self._calls[key]
+            return result
         self._calls[key] = UNKNOWN, variables
         if function not in self._bindings:
             self._bindings[function] = Counter(_bound_names(function.node))
@@ -113,13 +114,14 @@ class _Walk:
                 self._nonlocals.update(node.names if isinstance(node, ast.Nonlocal) else ())
         self._stack.append(function)
         self._call_all(function.node.args)
-        frame = _Frame(function, dict(variables), [])
+        frame = _Frame(function, dict(variables), results=[])
         always_leaves = self._block(function.node.body, frame)
         self._stack.pop()
         # The result is known only if exactly one ``return`` is reached, and control cannot run past it.
         if always_leaves and len(frame.results) == 1 and not function.is_generator:
             self._calls[key] = frame.results[0], variables
-        return self._calls[key][0]
+        result, _ = self._calls[key]
+        return result
 
     def _call_all(self, tree: ast.AST) -> None:
         """Visit every function that ``tree`` uses, under any condition."""

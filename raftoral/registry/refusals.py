@@ -173,10 +173,12 @@ class RefusedModule(ModuleType):
         )
 
     def __dir__(self) -> list[str]:
-        return dir(self.__dict__["_raftoral"][1])
+        _, real = self.__dict__["_raftoral"]
+        return dir(real)
 
     def __repr__(self) -> str:
-        return repr(self.__dict__["_raftoral"][1])
+        _, real = self.__dict__["_raftoral"]
+        return repr(real)
 
 
 def _pass_or_refuse(dotted: str, rule: Rule | None) -> None:

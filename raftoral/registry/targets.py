@@ -117,10 +117,10 @@ def _namespace_root(path: Path, root: Path, imported: set[str]) -> Path:
     """
     names = set(imported)
     with suppress(UsageError):
-        if (application := find_application()) and not (
-            module := split_target(application.app)[0]
-        ).endswith(".py"):
-            names.add(module.partition(".")[0])
+        if application := find_application():
+            module, _ = split_target(application.app)
+            if not module.endswith(".py"):
+                names.add(module.partition(".")[0])
     for folder in search_folders(path):
         is_named = root.is_relative_to(folder) and path.relative_to(folder).parts[0] in names
         if is_named and not _has_namesake(path, folder):
