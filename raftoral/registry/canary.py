@@ -8,7 +8,8 @@ which gets the others. Comparing the failure rate with the limit is not enough:
 - Many live runs would then hide failures that come late in a run. `_fails_late` recognizes those by more failures
   together with fewer completions than the baseline has.
 - If a payment service is down, both versions fail, and a rollback would not help.
-- The check is repeated regularly, which invites false alarms. So a difference must be 500 times likelier than none.
+- The check is repeated regularly, which invites false positives. So a difference counts only if it makes the observed
+  numbers 500 times likelier than no difference would.
 
 A *parked* run, which is blocked until its code is corrected or a node can continue it, counts as a failure. This module
 is pure; `raftoral.runtime.definitions.canaries` counts the runs.
@@ -33,7 +34,11 @@ _SIGNIFICANT: Final = log(500)
 _BASIS_POINTS: Final = 10_000
 
 Verdict: TypeAlias = Literal["no_limit", "too_early", "within", "beyond", "outage"]
-"""``outage`` means that the baseline fails about as often as the canary, so a rollback would not help."""
+"""The result of `judge`.
+
+``within`` and ``beyond`` refer to the limit, and ``beyond`` calls for a rollback. ``too_early`` means that there is not
+enough evidence yet. ``outage`` means that the baseline fails about as often, so a rollback would not help.
+"""
 
 
 class Limit(NamedTuple):
@@ -131,13 +136,15 @@ def judge(limit: Limit | None, canary: Tally, baseline: Tally) -> Verdict:
     if canary.total < limit.min_runs:
         return "too_early"
     is_worse = _is_higher(canary.bad, canary.total, baseline.bad, baseline.total)
+    # The rate over all runs is within the limit, but live runs may hide failures that come late.
     if not canary.overall.exceed(limit):
         return "beyond" if is_worse and _fails_late(limit, canary, baseline) else "within"
     if is_worse:
         return "beyond"
     if baseline.bad >= OUTAGE_FAILURES_MIN and baseline.overall.exceed(limit):
         return "outage"
-    # The baseline has too few runs to compare with, or it is close to the limit.
+    # The baseline has too few runs to compare with, or it is close to the limit. So test the canary against the limit
+    # itself. If all its runs have failed, no test is needed.
     evidence = _log_likelihood_ratio(canary.bad, canary.total, limit.basis_points / _BASIS_POINTS)
     return "beyond" if canary.bad == canary.total or evidence >= _SIGNIFICANT else "too_early"
 
@@ -146,6 +153,7 @@ def _fails_late(limit: Limit, canary: Tally, baseline: Tally) -> bool:
     """Return whether the canary's runs fail where the baseline's complete, even if most have not come that far."""
     if canary.decided.total < limit.min_runs or not canary.decided.exceed(limit):
         return False
+    # The completions that the canary would have at the baseline's rate, and how many of those it lacks.
     expected = round(baseline.completed * canary.total / baseline.total)
     missing = Outcomes(expected - canary.completed, expected)
     return missing.exceed(limit) and _is_higher(
@@ -164,6 +172,7 @@ def _is_higher(count: int, total: int, other_count: int, other_total: int) -> bo
 
 def _log_likelihood_ratio(count: int, total: int, rate: float) -> float:
     """Return the log of how much likelier ``count`` of ``total`` is under its own rate than under ``rate``."""
+    # The observed and the expected number, of the runs that count and of the others.
     counts = (count, total * rate), (total - count, total * (1 - rate))
     return sum(
         seen * log(seen / expected) if expected else inf for seen, expected in counts if seen

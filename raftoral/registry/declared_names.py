@@ -8,9 +8,10 @@ module collects from the types of all workflows, messages and activities:
     {"Card", "Voucher", "@union", "@activity pay"}      the classes of one union
     {"Plan.PRO", "Plan.TEAM", ...}                      the members of one enum
 
-The names that start with ``@`` are *labels*, which say whose set it is. A *place* is a label for where a replay reads a
-value: an activity's result, a workflow's input and messages, or the result of any child. Labels keep a union in one
-place from blocking a rename in another.
+The names that start with ``@`` are *labels*, which say where the set comes from. A *place* is a label for where a
+replay reads a value: an activity's result, a workflow's input and messages, or the result of any child. Suppose that
+the activity ``pay`` returns ``Card | Voucher``. Because of its label, that union does not keep another activity's
+result from being renamed from `Card` to `Voucher`.
 """
 
 from __future__ import annotations
@@ -48,8 +49,10 @@ if TYPE_CHECKING:
 def names_of(registry: Registry) -> Names:
     """Return the names in the unions and the enums that an application declares."""
     declared = [*_declared_types(registry)]
+    # The declared types and all types inside them, such as those of their fields.
     parts = [*walk_types([kind for _, kind in declared], {})]
     name_sets = {*_union_sets(registry, parts, declared)}
+    # The enums by class name. `enum_labels` gives the labels that identify one such class.
     enums: dict[str, list[type]] = {}
     for part in parts:
         if issubclass(type(part), EnumType) and (members := members_of(part)):
@@ -58,16 +61,17 @@ def names_of(registry: Registry) -> Names:
                 member_names = (f"{part.__name__}.{name}" for name in members.values())
                 name_sets.add(frozenset((*member_names, *enum_labels(part).values())))
     for namesakes in enums.values():
-        # Two enums with one name are side by side too.
+        # Two enums with the same class name are different things too, so their labels form a set.
         if len(namesakes) > 1:
             name_sets.add(
                 frozenset(label for each in namesakes for label in enum_labels(each).values())
             )
+    # For each workflow, the members of the enums that its code uses. `models` has the classes that it uses, by name.
     by_workflow: dict[str, dict[str, Members]] = {}
     for workflow in registry.declared_workflows():
         own = by_workflow.setdefault(workflow.name, {})
         models = dict(Reach.of(python_definition(workflow)).models)
-        # A stored value does not say which of two classes with one name it has.
+        # Skip a name that two enums have, since a stored value does not say which of them it belongs to.
         own |= {
             name: members_of(one)
             for name, (one, *more) in enums.items()
@@ -82,7 +86,11 @@ def names_of(registry: Registry) -> Names:
 def _union_sets(
     registry: Registry, parts: list[Any], declared: list[tuple[str, Any]]
 ) -> Iterator[frozenset[str]]:
-    """Yield the name sets of the unions among ``parts``, each with its places, and a set of all places with classes."""
+    """Yield the name set of each union among ``parts``, labelled with the places that have that union.
+
+    One more set, labelled `PLACES`, lists all places with classes of the application. So a reader can tell a place that
+    had no union from one that was not recorded.
+    """
     labels = {names: {UNION} for part in parts for names in _alternatives(part)}
     # Fast path: the application has no union of its own classes.
     if not labels:
@@ -95,7 +103,7 @@ def _union_sets(
             for names in _alternatives(part):
                 labels.setdefault(names, {UNION}).add(place)
     yield frozenset(places)
-    # Any union may be the type of a message that the lint could not follow.
+    # If the source does not show the types of all messages of a workflow, any union may be one of them.
     unknown = {
         WORKFLOW + name
         for (name, _), each in registry.mailboxes.items()
@@ -139,11 +147,13 @@ def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
                 steps.append((each.name, each.function))
             elif type(each) is types.FunctionType and each.__globals__ is namespace:
                 steps.append((each.__qualname__, each))
+    # Each function once. A replay reads an activity's result but not its arguments, which thus have no place.
     for (activity, _), function in {(name, id(each)): each for name, each in steps}.items():
         for name, kind in resolve(function).hints.items():
             yield ACTIVITY + activity if name == "return" else "", kind
 
 
 def _is_of_application(kind: Any) -> bool:
+    """Return whether a type is a class from outside the standard library."""
     is_class = issubclass(type(kind), type)
     return is_class and str(kind.__module__).partition(".")[0] not in sys.stdlib_module_names

@@ -5,8 +5,9 @@ them when a default changes. Then the release is rolled back, and a run is moved
 would refuse that input, although the caller never passed a fee.
 
 So the stored input gets a *tag*, a mark beside its data, such as ``$defaults:2:fee,note``. It names those arguments,
-and the ``version`` of the function that wrote it. Code of a lower version does not have such a parameter yet, and
-ignores it. Any other code that lacks it has removed or renamed it, and still refuses the input.
+and the ``version`` of the function that wrote it. Code of a lower version that lacks such a parameter just does not
+have it yet, and ignores the argument. If code of that version or a later one lacks the parameter, it was removed or
+renamed, and the input is still refused.
 
 ``rules`` are the run's ways of reading annotations and storing values.
 """
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 def defaults_tag(
     workflow: Workflow[Any, Any], stored: Mapping[str, Any], passed: Container[str], rules: Rules
 ) -> str:
-    """Return the tag for an input of a function, or "" if it needs none."""
+    """Return the tag for a ``stored`` input, or "" if it needs none. ``passed`` names the caller's arguments."""
     version = workflow.declared.version
     # No code is older than version 1, and the runs of early releases store no tags.
     if version == 1 or not rules.values.is_exact:
@@ -56,6 +57,7 @@ def _is_default(workflow: Workflow[Any, Any], name: str, stored: Value, rules: R
 
 def without_later_defaults(workflow: Workflow[Any, Any], stored: Value) -> Value:
     """Return a stored input without the defaults of parameters that a later version of ``workflow`` has added."""
+    # Only an input with the tag can have such defaults.
     if not isinstance(stored, dict) or not (tag := outer_tag(stored)).startswith(DEFAULTS):
         return stored
     version, _, names = tag.removeprefix(DEFAULTS).partition(":")

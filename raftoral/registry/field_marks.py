@@ -47,6 +47,7 @@ def check_marks(function: Callable[..., Any], seen: dict[int, object]) -> set[st
     """
     pending, visited = [*resolve(function).hints.values()], dict[int, object]()
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
+    # Search each module's classes only once.
     if namespace and id(namespace) not in seen:
         visited[id(namespace)] = namespace
         pending += (
@@ -54,6 +55,7 @@ def check_marks(function: Callable[..., Any], seen: dict[int, object]) -> set[st
         )
     kinds = walk_types(pending, ChainMap(visited, seen))
     marks = {_describe_marks(kind) for kind in kinds if has_marks(kind)}
+    # Only now, so that a class with an invalid mark is refused again the next time.
     seen |= visited
     return marks
 
@@ -61,7 +63,10 @@ def check_marks(function: Callable[..., Any], seen: dict[int, object]) -> set[st
 def walk_types(
     pending: list[Any], seen: MutableMapping[int, object], *, with_fields: bool = True
 ) -> Iterator[Any]:
-    """Yield the ``pending`` types and all that they are made of, except those ``seen``, and add them there by id."""
+    """Yield the ``pending`` types and all types that they are made of, and add each to ``seen`` by its id.
+
+    Types that are in ``seen`` already are skipped. Without ``with_fields``, the fields of classes are not entered.
+    """
     while pending:
         kind = pending.pop()
         if id(kind) in seen:
@@ -75,8 +80,10 @@ def walk_types(
 
 
 def _describe_marks(kind: Any) -> str:
+    """Return a text for the marks of a class. Raises `UsageError` if they are invalid."""
     if issubclass(kind, Enum) and REMOVED_FIELDS not in vars(kind):
         return f"{kind.__name__} {sorted(renamed_members(kind).items())}"
+    # The layout describes how a class's fields are stored. A `RootModel` is stored as one value, without names.
     layout = layout_of(kind)
     if layout is None or is_root(kind):
         raise UsageError(
@@ -90,6 +97,7 @@ def _inner_types(kind: Any) -> list[Any]:
     """Return the types that a type is directly made of."""
     if not issubclass(type(kind), type):
         return [underlying_type(kind), typing.get_origin(kind), *typing.get_args(kind)]
+    # The application has registered another type as which this class is stored.
     if (custom := conversion_of(kind)) is not None:
         return [custom.stored]
     if _inherits(kind, _PYDANTIC):

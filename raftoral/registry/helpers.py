@@ -27,7 +27,7 @@ _read_helpers: Final = record_reader(list[tuple[str, str]])
 
 
 def trim_helpers(definitions: Sequence[Definition]) -> list[Definition]:
-    """Drop the source of helpers, from the first definition on, until it cannot make a deploy too large."""
+    """Return definitions whose helpers' sources are dropped, from the first on, until a deploy is small enough."""
     excess = sum(len(each.encode()) for each in definitions) - BATCH_BYTES_MAX
     trimmed = []
     for each in definitions:
@@ -43,6 +43,7 @@ def diff_lines(old: Definition, new: Definition) -> list[str]:
     old_lines, new_lines = old.source.splitlines(), new.source.splitlines()
     if old.kind == new.kind == "python":
         before, after = _helpers(old), _helpers(new)
+        # Compare by digest, so that a helper that has only moved to another module is not shown.
         shared = {digest for _, digest, _ in before} & {digest for _, digest, _ in after}
         changed = {name for name, digest, _ in (*before, *after) if digest not in shared}
         for lines, helpers in ((old_lines, before), (new_lines, after)):
@@ -53,13 +54,16 @@ def diff_lines(old: Definition, new: Definition) -> list[str]:
 
 
 def _helpers(definition: Definition) -> list[tuple[str, bytes, str]]:
-    """Return the unqualified name, the digest and the text of each helper. A model's field has those of its class."""
+    """Return the name without its module, the digest and the source text of each helper.
+
+    A class with fields has a digest for each field. Those rows get the name and the text of the class.
+    """
     try:
         sources = dict(_read_helpers(definition.helpers)) if definition.helpers else {}
     except DECODE_ERRORS as error:
         raise CorruptionError(f"the helpers of {definition} cannot be read: {error}") from None
     helpers = []
-    # The first piece is the workflow itself.
+    # `pieces` has the name and digest of the workflow's function, followed by those of its helpers.
     for full_name, digest in Reach.of(definition).pieces[1:]:
         owner = full_name.rpartition(".")[0]
         name = owner if full_name not in sources and owner in sources else full_name

@@ -102,6 +102,7 @@ def in_cluster(find_id: Callable[[], str]) -> Iterator[None]:
 @contextmanager
 def enter_all(contexts: Iterable[AbstractContextManager[object]]) -> Iterator[None]:
     """Enter all contexts, the first one outermost. None of them can suppress an exception."""
+    # `ExitStack` lets a context suppress the block's exception, so keep that and raise it again.
     swallowed = None
     with ExitStack() as stack:
         for context in contexts:

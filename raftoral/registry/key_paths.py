@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _NO_KEYS: Final = (bool, float, bytes, list, tuple, set, dict, type(None))
+"""The types whose values cannot be a key."""
 
 
 class Parameters(NamedTuple):
@@ -60,7 +61,10 @@ parameters_of: Final = by_callable(_parameters_of)
 
 
 def parameters_in(offered: Iterable[tuple[str, int, bool]]) -> Parameters:
-    """Return the parameters of a function that only a worker has, from the names and kinds that it has published."""
+    """Return the parameters of a function that only a worker has.
+
+    The worker has published (name, `inspect` kind, has a default) for each. The defaults' values are not known here.
+    """
     return Parameters([name for name, kind, _ in offered if kind in _POSITIONAL], {})
 
 
@@ -90,15 +94,17 @@ def key_of(call: Invocation, parameters: Parameters, path: str) -> str:
 
 def check(activity: Activity[Any, Any]) -> None:
     """Raise `UsageError` if the annotations of an activity show that its path leads to no key."""
+    # `place` has the activity's queue and the path of its key.
     if activity.place is None or not (path := activity.place.key_path):
         return
     first, *parts = path.split(".")
     kind = _bare(resolve(activity.function).hints.get(first, Any))
     prefix = f'activity {activity.name}: key="{path}"'
     for part in parts:
+        # A dict is no key, but the path may go through it.
         if kind in (str, int, *_NO_KEYS) and kind is not dict:
             raise UsageError(f"{prefix} is wrong, since a {kind.__name__} has no field `{part}`")
-        # The annotations say nothing about the rest of the path, so only a call can tell.
+        # The class declares no fields, so only a call can show whether the rest of the path exists.
         if not _is_record(kind):
             return
         fields = resolve(kind).hints

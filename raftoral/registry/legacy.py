@@ -19,7 +19,7 @@ _RENAMED: Final = {
     "Receive": "ReceiveSignal",
     "Restart": "ContinueAsNew",
 }
-"""Replacing a deprecated name does not count as a code change."""
+"""Each deprecated name of an effect, with its present name. Replacing one does not count as a change of the code."""
 
 
 @lru_cache(256)
@@ -35,6 +35,7 @@ def is_same_code(deployed: str, local: str) -> bool:
 
 
 def _tokens(source: str) -> list[tuple[int, str]]:
+    """Return the kind and text of each token that matters. The width of an indent does not."""
     return [
         (kind, "" if kind == tokenize.INDENT else _RENAMED.get(text, text))
         for kind, text, *_ in tokenize.generate_tokens(io.StringIO(source).readline)

@@ -5,8 +5,8 @@ invoice.rwf takes an ``amount``, a deploy is refused. The author should see that
 this module finds each target in the project's own files and registry, and turns the differences into warnings at the
 contract. `raftoral.registry.child_calls` compares one call.
 
-A `Read` is a checked file, and a `Unit` one compiled workflow in it. A warning ``is_slip`` if it would refuse a deploy.
-A `Caution` would not.
+A `Read` is a checked file, and a `Unit` one compiled workflow in it. Most differences would make a deploy fail, and
+their warnings have ``is_slip`` set. A `Caution` is a difference that would not.
 """
 
 from __future__ import annotations
@@ -46,17 +46,20 @@ def call_diagnostics(
     ``units_named`` returns the versions of a workflow in the application's other files. Without a ``registry``, a
     target that is not among them may be a Python workflow, and passes.
     """
+    # For each message and its location, whether it would make a deploy fail.
     found: dict[tuple[str, Span], bool] = {}
     allowed = file.allowed(CONTRACT_DIFFERS)
     for unit, workflow in zip(file.units, file.workflows, strict=False):
+        # The contracts of the workflows that this one starts, and of those that it sends to or awaits.
         contracts = workflow.children | workflow.targets
         for call in checked_calls(unit, workflow):
             versions = [each for (name, _), each in contracts.items() if name == call.name]
+            # A call that starts no run, such as a signal, has no version. Any contract of that name gives its location.
             contract = next(
                 (each for each in versions if each.version == call.version), versions[0]
             )
             if contract.definition.block is not None:
-                continue  # The checker has compared the call with this body.
+                continue  # The target is defined here with its body, so the compiler has checked the call.
             if call.target in allowed:
                 continue
             units = [
@@ -68,6 +71,7 @@ def call_diagnostics(
             for text in _compare(call, units, registry):
                 message = f"the contract of `{call.name}` does not match: {text}"
                 found[message, span] = not isinstance(text, Caution)
+        # Subscriptions to topics. Only the registry has the types of their events.
         for call in event_calls(unit) if registry else ():
             span = signal_span(call, workflow)
             for text in (
@@ -97,6 +101,7 @@ def project_units(
         for file in rwf_files(path) if path.is_dir() else [path]:
             imports = import_loader(file)
             text = load(file.resolve()) if load else getattr(imports(file.name), "text", None)
+            # Compile only the files that may define this workflow.
             if text and re.search(rf"\bworkflow\s+{re.escape(name)}\s", text):
                 units += parse_and_check(Source(str(file), text).clean(), imports).units
     return [each for each in units if each.name == name]
@@ -112,6 +117,7 @@ def _compare(call: Call, units: Sequence[Unit], registry: Registry | None) -> li
         return differences(call, in_rwf[call.version])
     if registry and call.target in functions:
         function = functions[call.target].declared
+        # The function serves this version, but a new cluster would not get it.
         if call.version not in (function.version, *earlier_served.versions_of(function)):
             gap = f"a new cluster gets only the {earlier_served.VERSIONS_MAX} versions below the newest"
             return [
@@ -119,7 +125,8 @@ def _compare(call: Call, units: Sequence[Unit], registry: Registry | None) -> li
                 *differences(call, registry),
             ]
         return differences(call, registry)
-    # The cluster keeps the earlier versions of a file, but not the code of those of a function.
+    # The target may exist although it is not here. A cluster keeps the earlier versions of a `.rwf` file. And without a
+    # registry, an unknown name may be a Python workflow.
     if call.version < max(in_rwf, default=0) or not (registry or in_rwf):
         return []
     return [

@@ -22,7 +22,7 @@ _running: Final[dict[int, tuple[bool, list[Any]]]] = {}
 
 
 def add(holder: object, attachments: Iterable[Attachment], *, is_node: bool) -> None:
-    """Note that a node or a worker has started."""
+    """Note that a node or a worker (``holder``) has started with these databases."""
     _running[id(holder)] = is_node, outboxes_of(attachments)
 
 

@@ -10,8 +10,9 @@ group 0, which is on every node, and are never deleted:
     names/group/<digest>     one name set, a name on each line; stored keys and commands call it a group
     names/enums/<workflow>   the members of each enum with which a node has last started that workflow
 
-`raftoral.registry.declared_names` finds the names of a release, `record` stores them in the replicated ``apply``, and
-`raftoral.convert.names` decides by them when a value is read.
+`raftoral.registry.declared_names` finds the names of a release, and `record` stores them, as a command that each node
+applies. When a value is read, `raftoral.convert.names` uses them to tell a rename from a mix-up. The ``enums`` serve
+the check of edited code against live runs: they say which member a number meant that was stored without its name.
 """
 
 from __future__ import annotations
@@ -33,7 +34,11 @@ _ENUMS: Final = PREFIX + b"enums/"
 
 
 class Names(NamedTuple):
-    """The ``name_sets`` of a release, one name a line, and the packed ``enums`` of its workflows."""
+    """What one release has to record.
+
+    Each of the ``name_sets`` is a text with one name on each line, such as ``Plan.PRO`` and ``Plan.TEAM``. ``enums``
+    has the result of `pack_enums` for each workflow.
+    """
 
     name_sets: list[str]
     enums: dict[str, bytes]
@@ -66,7 +71,7 @@ def packed_enums(reader: Reader, workflow: str) -> bytes:
 
 
 def unpack_enums(data: bytes) -> Mapping[str, Members]:
-    """Return the members of each enum in `packed_enums`."""
+    """Reverse `pack_enums`. For each enum, that gives its names by the ``repr`` of their values: ``{"2": "PRO"}``."""
     rows: Any = unpack_record(data) if data else ()
     return {name: dict(members) for name, members in rows}
 

@@ -12,6 +12,7 @@ from raftoral.system.textfiles import NotText, read_text
 
 _KEYS: Final = ("app", "workflows", "histories")
 _HEADER: Final = re.compile(r"^\W*tools?\W+raftoral\b", re.IGNORECASE | re.MULTILINE)
+"""Finds the table's header, even a misspelt one, in a file that is not valid TOML."""
 
 
 class Application(NamedTuple):
@@ -24,6 +25,7 @@ class Application(NamedTuple):
     workflows: tuple[str, ...]
     """`.rwf` files and folders."""
     histories: str
+    """The folder of recorded histories."""
 
     @property
     def targets(self) -> list[str]:
@@ -39,6 +41,7 @@ def find_application(start: Path | None = None) -> Application | None:
     cwd = start or Path.cwd()
     for depth, folder in enumerate((cwd, *cwd.parents)):
         if (folder / "pyproject.toml").is_file():
+            # A relative path, such as ../pyproject.toml, keeps the paths in messages short.
             file = (folder if start else Path(*[".."] * depth)) / "pyproject.toml"
             table = _read_table(file)
             return None if table is None else _validate(table, file)
@@ -60,12 +63,14 @@ def _read_table(file: Path) -> object:
         if not _HEADER.search(text):
             return None
         raise UsageError(f"{file} is not valid TOML: {error}") from None
+    # The tables of the first two levels, by dotted name.
     tables = dict(document)
     for name, table in document.items():
         if isinstance(table, dict):
             tables.update({f"{name}.{key}": value for key, value in table.items()})
     if "tool.raftoral" in tables:
         return tables["tool.raftoral"]
+    # A misspelt table would be ignored silently, so look for a similar name that has one of our keys.
     for name, table in tables.items():
         is_similar = similar_names(name.lower(), ["tool.raftoral", "raftoral"], cutoff=0.9)
         if is_similar and isinstance(table, dict) and table.keys() & _KEYS:
@@ -93,6 +98,7 @@ def _validate(table: Any, file: Path) -> Application:
 
 
 def _app(value: object, folder: Path, label: str) -> str:
+    """Return the value of ``app``. A file's path is joined to ``folder``. ``label`` names the key in messages."""
     match = isinstance(value, str) and re.fullmatch(r"(.+\.py)(:\w+)?|\w+(\.\w+)*:\w+", value)
     if not match:
         raise UsageError(

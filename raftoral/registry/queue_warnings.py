@@ -44,7 +44,8 @@ def in_queue(
 ) -> Iterator[str]:
     """Yield the warnings of a call in the queue ``name``.
 
-    The call has ``stated`` limits if it passes a `Queue`. ``current`` are those in force, if they are known.
+    The queue's limits are known from up to three sources. ``stated`` are those of a `Queue` object that the call
+    passes, ``registered`` is the registry's queue of that name, and ``current`` are the limits in force in the cluster.
     """
     if what != "step" and stated == Limits():
         stated = None  # A `Queue` without limits only names the queue.
@@ -62,6 +63,7 @@ def in_queue(
         yield f"`per_key` of queue {name} does not limit a {what} without a key; {_WHERE_KEYS_GO[what]}"
     elif has_key_rate and not has_key:
         yield f"each {what} without a key shares one `rate_per_key` of queue {name}; {_WHERE_KEYS_GO[what]}"
+    # The call has a key, but no known option of the queue uses keys.
     elif (
         has_key and known and not (has_per_key or has_key_rate or any(each.fair for each in known))
     ):

@@ -40,6 +40,7 @@ UNKNOWN: Final = object
 Resolved: TypeAlias = "tuple[Receiver, Any, Any]"
 """A receiver with the values of its name and type."""
 _Variables: TypeAlias = "dict[tuple[Function, str], Any]"
+"""The values of variables, by the function that binds each and its name."""
 
 _COMPARISONS: Final[dict[type, Callable[[Any, Any], Any]]] = {
     ast.Eq: operator.eq,
@@ -54,6 +55,7 @@ _COMPARISONS: Final[dict[type, Callable[[Any, Any], Any]]] = {
 
 
 _PLACEHOLDERS: Final = {"%": r"%(?:\(\w+\))?[-+#0-9. ]*[a-zA-Z]", "format": r"\{.*?\}+"}
+"""The pattern of a placeholder in a template for ``%`` and for `str.format`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,16 +88,26 @@ def reachable_receivers(
 
 
 class _Walk:
+    """Visits the code that one version can reach, and collects its receivers in ``found``.
+
+    The methods for statements return whether control never gets past the statement. Those for expressions return the
+    value, which is `UNKNOWN` unless constants decide it. A bool is an `int`, so ``isinstance(value, int)`` says that a
+    condition is decided.
+    """
+
     def __init__(
         self, mail: Mail, version: int | None, lookup: Callable[[str, Function], Any]
     ) -> None:
         self._uses, self._version, self._lookup = mail.uses, version, lookup
         self._receivers: dict[ast.AST, Receiver] = {each.call: each for each in mail.receivers}
         self._bindings: dict[Function, Counter[str]] = {}
+        """For each visited function, how often it binds each name."""
         self._nonlocals: set[str] = set()
+        """The names in ``nonlocal`` statements."""
         self._calls: dict[object, tuple[Any, _Variables]] = {}
         """The result of each call, and its variables, which keep the ids in the key valid."""
         self._stack: list[Function] = []
+        """The functions that are being visited, the innermost last."""
         self.found: list[Resolved] = []
 
     def call(self, function: Function, variables: _Variables) -> Any:
@@ -113,6 +125,7 @@ class _Walk:
             for node in ast.walk(function.node):
                 self._nonlocals.update(node.names if isinstance(node, ast.Nonlocal) else ())
         self._stack.append(function)
+        # The defaults of parameters may name functions too.
         self._call_all(function.node.args)
         frame = _Frame(function, dict(variables), results=[])
         always_leaves = self._block(function.node.body, frame)
@@ -137,9 +150,11 @@ class _Walk:
     def _statement(self, node: ast.stmt, frame: _Frame) -> bool:
         match node:
             case ast.If(test, body, orelse):
+                # The condition may assign a variable with `:=`.
                 _forget(test, frame)
                 if isinstance(value := self._test(test, frame), int):
                     return self._block(body if value else orelse, frame)
+                # Either branch may run, so afterwards the variables that they assign are unknown.
                 leaves = [self._branch(each, frame) for each in (body, orelse)]
                 _forget(node, frame)
                 return all(leaves)
@@ -148,6 +163,7 @@ class _Walk:
             ):
                 for case in cases:
                     matches = self._matches(case.pattern, value, frame)
+                    # This case cannot be decided, so the whole statement is visited below, like any other.
                     if matches is None or case.guard is not None:
                         break
                     if matches:
@@ -177,16 +193,20 @@ class _Walk:
                 self._branch(each, frame) for each in (node.body, node.orelse, node.finalbody)
             )
             handlers = [self._branch(each.body, frame) for each in node.handlers]
+            # Each of these says whether its block always leaves.
             return cleanup or ((body or orelse) and all(handlers))
         self._children(node, frame)
+        # Control gets past `while True` only by a `break`.
         if isinstance(node, ast.While) and isinstance(node.test, ast.Constant) and node.test.value:
             return not any(isinstance(each, ast.Break) for each in ast.walk(node))
         return isinstance(node, ast.Raise | ast.Break | ast.Continue)
 
     def _branch(self, body: list[ast.stmt], frame: _Frame) -> bool:
+        """Like `_block`, for statements that may not run. Their assignments do not change ``frame``."""
         return self._block(body, frame._replace(variables=dict(frame.variables)))
 
     def _children(self, node: ast.AST, frame: _Frame) -> None:
+        """Visit all blocks and expressions directly inside a node."""
         for _, field in ast.iter_fields(node):
             children = field if isinstance(field, list) else [field]
             if children and isinstance(children[0], ast.stmt):
@@ -199,6 +219,7 @@ class _Walk:
     def _matches(self, pattern: ast.pattern, subject: int, frame: _Frame) -> bool | None:
         """Return whether a pattern matches a number, or None if that is unknown."""
         match pattern:
+            # `case _`
             case ast.MatchAs(None, None):
                 return True
             case ast.MatchValue(node) if isinstance(value := self._value(node, frame), int):
@@ -241,6 +262,7 @@ class _Walk:
                 return _apply(operator.or_, self._value(left, frame), self._value(right, frame))
             case ast.JoinedStr(parts):
                 return _joined([self._value(each, frame) for each in parts])
+            # A field of an f-string, without a conversion such as `!r` and without a format.
             case ast.FormattedValue(value, -1, None):
                 return self._value(value, frame)
             case ast.BinOp(left, ast.Add(), right):
@@ -258,7 +280,8 @@ class _Walk:
                 return self._boolean(node, frame)
             case ast.IfExp(test, yes, no) if isinstance(value := self._test(test, frame), int):
                 return self._value(yes if value else no, frame)
-            case ast.Lambda() | ast.GeneratorExp():  # They run later.
+            # These run later, when a variable that is assigned twice may have another value.
+            case ast.Lambda() | ast.GeneratorExp():
                 frame = frame._replace(variables=self._closure(frame.function, frame))
             case _:
                 pass
@@ -285,10 +308,15 @@ class _Walk:
         return _apply(lambda *each: all(each), *results)
 
     def _boolean(self, node: ast.BoolOp, frame: _Frame, *, is_test: bool = False) -> Any:
-        """Evaluate ``and`` or ``or``. In a test only the truth counts, which a later operand can decide alone."""
+        """Evaluate ``and`` or ``or``.
+
+        As a condition (``is_test``), ``unknown or True`` is true. As a value it is not known, since it may be
+        ``unknown``.
+        """
         is_or, is_known = isinstance(node.op, ast.Or), True
         for operand in node.values:
             value = self._test(operand, frame) if is_test else self._value(operand, frame)
+            # True ends an `or`, and False ends an `and`.
             if value is is_or:
                 return value if is_known or is_test else UNKNOWN
             is_known &= isinstance(value, bool)
@@ -300,6 +328,7 @@ class _Walk:
         return self._value(node, frame)
 
     def _call_value(self, node: ast.Call, frame: _Frame) -> Any:
+        """Visit a call, note it if it is a receiver, and return its result."""
         if self._value(node.func, frame) is run_version:
             return self._version or UNKNOWN
         values: dict[ast.expr | None, Any] = {
@@ -321,6 +350,7 @@ class _Walk:
         return result
 
     def _variable(self, name: str, frame: _Frame) -> Any:
+        """Return the value of a local variable, of one in an enclosing function, or of a global."""
         # Another function may assign it at any time.
         if name in self._nonlocals:
             return UNKNOWN
@@ -347,6 +377,7 @@ def _scopes(function: Function | None) -> Iterator[Function]:
 
 
 def _apply(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Return ``function(*arguments)``; `UNKNOWN` if an argument is unknown, or if the call raises."""
     if any(each is UNKNOWN for each in arguments):
         return UNKNOWN
     try:
@@ -370,6 +401,7 @@ def _pattern_of(part: Any) -> str:
 
 def _filled(template: Any, style: str) -> Any:
     """Return what is known of a ``template`` once ``%`` or ``format`` has filled its placeholders."""
+    # Escaped braces are not handled.
     if type(template) is not str or "{{" in template or "}}" in template:
         return UNKNOWN
     pieces = template.split("%%") if style == "%" else [template]
@@ -382,6 +414,7 @@ def _arguments(call: ast.Call, callee: Function) -> dict[str, ast.expr] | None:
     node = callee.node
     is_direct = getattr(call.func, "id", getattr(call.func, "attr", "")) == node.name
     has_star = any(isinstance(each, ast.Starred) for each in call.args)
+    # `owner` is the class of a method, whose arguments may be shifted by `self`.
     if not is_direct or has_star or callee.owner is not None or node.decorator_list:
         return None
     positional = [each.arg for each in (*node.args.posonlyargs, *node.args.args)]

@@ -95,7 +95,8 @@ class RefusedName:
         self._rule = rule
 
     @property
-    def __raftoral_original__(self) -> Any:  # see `raftoral.replay.effects.base.declared`
+    def __raftoral_original__(self) -> Any:
+        """The real class, for effects that take a type; see `raftoral.replay.effects.base.declared`."""
         return self._real if isinstance(self._real, type) else self
 
     def __call__(self, *args: object, **kwargs: object) -> Any:
@@ -105,6 +106,7 @@ class RefusedName:
         return self._real(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
+        # Python and its tools read attributes such as `__name__` without using the object.
         if not name.startswith("__"):
             _pass_or_refuse(self._dotted, self._rule)
         return getattr(self._real, name)
@@ -151,6 +153,7 @@ class RefusedModule(ModuleType):
     def __init__(self, dotted: str, real: ModuleType) -> None:
         inner = proxied(real)
         super().__init__(stored_attribute(inner, "__name__"), stored_attribute(inner, "__doc__"))
+        # Through `__dict__`, since `__setattr__` refuses all assignments.
         self.__dict__["_raftoral"] = dotted, real
 
     def __getattr__(self, name: str) -> Any:
@@ -159,9 +162,11 @@ class RefusedModule(ModuleType):
         full = f"{dotted}.{name}"
         if isinstance(value, ModuleType):
             return RefusedModule(full, value) if rules.has_refused_names(full) else value
+        # Attributes such as `__name__` are harmless, and so are exception classes, which `except` needs.
         if name.startswith("__") or (isinstance(value, type) and issubclass(value, BaseException)):
             return value
         rule = rules.rule_of(full)
+        # `UNKNOWN` is the rule for code of which the lint knows nothing. And creating a `pathlib.Path` does no I/O.
         if rule is None or rule is rules.UNKNOWN or full == rules.PATH:
             return value
         _pass_or_refuse(full, rule)
@@ -190,6 +195,7 @@ def _pass_or_refuse(dotted: str, rule: Rule | None) -> None:
     frame = current.f_back.f_back
     assert frame is not None
     file, line = frame.f_code.co_filename, frame.f_lineno
+    # Code that is typed into a debugger has a file name such as "<stdin>".
     if file.startswith("<") or rule is None:
         return
     if not _allowed.has(Path(file), line, rule.code, dotted):

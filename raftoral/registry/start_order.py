@@ -31,7 +31,8 @@ def subjects_of(
     subjects: list[Hashable] = [str(run_id)]
     if queue and key not in (None, ""):
         subjects.append((str(queue), str(key)))
-    # The text of limits starts with the concurrency. A queue that runs one at a time keeps the order of all its runs.
+    # `limits` starts with the concurrency, so "1," means one run at a time. Such a queue keeps the order of all its
+    # runs.
     if queue and (str(limits).startswith("1,") or _is_serial(loader, str(queue))):
         subjects.append((str(queue),))
     return subjects + [(each,) for each in _ordered_queues(loader, workflow)]
@@ -47,6 +48,7 @@ def _ordered_queues(loader: Loader, workflow: object) -> list[str]:
     if own is None:
         # The task's code is on other nodes. They publish the name of its queue but not the limits, so assume an order.
         return [each.place.queue for each in loader.offers.by_name.get(name, ()) if each.place]
+    # `place` has the activity's queue, and the path of the argument that gives a call its key.
     place = own.place
     return [place.queue] if place and (place.key_path or _is_serial(loader, place.queue)) else []
 

@@ -20,6 +20,7 @@ def is_python(target: str) -> bool:
     """Return whether a target names Python code."""
     if target.endswith(".py"):
         return True
+    # MODULE:NAME or FILE.py:NAME. But the name of a `.rwf` file or of a folder may have a colon too.
     return (
         ":" in Path(target).name
         and not target.lower().endswith(".rwf")
@@ -57,7 +58,7 @@ def python_file(target: str) -> Path | None:
         return None
     stems = [root.joinpath(*parts) for root in import_roots(location)]
     with suppress(ImportError, ValueError):
-        # Only the lookup of a dotted name would run code.
+        # Look up only the top-level name, since `find_spec` would import the packages of a dotted one.
         if top not in sys.stdlib_module_names and (spec := find_spec(top)):
             stems += (Path(each, *below) for each in spec.submodule_search_locations or ())
             if spec.origin and not below:
@@ -97,7 +98,8 @@ def import_roots(module: str) -> list[Path]:
 def package_module(path: Path) -> tuple[Path, str] | None:
     """Return the import root and the dotted name of a file that imports from its own package.
 
-    Return None for any other file: it is a script, whose imports are found next to it.
+    If /app/shop/flows.py has ``from shop import models`` or ``from . import models``, that is ``(Path("/app"),
+    "shop.flows")``. Return None for any other file: it is a script, whose imports are found next to it.
     """
     imported, level = _imports(path)
     root = package_root(path, level)
@@ -105,15 +107,18 @@ def package_module(path: Path) -> tuple[Path, str] | None:
         root = _namespace_root(path, root, imported)
     parts = path.relative_to(root).with_suffix("").parts
     uses_package = "" in imported or (parts[0] in imported and not _has_namesake(path, root))
+    # The file is in no package, does not need its package, or has a name with a dot, which cannot be imported.
     if len(parts) == 1 or not uses_package or any("." in part for part in parts):
         return None
     return root, ".".join(parts).removesuffix(".__init__")
 
 
 def _namespace_root(path: Path, root: Path, imported: set[str]) -> Path:
-    """Return the folder above the enclosing package that the file or ``[tool.raftoral]`` names, or else ``root``.
+    """Return the import root for a file with relative imports, whose outer package may lack ``__init__.py``.
 
-    That package needs no ``__init__.py``. Under any other name, its modules would be imported twice.
+    For shop/orders/flows.py, ``root`` is shop/ if only orders/ has that file. But if the file imports ``shop``, or
+    ``[tool.raftoral]`` names it, the root is the folder above shop/. Otherwise the same modules would be imported
+    twice, as ``orders.flows`` and as ``shop.orders.flows``.
     """
     names = set(imported)
     with suppress(UsageError):
@@ -129,7 +134,10 @@ def _namespace_root(path: Path, root: Path, imported: set[str]) -> Path:
 
 
 def _has_namesake(path: Path, root: Path) -> bool:
-    """Return whether the name of a file's package imports a neighbour, or a library without that file."""
+    """Return whether importing the name of a file's top package would mean something else than that package.
+
+    For shop/flows.py, that may be its neighbour shop/shop.py, or an installed ``shop`` that has no flows.py.
+    """
     package, *below = path.relative_to(root).parts
     if (path.parent / f"{package}.py").is_file() or _is_package(path.parent / package):
         return True

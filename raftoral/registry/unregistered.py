@@ -39,16 +39,19 @@ class Unregistered:
 
     def __init__(self, registry: Registry) -> None:
         self.functions: list[tuple[str, Callable[..., Any]]] = []
-        """Those that declare a result, with their names. A plain function may be an activity too."""
+        """The functions that declare a result type, with their names. One without ``@activity`` can be a step too."""
         self.activities: list[str] = []
-        """The names of the activities among them that belong in the registry."""
+        """The names of those that have ``@activity``, are not remote, and so belong in the registry."""
         self.workflows: list[Workflow[Any, Any]] = []
+        """The other workflows that the registered ones name, such as their children."""
         for value in reached_from(registry.declared_workflows(), TABLE_ITEMS_MAX):
             kind = type(value)  # `isinstance` would evaluate lazy objects.
             if issubclass(kind, Workflow):
                 self.workflows.append(value)
             elif kind is Activity and _has_result(value.function):
                 listed = registry.activities.get(value.name)
+                # The step's own function decides the type of its result, even if another one is registered by that
+                # name.
                 if listed is None or _unbound(listed.function) is not _unbound(value.function):
                     self.functions.append((value.name, value.function))
                 if listed is None and not value.remote:
@@ -79,6 +82,7 @@ def _describe(annotation: Any) -> str:
 
 
 def _may_be_activity(function: FunctionType) -> bool:
+    # A generator function is a helper of the workflow, and no step.
     is_ours = str(function.__module__).startswith("raftoral.")
     return not (is_ours or isgeneratorfunction(function)) and _has_result(function)
 
