@@ -1,4 +1,7 @@
-"""Bundle files, which carry deployed definitions and their signature to another cluster."""
+"""Bundle files, which carry deployed definitions and their signature to another cluster.
+
+A *definition* is one version of a workflow. ``raftoral versions export`` writes some of them into a bundle.
+"""
 
 from __future__ import annotations
 

@@ -175,9 +175,8 @@ class Deps:
                     f"{_undeclared(path, actor)}. If it is only a cache, write `stored_deps=[]`"
                 )
             if text == _NOT_STORED and path in self._paths:
-                self._encode(
-                    path
-                )  # Raises, with the reason, if the field's present value cannot be stored.
+                # This raises, with the reason, if the field's present value cannot be stored.
+                self._encode(path)
 
     def _field(self, path: str) -> Member:
         """Return the value at a path such as ``deps.findings``, with the object that has it, so that it can be set."""
