@@ -53,21 +53,21 @@ class OutboxClaim:
         if self._standing == OWN or (self._standing == UNKNOWN and not has_rows):
             return True
         # With `UNKNOWN`, this only reads the stored standing.
-        standing = await self._tell(UNKNOWN)
+        standing = await self._report(UNKNOWN)
         if standing == UNKNOWN or (standing == HELD and time.monotonic() >= self._scan_at):
-            verdict = await self._read_receipts(caller)
+            finding = await self._read_receipts(caller)
             # If no receipt decides, claim the outbox once it has rows to deliver, or if it was held until now.
-            standing = await self._tell(verdict or (OWN if has_rows or standing else UNKNOWN))
+            standing = await self._report(finding or (OWN if has_rows or standing else UNKNOWN))
             self._scan_at = time.monotonic() + SCAN_EVERY_S
         self._standing = standing
         return standing != HELD
 
-    async def _tell(self, verdict: str) -> str:
+    async def _report(self, finding: str) -> str:
         """Report what this process has found, and return the standing that the cluster has stored."""
         database = self._source.database()
         table = ascii(f"{database.hint_address} {database.plain_name('outbox')}")
         label = database.label.encode("utf-8", "backslashreplace").decode()
-        return await self._node.with_receipts(lambda each: each.claim_outbox(table, label, verdict))
+        return await self._node.with_receipts(lambda each: each.claim_outbox(table, label, finding))
 
     async def _read_receipts(self, caller: BackgroundCaller) -> str:
         """Return the standing that follows from the receipts in the table."""

@@ -58,7 +58,9 @@ class CommitDates:
             with suppress(Exception):  # The relay's own statement reports the database.
                 while True:
                     started_at = now()
-                    self.note(entries := await caller.execute(outbox.pending, 0, DUE_MAX))
+                    lowest_id, highest_id = 0, DUE_MAX
+                    entries = await caller.execute(outbox.pending, lowest_id, highest_id)
+                    self.note(entries)
                     # A full page may have left rows out, so it proves no absence.
                     if len(entries) < outbox.BATCH:
                         self._listed_at = started_at

@@ -87,13 +87,13 @@ class Listener:
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._wait_for_turn()
+                await self._wait_for_rate_limit()
                 await self._wait_for_row(listening, seconds)
                 self._spent_until = (
                     max(self._spent_until, self._loop.time()) + 1 / EMPTY_POLLS_PER_S
                 )
 
-    async def _wait_for_turn(self) -> None:
+    async def _wait_for_rate_limit(self) -> None:
         """Wait until the limit on empty polls allows another one."""
         wait_s = self._spent_until - EMPTY_POLLS_BURST / EMPTY_POLLS_PER_S - self._loop.time()
         if wait_s > 0:

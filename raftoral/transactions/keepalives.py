@@ -21,9 +21,8 @@ _seen: Final[WeakSet[Any]] = WeakSet()
 
 def shorten(driver: Any) -> None:
     """Set the keepalive of a driver's connection, unless the application or the system's operator has chosen one."""
-    with suppress(
-        Exception
-    ):  # It may be closed, no TCP connection, or of a driver that is not known here.
+    # The connection may be closed, may not use TCP, or may be of a driver that is not known here.
+    with suppress(Exception):
         if driver in _seen:
             return
         _seen.add(driver)

@@ -83,7 +83,7 @@ def to_page(
             return Listing(table_id(database), rows, key)
         key = hex_of(stored_key)
         row_run, step = text.unescaped(stored_run), text.unescaped(stored_step)
-        expected = key_from(row_run, info.lineage, generation, step, "")
+        expected = key_from(row_run, info.lineage, generation, step, part="")
         if key not in (expected, as_mariadb_uuid(expected)):
             continue
         stop = ""

@@ -97,7 +97,8 @@ def take(database: Database, key: str) -> Lock | None:
     if database.vendor == POSTGRESQL:
         sql = f"SELECT {POSTGRESQL_NAME}, pg_backend_pid(), {POSTGRESQL_TAKE}"
         with bounded():
-            return Lock(*database.execute(sql, **parameters(database, key)).rows[0][:2])
+            name, session, _ = database.execute(sql, **parameters(database, key)).rows[0]
+        return Lock(name, session)
     if database.vendor == MYSQL:
         named = parameters(database, key)
         # This lock belongs to the session, so the end of the transaction does not release it.

@@ -71,7 +71,8 @@ class LostRuns:
         self._database, self._context, self._row = database, context, row
         self._lineage, self._lost = info.lineage, info.lost
         self._period = {"created_at1": info.lost.since, "created_at2": info.lost.until}
-        self.must_take_rows = self._has_taken_rows = False
+        self.must_take_rows = False
+        self._has_taken_rows = False
 
     def needs_search(self) -> bool:
         """Return False if earlier searches show that a step without a row may start. This reads no row."""
@@ -159,8 +160,15 @@ class LostRuns:
         values = {"generation": context.generation, "created_at3": self._lost.last_backup}
         found = database.execute(sql, run_id1=plain, run_id2=escaped, **values, **self._period)
         return [
-            _LostRow(hex_of(key), number, text.unescaped(step), is_done or bar is None, call or "")
-            for key, run_id, number, step, is_done, bar, call in found.rows
+            _LostRow(
+                key=hex_of(key),
+                generation=generation,
+                step=text.unescaped(step),
+                # A row with neither has committed some of its SQL.
+                is_committed=has_result or failed_in is None,
+                arguments=arguments or "",
+            )
+            for key, run_id, generation, step, has_result, failed_in, arguments in found.rows
             if text.unescaped(run_id) == context.run_id and hex_of(key) != self._row.stored_key
         ]
 

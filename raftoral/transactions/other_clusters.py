@@ -53,11 +53,12 @@ class OtherClusters:
         # If the last reading was a full page, the rows below it were not seen, so their receipts may be old.
         oldest = min(before) if len(before) == outbox.BATCH else 0
         # The cluster from which a backup came counts too, if it has received a row since the restore.
-        others = {
-            split_receiver(receiver)[0]
+        new_receivers = {
+            receiver
             for id, receiver, at in rows
             if receiver and id > oldest and before.get(id) != receiver and at > self._restored_at
-        } - {self._cluster}
+        }
+        others = {cluster for cluster, _ in map(split_receiver, new_receivers)} - {self._cluster}
         for each in others - self._running():
             log.error(
                 "another cluster, %s, is receiving rows of this outbox. %s", each, _SHARED_REMEDY

@@ -45,9 +45,9 @@ class ChildRows:
         while unread:
             batch, unread = unread[:READS_IN_FLIGHT], unread[READS_IN_FLIGHT:]
             responses = await asyncio.gather(*(self._read(run_id) for run_id, _ in batch))
-            for (_, position), (rows, below, *_) in zip(batch, responses, strict=True):
+            for (_, position), (rows, grandchildren, *_) in zip(batch, responses, strict=True):
                 steps += [read_response(Committed, row)._replace(position=position) for row in rows]
-                unread += [(run_id, position) for run_id in below]
+                unread += [(run_id, position) for run_id in grandchildren]
         steps.sort(key=lambda each: each.at)
         return {watch: await watch.own(self._routing, steps) for watch in watches}
 
@@ -67,5 +67,5 @@ class ChildRows:
         skipped = committed_steps.skipped(runs.history(reader, run_id))
         return [
             [[*each] for each in steps if each.path not in skipped],
-            [*committed_steps.completed_children(reader, run, 0, {})],
+            [*committed_steps.completed_children(reader, run, start=0, requested={})],
         ]

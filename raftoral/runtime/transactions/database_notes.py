@@ -67,7 +67,11 @@ class DatabaseNotes:
     def rows(self) -> list[list[str]]:
         """Return the current notes, warnings first, as they are sent to peers."""
         now = time.monotonic()
-        self._reports = {table: each for table, each in self._reports.items() if each[0] > now}
+        self._reports = {
+            table: (expires_at, notes)
+            for table, (expires_at, notes) in self._reports.items()
+            if expires_at > now
+        }
         notes = [note for _, notes in self._reports.values() for note in notes]
         notes.sort(key=lambda each: each.code not in WARNINGS)
         return [[field[:LENGTH_MAX] for field in note] for note in notes[:NOTES_MAX]]

@@ -61,11 +61,9 @@ def _undoing_choice(run: Run, path: str, loss: Loss, skipped: Container[str]) ->
     # A skip in this run cannot make up for a child's lost step, or for a lost compensation.
     if any(each.run_id != run.id or each.path.startswith(UNDO) for each in loss.steps):
         return ""
-    run_id, left = (
-        shlex.quote(run.id),
-        [each.path for each in loss.steps if each.path not in skipped],
-    )
-    commands = [f"`raftoral skip {run_id} {shlex.quote(UNDO + each)}`" for each in left]
+    run_id = shlex.quote(run.id)
+    unskipped = [each.path for each in loss.steps if each.path not in skipped]
+    commands = [f"`raftoral skip {run_id} {shlex.quote(UNDO + each)}`" for each in unskipped]
     # A run that is compensating already needs no cancellation.
     if not (path.startswith(UNDO) or run.cancel_asked):
         commands.insert(0, f"`raftoral cancel {run_id}`")

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 
-_RESENT: Final = re.compile("~resent:([0-9]{1,15}):(.+)")
+_RESENT: Final = re.compile("~resent:(?P<sent_at>[0-9]{1,15}):(?P<id>.+)")
 
 
 def resent_id(signal_id: str, sent_at: int) -> str:
@@ -37,7 +37,7 @@ def resent_id(signal_id: str, sent_at: int) -> str:
 def split_resent(signal_id: str) -> tuple[str, int]:
     """Return the arguments of `resent_id`, or any other id and 0."""
     found = _RESENT.fullmatch(signal_id)
-    return (found[2], int(found[1])) if found else (signal_id, 0)
+    return (found["id"], int(found["sent_at"])) if found else (signal_id, 0)
 
 
 def receiver_of(cluster: str, added_group: int = 0) -> str:

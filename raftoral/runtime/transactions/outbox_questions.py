@@ -125,7 +125,7 @@ class Questions:
             if self.wake or self.open:  # The relay starts only after the node, which may take long.
                 self._checks_left -= 1
             if self.open and not self.is_awaited():
-                self._close([*self.open], 0)
+                self._close([*self.open], all_until=0)
             for each in [*self.open] if self.is_overdue else ():
                 on_overdue, each.on_overdue = each.on_overdue, None
                 if on_overdue is not None:

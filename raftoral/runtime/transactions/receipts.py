@@ -93,7 +93,8 @@ class Receipts:
         formed = management.cluster(self._routing.topology)
         if formed is None:
             raise Unavailable("this node has not received the state of its cluster yet; try again")
-        return formed[0]
+        cluster_id, _ = formed
+        return cluster_id
 
     @rerouted
     async def receipt(self, run_id: str) -> Receipt:
@@ -146,7 +147,9 @@ class Receipts:
         """
         routing, digest = self._routing, sha256(label.encode()).digest()
         last = worker_outboxes.clusters(routing.topology).get(digest)
-        if last == cluster or (last is None and not by_worker) or cluster != await self.cluster():
+        is_only_on_nodes = last is None and not by_worker
+        # The last case is a worker that reports a pass for the cluster before this one.
+        if last == cluster or is_only_on_nodes or cluster != await self.cluster():
             return
         await routing.propose(MANAGEMENT, MarkOutboxes([digest], cluster).encode())
 
@@ -208,10 +211,8 @@ class Receipts:
                 case ["pass", str(label), str(cluster)]:
                     await self.record_pass(label, cluster, by_worker=True)
                     result = None
-                case ["watermark", str(name), int(watermark), str(how)] if outbox_relays.is_name(
-                    name
-                ):
-                    result = await self.remote_outboxes.report(name, watermark, how, by_worker=True)
+                case ["watermark", str(name), int(until), str(how)] if outbox_relays.is_name(name):
+                    result = await self.remote_outboxes.report(name, until, how, by_worker=True)
                 case ["is_closed"]:
                     result = await self.is_closed()
                 case ["claim", str(table), str(label), str(verdict)]:

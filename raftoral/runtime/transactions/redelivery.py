@@ -41,8 +41,10 @@ class Redelivery:
     """The first pass over the outboxes, as one node knows it. All methods must be called on the node's loop."""
 
     def __init__(self, databases: int) -> None:
-        self._has_started = self._has_waited_long = False
-        self._is_given_up = self._is_reopening = False
+        self._has_started = False
+        self._has_waited_long = False
+        self._is_given_up = False
+        self._is_reopening = False
         self._remaining = databases
         """How many databases have yet to `report` their pass."""
         self._has_outboxes = databases > 0
@@ -85,7 +87,7 @@ class Redelivery:
     async def _wait_for_workers(self, routing: Routing) -> None:
         formed = management.cluster(routing.topology)
         assert formed is not None, "only a cluster has runs"
-        cluster = formed[0]
+        cluster, _ = formed
 
         def awaited() -> list[bytes]:
             recorded = worker_outboxes.clusters(routing.topology)

@@ -121,15 +121,15 @@ class RemoteOutboxes(Questions):
     async def _poll(self) -> dict[str, int]:
         """Return the latest watermark of each outbox that this node lacks; 0 if no node has one."""
         responses = await self._watermarks_method.on_all()
-        is_whole = len(responses) == len(self._routing.nodes())
+        has_every_report = len(responses) == len(self._routing.nodes())
         latest: dict[str, int] = {}
         for has_all, watermarks, *_ in responses.values():
-            is_whole &= has_all
+            has_every_report &= has_all
             for name, watermark in watermarks:
                 latest[name] = max(watermark, latest.get(name, 0))
         for name, by_worker in outbox_relays.read(self._routing.topology).items():
             # Only nodes have had this outbox, and a release has removed it from all of them.
-            if is_whole and not by_worker and outbox_relays.outbox_of(name) not in latest:
+            if has_every_report and not by_worker and outbox_relays.outbox_of(name) not in latest:
                 with suppress(RaftoralError):  # The next poll repeats it.
                     await self._routing.propose(MANAGEMENT, ForgetOffers(name).encode())
         return {name: latest.get(name, 0) for name in self.lacking()}

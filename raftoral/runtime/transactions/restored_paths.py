@@ -62,13 +62,16 @@ NAMED_MAX: Final = 5
 CLOCK_SKEW_MS: Final = 1_000
 """By how much a row must precede a timer, since its time is from the clock of the process that wrote it."""
 
+_LISTING: Final = ""
+"""The reason of a run that only waits until its rows are listed. Such a run is not parked."""
+
 _REACHING: Final = (ActivityEnded, ChildRequested, StepSkipped)
 
 
 class Verdict(NamedTuple):
     """The result of a check: whether the whole run must stop, and which of its steps must not start."""
 
-    withheld: str | None = None
+    stop_reason: str | None = None
     """Why the run must park; "" while its rows are being listed, and None if it may continue."""
     deferred: Collection[str] = ()
 
@@ -113,17 +116,17 @@ class RestoredPaths:
 
     def check(self, cached: CachedRun, replay: Replay) -> tuple[Obstacle | None, set[str]]:
         """Return why a run must not continue now, if so, and the paths of the steps and timers that must wait."""
-        withheld, steps = self._check_steps(cached, replay)
+        stop_reason, steps = self._check_steps(cached, replay)
         core, awaiting_outbox = cached.core, self._deferred_timers(cached, replay)
         reason, overdue, signals = restored_timers.check(
             core, self._port.reader, replay, self._port.reopening()
         )
         core.defer_signals(signals)
         beaten = self._check_timers(cached, replay)
-        if withheld is None and (reason is None or reason.kind is Kind.RESTORED_TIMER):
-            withheld = beaten.withheld
-        if withheld is not None:
-            reason = Obstacle(Kind.RESTORED, withheld)
+        if stop_reason is None and (reason is None or reason.kind is Kind.RESTORED_TIMER):
+            stop_reason = beaten.stop_reason
+        if stop_reason is not None:
+            reason = Obstacle(Kind.RESTORED, stop_reason)
         if reason is None and self._is_blocked_by_outbox(cached, replay, awaiting_outbox):
             reason = outbox_timers.NOT_REDELIVERED
         return reason, {*steps, *awaiting_outbox, *overdue, *beaten.deferred}
@@ -136,9 +139,9 @@ class RestoredPaths:
             return Verdict()
         timers, now = restored_timers.with_first_due(core, reader, replay), core.now()
         if not timers or min(timers.values()) > now:
-            return Verdict(None, timers)
-        if (rows := self._rows_of(cached, replay, [])) is None:
-            return Verdict("", timers)
+            return Verdict(deferred=timers)
+        if (rows := self._rows_of(cached, replay, waits=[])) is None:
+            return Verdict(_LISTING, timers)
         restored_at = restored_runs.lost_until(reader) - core.run.clock_offset
         skew = runs.clock_ahead(reader, core.run) + CLOCK_SKEW_MS
         unreached, reason, deferred = self._unreached(cached, replay, rows), None, []
@@ -184,9 +187,8 @@ class RestoredPaths:
     def _is_blocked_by_outbox(self, cached: CachedRun, replay: Replay, paths: list[str]) -> bool:
         """Return whether the outbox is overdue, and the run's next input would be one of the timers in ``paths``."""
         core = cached.core
-        if not (
-            self._redelivery.is_overdue or core.run.fault == outbox_timers.NOT_REDELIVERED.text
-        ):
+        is_parked_for_outbox = core.run.fault == outbox_timers.NOT_REDELIVERED.text
+        if not (self._redelivery.is_overdue or is_parked_for_outbox):
             return False
         timers = outbox_timers.due_timers(core, replay, paths)
         reader = self._port.reader
@@ -211,7 +213,7 @@ class RestoredPaths:
             return Verdict()
         rows = self._rows_of(cached, replay, waits)
         if rows is None:
-            return Verdict("")  # They are still being listed.
+            return Verdict(_LISTING)
         if would_end:
             unreached = [row for _, row in self._unreached(cached, replay, rows)]
             return Verdict(_path_reason(run.id, unreached, "end") if unreached else None)
@@ -240,15 +242,15 @@ class RestoredPaths:
             for path in new
             if (found := [*_conflicts(replay, path, unreached_by_path, rows.later)])
         }
-        held = {*stopped, *conflicts}
-        others = [wait for wait in replay.waits.values() if wait.path not in held]
+        deferred = {*stopped, *conflicts}
+        others = [wait for wait in replay.waits.values() if wait.path not in deferred]
         # The other steps may yet reach those rows, or have the held ones cancelled.
         if conflicts and not any(_may_change_path(wait, rows) for wait in others):
             path, found = next(iter(conflicts.items()))
-            return Verdict(_path_reason(run.id, found, f"start step `{path}`"), held)
+            return Verdict(_path_reason(run.id, found, f"start step `{path}`"), deferred)
         if stopped and not any(self._ends_by_itself(run.id, wait) for wait in others):
-            return Verdict(_stop_reason(rows.steps[stopped[0]]), held)
-        return Verdict(None, held)
+            return Verdict(_stop_reason(rows.steps[stopped[0]]), deferred)
+        return Verdict(deferred=deferred)
 
     def _ends_by_itself(self, run_id: RunId, wait: Wait) -> bool:
         """Return whether a wait will end without further input."""
@@ -274,7 +276,7 @@ class RestoredPaths:
             if activity not in rows.activities and self._fences.is_transactional(wait):
                 rows.is_listing = True
                 self._caught_up.pop(key, None)
-                self._list(cached, rows, wait, "")
+                self._list(cached, rows, wait, after="")
                 return None
         return rows
 
@@ -315,14 +317,14 @@ class RestoredPaths:
             if row.has_result and path not in replay.waits
         ]
         if run.retried:  # The retry has removed steps that the run had reached from its history.
-            found = [each for each in found if not reuse.was_dropped(reader, run, each[0])]
+            found = [(path, row) for path, row in found if not reuse.was_dropped(reader, run, path)]
         found += rows.children.items()
         if not (found or rows.later or any(row.stop for row in rows.steps.values())):
             self._remember_caught_up(rows)
         if run.cancel_asked:
             # What the lost cluster has compensated does not oppose a compensation.
             undone = {path.removeprefix(UNDO) for path, _ in found if path.startswith(UNDO)}
-            return [each for each in found if each[0].removeprefix(UNDO) not in undone]
+            return [(path, row) for path, row in found if path.removeprefix(UNDO) not in undone]
         return found
 
     def _remove_passed(self, run_id: RunId, replay: Replay, rows: LostRows) -> None:
@@ -404,11 +406,13 @@ def _conflicts(
     groups = replay.parallel_groups(path) if unreached else []
     for other, row in unreached:
         step = other.removeprefix(UNDO)
-        # Neither compensations nor parallel branches wait for each other.
-        if not (path.startswith(UNDO) and step != other) and not any(
+        are_both_compensations = path.startswith(UNDO) and step != other
+        is_in_parallel_branch = any(
             step.startswith((f"{group}/", f"{group}[")) and not f"{step}/".startswith(f"{branch}/")
             for group, branch in groups
-        ):
+        )
+        # Neither compensations nor parallel branches wait for each other, so such a row proves nothing.
+        if not (are_both_compensations or is_in_parallel_branch):
             yield row
     if later is not None:
         yield later

@@ -73,16 +73,21 @@ class RestoredSagas:
             cached.findings = Findings(run.resumed_at)
         # Each value is a finished step and its compensation. That is `OPEN` while its saga runs, and `KEPT` once the
         # saga has completed. A cancelled run will compensate its open sagas anyway.
-        kept = [each for each in steps.values() if each[1].state == KEPT][-KEPT_MAX:]
-        opened = [each for each in steps.values() if each[1].state == OPEN and not run.cancel_asked]
-        steps = replay.compensable = {each[0].path: each for each in (*kept, *opened)}
+        pairs = steps.values()
+        kept = [(step, undo) for step, undo in pairs if undo.state == KEPT][-KEPT_MAX:]
+        opened = [
+            (step, undo) for step, undo in pairs if undo.state == OPEN and not run.cancel_asked
+        ]
+        steps = replay.compensable = {step.path: (step, undo) for step, undo in (*kept, *opened)}
         waits = [
             wait
             for wait in replay.waits.values()
             if isinstance(wait, ComputeWait) and not (wait.cancelling or wait.path.startswith(UNDO))
         ]
         # A step is also looked up before it ends, since the code may request a child at once.
-        calls = {wait.path: self._calls(wait, None) for wait in waits if wait.effect.options.undo}
+        calls = {
+            wait.path: self._calls(wait, entry=None) for wait in waits if wait.effect.options.undo
+        }
         calls |= {path: self._calls(*each) for path, each in steps.items()}
         rows = {path: self._probe(cached, FIND, *each) for path, each in calls.items()}
         if None in rows.values():

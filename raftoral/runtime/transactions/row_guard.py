@@ -139,7 +139,8 @@ class RowGuard:
         if watch is None or attempts.offers.is_remote(call) or not fences.is_transactional(wait):
             return None
         # Two functions that are not registered may have one name, and a history has only that.
-        is_same = self._watches.by_table.get(table_of(attempts.implementation(call)[0])) is watch
+        function = attempts.implementation(call)[0]
+        is_same = self._watches.by_table.get(table_of(function)) is watch
         return watch if is_same else None
 
     def before_attempt(
@@ -273,7 +274,7 @@ class RowGuard:
         # Attempts keep missing a row that look-ups find. Delay the next one, by a task that reports no loss.
         if state.is_suspect and (misses := max(state.misses.values(), default=0)) > 1:
             delay_s = min(FIRST_DELAY_S * 2**misses, LONGEST_DELAY_S)
-            futures.append(self._loop.create_task(asyncio.sleep(delay_s, Loss([]))))
+            futures.append(self._loop.create_task(asyncio.sleep(delay_s, result=Loss([]))))
         done = partial(self._on_looked_up, cached, state, state.position, wake)
         asyncio.gather(*futures, return_exceptions=True).add_done_callback(done)
 
