@@ -52,7 +52,8 @@ GRACE_S: Final = 20.0
 CHECK_EVERY_S: Final = 1.0
 
 HANGING_MAX: Final = 48
-"""How many attempts may lose their places while they wait for one database. A slow one keeps their sessions."""
+"""How many attempts may lose their places while they wait for one database. Each may still have a session there, so
+without a limit, a slow database would get ever more sessions."""
 
 
 @dataclass(eq=False, slots=True)
@@ -64,13 +65,15 @@ class Watched:
     context: ActivityContext
     results: ResultAccess
     watcher: Hashable = None
-    """The name of its database, if that is a server."""
+    """Its key in `_watchers`: the name of its database. None if that has no sessions to end, as with SQLite."""
     lock: locks.Lock | None = None
     """The lock of the key, while its transaction holds it."""
     is_running: bool = False
     """Whether it has inserted its row, and has not started to commit."""
     abandoned_at: float | None = None
+    """The monotonic time at which a check first found that no step waits for it."""
     is_ended: bool = False
+    """Whether this module has ended its session."""
     is_hanging: bool = False
     """Whether it has lost its place while it waited for the database."""
 
@@ -95,8 +98,11 @@ class Watched:
 
 
 _open: set[Watched] = set()
+"""The attempts and probes that are running in this process."""
 _starting = threading.Lock()
+"""Keeps a watcher from ending while an attempt is added that relies on it."""
 _watchers: dict[Hashable, threading.Thread] = {}
+"""The thread that checks the attempts of each database, by the database's name."""
 
 
 @contextmanager
@@ -107,6 +113,7 @@ def watched(entry: Watched) -> Iterator[None]:
         _open.add(entry)
         if name is not None and not ((thread := _watchers.get(name)) and thread.is_alive()):
             thread = _watchers[name] = threading.Thread(
+                # An empty context, so that the thread does not count as part of this attempt.
                 target=Context().run,
                 args=(_watch, name, entry.database.clone()),
                 name="raftoral-transactions",
@@ -120,7 +127,7 @@ def watched(entry: Watched) -> Iterator[None]:
 
 
 def holds(key: str) -> bool:
-    """Return whether an abandoned attempt in a thread of this process has claimed a key."""
+    """Return whether an abandoned attempt in a thread of this process has inserted the row with this key."""
     return any(
         each.key == key
         and each.is_running
@@ -148,7 +155,7 @@ def _watch(name: Hashable, database: Database) -> None:
 
 
 def _next_check(name: Hashable) -> list[Watched]:
-    """Wait, and return a watcher's transactions. If there are none, the next one starts a new watcher."""
+    """Wait for a watcher's next check, and return its attempts. Without any, remove it; `watched` starts another."""
     time.sleep(CHECK_EVERY_S)
     with _starting:
         entries = [each for each in _open.copy() if each.watcher == name]
@@ -160,12 +167,14 @@ def _next_check(name: Hashable) -> list[Watched]:
 def _is_due(entry: Watched) -> bool:
     """Return whether an attempt must lose its place, and its session if it has one. See the module's table."""
     is_cancelled = entry.context.pulse.cancelled
-    # A probe that no step waits for counts as abandoned from its start.
+    # Leave alone what is outside its activity and not cancelled. `is_abandoned` would not do for that: it is true from
+    # the start for a probe that no step waits for.
     if not (entry.is_running or is_cancelled):
         return False
     if entry.abandoned_at is None and entry.results.is_abandoned():
         entry.abandoned_at = time.monotonic()
-    # A task that is cancelled returns its connection by itself, unless its driver waits for the server.
+    # This is only for threads. A cancelled async task returns its connection by itself, unless its driver waits for the
+    # server.
     if entry.database.is_threaded and entry.is_running and entry.is_unwanted:
         return True
     if entry.abandoned_at is None:
@@ -175,6 +184,7 @@ def _is_due(entry: Watched) -> bool:
 
 
 def _release_places(due: list[Watched], hanging: int) -> None:
+    """Free the places of the ``due`` attempts. ``hanging`` is how many already count against `HANGING_MAX`."""
     for entry in due:
         if entry.is_running:
             entry.database.release_place()
@@ -186,7 +196,7 @@ def _release_places(due: list[Watched], hanging: int) -> None:
 async def _end(caller: BackgroundCaller, entry: Watched) -> bool:
     """End a transaction's session, or leave that to the next check. Return whether the database has responded."""
     where, results = (entry.context.run_id, entry.context.path), entry.results
-    # An activity process or a test world has no node to report to.
+    # `record` shows this work in the node's status. An activity process or a simulated test has no node to report to.
     background = results.background if isinstance(results, NodeResults) else Background()
     record = background.shared(SESSIONS, entry.database.label)
     try:
@@ -201,11 +211,12 @@ async def _end(caller: BackgroundCaller, entry: Watched) -> bool:
 
 
 def _end_session(entry: Watched, database: Database) -> bool:
+    """End an attempt's session from the connection ``database``. Return False if it no longer has its lock."""
     if (lock := entry.lock) is None:
         return False
     with database.own_transaction():
         seen = locks.holder(database, lock.name)
-        # If another connection has ended this one, the lock may be that of the next attempt.
+        # Another node may have ended the session already. The lock may then belong to the step's next attempt.
         if seen is None or seen.session != lock.session or entry.lock is not lock:
             return False
         entry.is_ended = True

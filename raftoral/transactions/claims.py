@@ -39,9 +39,11 @@ class OutboxClaim:
         self.forget()
 
     def forget(self) -> None:
-        """Decide again, because a worker has outlived its cluster."""
+        """Start without a decision. A worker calls this again when it has outlived its cluster."""
         self._standing: str | None = None
+        """What the cluster said at the last check; None before the first."""
         self._scan_at = 0.0
+        """The monotonic time at which the receipts of a held outbox are read again."""
 
     @property
     def is_held(self) -> bool:
@@ -49,14 +51,16 @@ class OutboxClaim:
         return self._standing == HELD
 
     async def check(self, caller: BackgroundCaller, *, has_rows: bool) -> bool:
-        """Return whether the outbox may be used. An unused one is claimed when it ``has_rows`` to deliver."""
+        """Return whether this cluster may use the outbox. ``has_rows`` says that there are rows to deliver."""
+        # `OWN` is final. And an outbox without rows to deliver needs no decision yet.
         if self._standing == OWN or (self._standing == UNKNOWN and not has_rows):
             return True
         # With `UNKNOWN`, this only reads the stored standing.
         standing = await self._report(UNKNOWN)
         if standing == UNKNOWN or (standing == HELD and time.monotonic() >= self._scan_at):
             finding = await self._read_receipts(caller)
-            # If no receipt decides, claim the outbox once it has rows to deliver, or if it was held until now.
+            # `UNKNOWN` is the empty string. If no receipt decides, the outbox becomes ours once it has rows to deliver,
+            # or if it was `HELD` until now.
             standing = await self._report(finding or (OWN if has_rows or standing else UNKNOWN))
             self._scan_at = time.monotonic() + SCAN_EVERY_S
         self._standing = standing
@@ -65,19 +69,21 @@ class OutboxClaim:
     async def _report(self, finding: str) -> str:
         """Report what this process has found, and return the standing that the cluster has stored."""
         database = self._source.database()
+        # The cluster identifies the outbox by `table`, and shows `label` to operators.
         table = ascii(f"{database.hint_address} {database.plain_name('outbox')}")
         label = database.label.encode("utf-8", "backslashreplace").decode()
         return await self._node.with_receipts(lambda each: each.claim_outbox(table, label, finding))
 
     async def _read_receipts(self, caller: BackgroundCaller) -> str:
         """Return the standing that follows from the receipts in the table."""
+        # The ids of the clusters that the receipts name.
         found = {split_receiver(each)[0] for each, *_ in await caller.execute(outbox.receivers)}
         if not found:
             return UNKNOWN
         if await self._node.with_receipts(lambda each: each.cluster()) in found:
             return OWN
-        # An earlier restore of the same backup may have replaced all receipts with its own. So they prove nothing
-        # against a restored cluster, which starts closed instead.
+        # An earlier restore of the same backup may have replaced all receipts with its own. So foreign receipts prove
+        # nothing against a restored cluster. That has its own protection: it waits for an operator to reopen it.
         if await self._node.with_receipts(lambda each: each.restores()):
             return OWN
         # The receipts of a cluster for development or tests keep no other cluster away.

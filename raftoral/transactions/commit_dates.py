@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from raftoral.transactions.background_calls import Source
 
 BLOCKED_S: Final = 0.5
+"""The interval of `poll_while_blocked`."""
 
 
 class CommitDates:
@@ -33,7 +34,10 @@ class CommitDates:
         self._listed_at = 0
         """When the last poll started that has listed all pending rows."""
         self._missed_at: dict[int, int] = {}
+        """For each pending row's id, the start of the last whole poll that did not have it."""
         self._seen: set[int] = set()
+        """The ids that the current pass has found. A *pass* is the relay's reading of all pending rows, page by
+        page."""
 
     def missed_at(self, row: int) -> int:
         """Return a time before which a row was not committed; 0 if no poll has missed it."""
@@ -51,11 +55,15 @@ class CommitDates:
         self._missed_at, self._seen = {row: self._missed_at[row] for row in self._seen}, set()
 
     async def poll_while_blocked(self) -> None:
-        """Poll on another connection until cancelled. In SQLite, a long transaction blocks the relay's own update."""
+        """Poll on another connection until cancelled. The relay runs this while it updates its delivered rows.
+
+        In SQLite, a long transaction of the application blocks that update. Without these polls, the rows of that
+        transaction would be dated to before it.
+        """
         await asyncio.sleep(BLOCKED_S)
         caller = BackgroundCaller(self._source)
         try:
-            with suppress(Exception):  # The relay's own statement reports the database.
+            with suppress(Exception):  # If the database fails, the relay's update reports that.
                 while True:
                     started_at = now()
                     lowest_id, highest_id = 0, DUE_MAX

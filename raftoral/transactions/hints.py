@@ -38,6 +38,7 @@ EMPTY_POLLS_BURST: Final = 10
 """The limit of the hinted polls that deliver nothing."""
 
 HINTS_READ_MAX: Final = 1_000
+"""How many queued hints are discarded at once, so that a flood cannot keep the loop busy."""
 
 
 def _is_supported(database: Database) -> bool:
@@ -50,6 +51,7 @@ def _is_supported(database: Database) -> bool:
 
 
 def _socket_name(database: Database, *, for_tasks: bool) -> str | None:
+    """Return the address of an outbox's socket, or None. The leading zero byte selects the abstract namespace."""
     if not (_is_supported(database) and (address := database.hint_address)):
         return None
     outbox = ascii((address, database.plain_name("outbox"), for_tasks))
@@ -76,10 +78,10 @@ class Listener:
         self._commit_s = math.inf
         """The last wait for the commit of a hinted row; infinite if none is expected."""
         self._spent_until = -math.inf
-        """When the recent hinted polls would have ended at `EMPTY_POLLS_PER_S`."""
+        """The rate limit's clock. Each hinted poll moves it on by 1/`EMPTY_POLLS_PER_S` s, and a delivery resets it."""
 
     async def pause(self, seconds: float) -> None:
-        """Wait for ``seconds``, or less after a hint. Zero means that the last poll has delivered rows."""
+        """Wait for ``seconds``, or less after a hint. The relay passes zero if its last poll has delivered rows."""
         listening = self._socket or self._listen()
         if not seconds or listening is None:
             self._commit_s, self._spent_until = math.inf, -math.inf
@@ -101,6 +103,7 @@ class Listener:
 
     async def _wait_for_row(self, listening: socket.socket, poll_s: float) -> None:
         """Return after a hint, or when the row of an earlier hint may have been committed."""
+        # While a hinted row is expected, time out at doubling intervals, until those reach the relay's own.
         self._commit_s *= 2
         try:
             async with asyncio.timeout(self._commit_s if self._commit_s < poll_s else None):
@@ -116,6 +119,7 @@ class Listener:
                 listening.recv(1)
 
     def _listen(self) -> socket.socket | None:
+        """Try to bind the outbox's socket, and return it or None. Each pause tries again until that succeeds."""
         with suppress(Exception), ExitStack() as on_failure:  # Usually, another relay has the name.
             if name := _socket_name(self._database(), for_tasks=self._for_tasks):
                 listening = on_failure.enter_context(
@@ -123,6 +127,7 @@ class Listener:
                 )
                 listening.setblocking(False)
                 listening.bind(name)
+                # A forked child would keep the name bound after this process has ended.
                 close_in_forks(listening.fileno())
                 on_failure.pop_all()
                 self._socket = listening

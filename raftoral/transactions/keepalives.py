@@ -12,11 +12,14 @@ from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakSet
 
+# The option for the silence before the first probe. macOS has the second name.
 _IDLE: Final = getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", 0)
 _SYSTEM_IDLE_S: Final = 7200
+"""The usual default of that option. A lower value is somebody's choice, and is kept."""
 IDLE_S, INTERVAL_S, PROBES = 30, 10, 3
 
 _seen: Final[WeakSet[Any]] = WeakSet()
+"""The connections that `shorten` has had. A pool hands them out again and again."""
 
 
 def shorten(driver: Any) -> None:
@@ -27,7 +30,7 @@ def shorten(driver: Any) -> None:
             return
         _seen.add(driver)
         if type(driver).__module__.startswith("psycopg"):
-            # libpq turns it on, unless the application says otherwise.
+            # libpq turns keepalives on, unless the application says otherwise. So set only their times.
             with socket.fromfd(driver.fileno(), socket.AF_INET, socket.SOCK_STREAM) as duplicate:
                 _set_times(duplicate)
         else:

@@ -46,7 +46,8 @@ def select(database: Database, run_id: str, query: ListQuery) -> Sequence[Sequen
         "OR run_id LIKE :run_id3 ESCAPE '!' OR run_id LIKE :run_id4 ESCAPE '!') "
         f"AND {{key}} > :key ORDER BY {{key}} {first_rows(database, PAGE_ROWS)}"
     )
-    # `query.keys` is the first generation to list. The id of a descendant starts with the run's id and a slash.
+    # A *generation* is one history of a run; a retry starts the next. `query.keys` is the first one to list. MySQL may
+    # have an id in a plain or an escaped spelling.
     plain, escaped = text.spellings(database, run_id)
     values = {"run_id1": plain, "run_id2": escaped, "generation": query.keys}
     values |= {"run_id3": _descendants_of(plain), "run_id4": _descendants_of(escaped)}
@@ -54,18 +55,20 @@ def select(database: Database, run_id: str, query: ListQuery) -> Sequence[Sequen
 
 
 def _descendants_of(run_id: str) -> str:
-    """Return a pattern for ``LIKE``."""
+    """Return a pattern for ``LIKE``. The id of a descendant starts with the run's id and a slash."""
     return run_id.replace("!", "!!").replace("%", "!%").replace("_", "!_") + "/%"
 
 
 def to_page(
     database: Database, results: ResultAccess, run_id: str, found: Sequence[Sequence[Any]]
 ) -> Listing:
-    """Return the page for the rows that `select` has found.
+    """Return the page for the rows that `select` has found. Its ``after`` is the key at which to continue, or "".
 
-    It lacks the rows whose keys cannot be computed again: those of other runs with the same id, and of transactions
-    inside `remember`. It also lacks the bars from before a retry of the run (``failed_in`` is the run's generation at
-    the failure), since they do not show that the lost cluster got past their steps.
+    The page leaves out:
+
+    - the rows whose keys cannot be computed again: those of other runs with the same id, and those of transactions that
+      an activity has named with `remember`;
+    - the bars from before a retry of the run, since they do not show that the lost cluster got past their steps.
     """
     info, size, key = results.info, 0, ""
     rows: list[ListedRow] = []
@@ -84,16 +87,19 @@ def to_page(
         key = hex_of(stored_key)
         row_run, step = text.unescaped(stored_run), text.unescaped(stored_step)
         expected = key_from(row_run, info.lineage, generation, step, part="")
+        # MariaDB may have the key with one bit cleared.
         if key not in (expected, as_mariadb_uuid(expected)):
             continue
         stop = ""
+        # `failed_in` is the run's generation at the failure. It can be compared only for the run's own rows.
         is_bar = failed_in is not None and not has_result
         if is_bar and row_run == run_id and failed_in < info.generation:
             continue
         if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
-            # Was the step stopped from outside? `ended` is [name, message, details]. A cancelled step may have ended
-            # with an error of its own, so the row has a flag for that.
+            # `stop` says whether the step was cancelled or terminated from outside. `ended` is [name, message,
+            # details], and `STOPS` has the names and messages of such ends. A cancelled step may have ended with an
+            # error of its own, so the row has a flag for that.
             if tuple(ended[:2]) in STOPS:
                 stop = str(ended[0])
             else:

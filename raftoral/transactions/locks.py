@@ -27,13 +27,15 @@ WAIT_S: Final = 1
 # The error codes of PostgreSQL and MySQL for a wait for a lock that has timed out.
 _TIMEOUTS: Final = ("55P03", 1205)
 
-# Locks belong to a database in PostgreSQL and to the server in MySQL, so their names include the table.
+# Expressions for the name of a key's lock. Locks belong to a database in PostgreSQL and to the server in MySQL, and
+# either may have several tables of results. So the names include the table: in PostgreSQL, by an XOR with its id.
 POSTGRESQL_NAME: Final = (
     "(CAST(:lock AS bigint) # CAST(CAST(to_regclass(CAST(:relation AS text)) AS oid) AS bigint))"
 )
 _MYSQL_NAME: Final = "SHA2(CONCAT_WS('/', DATABASE(), :relation, :lock), 256)"
 
-# Only CASE guarantees an order of evaluation. The functions never return NULL.
+# Three calls in a row: save the transaction's `lock_timeout`, shorten it, and take the lock. Only CASE guarantees an
+# order of evaluation. The functions never return NULL, so all three are made.
 POSTGRESQL_TAKE: Final = (
     "CASE WHEN set_config('raftoral.lock_timeout', current_setting('lock_timeout'), true) IS NULL THEN NULL "
     f"WHEN set_config('lock_timeout', '{WAIT_S}s', true) IS NULL THEN NULL "
@@ -46,13 +48,15 @@ POSTGRESQL_UNBOUND: Final = (
 )
 """An expression that gives the transaction its own ``lock_timeout`` back."""
 
+# The end of a query for the session that has a lock. `pg_locks` shows a 64-bit name in two halves, with `objsubid` 1.
 _POSTGRESQL_HOLDERS: Final = (
     "FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 "
     "AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) "
     "AND ((CAST(classid AS bigint) << 32) | CAST(objid AS bigint)) = :lock"
 )
 
-# A role that the application has switched to has no rights over the sessions of the user who logged in.
+# A role that the application has switched to with SET ROLE has no rights over the sessions of the user who logged in.
+# This switches back to that user for the transaction, if that helps to end `:session`, and then returns a row.
 _POSTGRESQL_AS_LOGIN: Final = (
     "SELECT set_config('role', 'none', true) FROM pg_stat_activity WHERE pid = :session "
     "AND current_setting('is_superuser') = 'off' "
@@ -67,7 +71,7 @@ class Busy(Exception):
 class Lock(NamedTuple):
     """The name of a lock, and the server's id of the session that holds it.
 
-    In PostgreSQL, `holder` adds the id of its ``transaction``.
+    In PostgreSQL, `holder` adds the id of the ``transaction``, since the same session may take the lock again later.
     """
 
     name: Any
@@ -77,7 +81,8 @@ class Lock(NamedTuple):
 
 def parameters(database: Database, key: str) -> dict[str, Any]:
     """Return the parameters of the expressions that name the lock of a key."""
-    # 63 bits of the key, which fit into a positive `bigint`.
+    # 63 bits of the key, which fit into a positive `bigint`. They leave out the middle, where MariaDB's form of a key
+    # may differ.
     return {"lock": int(key[:12] + key[-4:], 16) >> 1, "relation": database.table("results")}
 
 
@@ -115,7 +120,7 @@ def take(database: Database, key: str) -> Lock | None:
 
 
 def has_names(database: Database) -> bool:
-    """Return whether the holder of a lock can be found and ended."""
+    """Return whether the database has named locks, so that the session which holds one can be found and ended."""
     return database.vendor in (POSTGRESQL, MYSQL)
 
 
@@ -149,6 +154,7 @@ def end_holder(database: Database, seen: Lock) -> bool:
         if has_switched:
             database.execute("SELECT set_config('role', :role, true)", role=role)
         return bool(ended)
+    # MySQL cannot check and kill in one statement.
     if holder(database, seen.name) != seen:
         return False
     database.execute(f"KILL CONNECTION {int(seen.session)}")

@@ -15,7 +15,8 @@ reason that lists the choices. Each process reads the ids of that period once, s
 If it is the same work, the lost rows must get this run's keys. A reason has no room for all those statements. So the
 operator gives one row an agreed key (`_same_work_key`), and the next attempt changes all keys (`take_rows`).
 
-A *part* is a transaction that an activity has named with `remember`. It has a key of its own.
+A key also includes a *generation*, the number of one history of the run, and a *part*. That is empty, unless an
+activity has named one of several transactions with `remember`.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ _IN_PERIOD: Final = "created_at > :created_at1 AND created_at <= :created_at2"
 
 
 class _LostRow(NamedTuple):
+    """A row from the lost period. Unless it ``is_committed``, it only records that its step has failed."""
+
     key: str
     generation: int
     step: str
@@ -59,6 +62,7 @@ class _Table(NamedTuple):
 
 
 _tables: dict[Hashable, _Table] = {}
+"""What this process has read of each table, by `LostRuns._table_name`."""
 
 
 class LostRuns:
@@ -67,23 +71,29 @@ class LostRuns:
     def __init__(
         self, database: Database, context: ActivityContext, info: StepInfo, row: Row
     ) -> None:
+        """``row`` is the step's own row, under this run's key."""
         assert info.lost is not None
         self._database, self._context, self._row = database, context, row
         self._lineage, self._lost = info.lineage, info.lost
         self._period = {"created_at1": info.lost.since, "created_at2": info.lost.until}
         self.must_take_rows = False
+        """Whether an operator has confirmed the same work, so that the attempt must call `take_rows` first."""
         self._has_taken_rows = False
 
     def needs_search(self) -> bool:
         """Return False if earlier searches show that a step without a row may start. This reads no row."""
         table = _tables.get(self._table_name())
+        # The ids have not been read, or only for a shorter period.
         if table is None or table.since > self._lost.since:
             return True
         rows = table.runs.get(self._context.run_id, [])
         return rows is None or any(map(self._conflicts, rows))
 
     def search(self) -> str:
-        """Return why a step without a row must not start, or an empty string. It may set ``must_take_rows`` instead."""
+        """Return why a step without a row must not start, or an empty string.
+
+        If an operator has confirmed the same work, this sets ``must_take_rows`` instead of giving a reason.
+        """
         runs, run_id = self._read_ids().runs, self._context.run_id
         if run_id not in runs:
             return ""
@@ -109,25 +119,28 @@ class LostRuns:
         if not row.is_committed:
             return False
         if self._lost.is_repeated_start and row.generation >= self._context.generation:
-            # The lost run was this very run, so any of its rows counts, even one with this run's key. The run has
-            # not come to that row's step, and may be on another path.
+            # The node has determined that this run is the same work as the lost one. So any lost row counts, even one
+            # with this run's key: the run has not come to that row's step, and may be on another path.
             return True
         return self._is_same_call(row) and not self._has_own_key(row, row.generation)
 
     def _is_same_call(self, row: _LostRow) -> bool:
+        """Return whether a lost row is from this step, with the same arguments."""
         if row.step != self._context.path:
             return False
         found, ours = Digests.parse(row.arguments), Digests.parse(self._row.arguments)
-        # All parts of a step share the workflow's call.
+        # `step` digests the call that the workflow made, which all parts of a step share. So for a part, the digest of
+        # the function's own arguments must match too.
         return found == ours if self._context.part else found.step == ours.step
 
     def _own_key(self, step: str, generation: int) -> str:
-        """Return a key of this run. No column names a part, so other steps are taken to have none."""
+        """Return this run's key for a step. No column names a part, so other steps count as having none."""
         context = self._context
         part = context.part if step == context.path else ""
         return key_from(context.run_id, self._lineage, generation, step, part)
 
     def _has_own_key(self, row: _LostRow, generation: int) -> bool:
+        """Return whether a row already has this run's key. MariaDB may have it with one bit cleared."""
         key = self._own_key(row.step, generation)
         return row.key in (key, as_mariadb_uuid(key))
 
@@ -136,6 +149,7 @@ class LostRuns:
         return self._database.name, schema_of(self._database, "results"), self._lost.until
 
     def _read_ids(self) -> _Table:
+        """Return the run ids of the lost period. They are read once for each process."""
         name = self._table_name()
         table = _tables.get(name)
         if table is None or table.since > self._lost.since:
@@ -150,7 +164,8 @@ class LostRuns:
     def _read_rows(self) -> list[_LostRow]:
         """Return the lost rows with the run's id, oldest first."""
         database, context = self._database, self._context
-        # The period also spans the time between two restores, whose earlier generations this cluster knows.
+        # After two restores, the period starts at the first backup, and so includes time that this cluster remembers.
+        # Rows of earlier generations are therefore lost only if they are newer than the last backup.
         sql = (
             f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, failed_in, "
             f"arguments FROM {{results}} WHERE run_id IN (:run_id1, :run_id2) AND {_IN_PERIOD} "
@@ -174,6 +189,7 @@ class LostRuns:
 
     # -------------------------------------------------------------- advice
     def _reason(self, rows: list[_LostRow]) -> str:
+        """Return the text with which the run is parked. It lists the operator's choices."""
         last = [*filter(self._conflicts, rows)][-1]
         reason = (
             "may repeat SQL: the cluster was restored, and the lost one has committed "
@@ -188,6 +204,7 @@ class LostRuns:
             others = (
                 each for each in rows if not self._has_own_key(each, self._context.generation)
             )
+            # The row that gets the agreed key: the newest committed one, if there is one.
             last = sorted(others, key=attrgetter("is_committed"))[-1]
             key = "`key`" if self._database.vendor == MYSQL else "key"
             reason += (
@@ -201,20 +218,22 @@ class LostRuns:
 
     # -------------------------------------------------------------- the same work
     def take_rows(self) -> None:
-        """Give this run the rows that an operator has confirmed as its own. Its step must not have inserted a row.
+        """Give the lost rows this run's keys, if an operator has confirmed them. Call this before the step's insert.
 
-        Parallel steps may all do this, so they change the keys in one order.
+        Parallel steps may all do this. They change the keys in sorted order, so that they do not deadlock.
         """
         has_rows = self._context.run_id in self._read_ids().runs
         rows = self._repeated_rows(self._read_rows() if has_rows else [])
         for key, row in sorted(self._key_changes(rows).items()) if self._is_confirmed(rows) else ():
-            # Only its own attempt knows the key of a part, so the confirmation must last until the last one.
+            # Only the transaction of a part can compute that part's key, so the parts take their rows one by one. Leave
+            # the row with the agreed key to its own part, or the later parts would find no confirmation.
             if (
                 self._context.part
                 and row.key == self._same_work_key()
                 and not self._is_same_call(row)
             ):
                 continue
+            # Leave the lost row alone if this run has a row under that key already.
             if not self._database.execute(
                 "SELECT 1 FROM {results} WHERE {key} = :key", key=key
             ).rows:
@@ -230,10 +249,12 @@ class LostRuns:
         return self._same_work_key() in (each.key for each in rows)
 
     def _stored(self, key: str) -> str:
+        """Return a key in the form in which new rows get it."""
         return as_mariadb_uuid(key) if self._database.vendor == MYSQL else key
 
     def _repeated_rows(self, rows: list[_LostRow]) -> list[_LostRow]:
-        """Return the rows of the lost generation that this run repeats, unless it has compensated a step."""
+        """Return the rows of the lost generation that this run repeats; none if that one has compensated a step."""
+        # That is the generation in which this step's call was made, or else the one with this run's number.
         same_calls = filter(self._conflicts, filter(self._is_same_call, rows))
         repeated = next((each.generation for each in same_calls), self._context.generation)
         rows = [each for each in rows if each.generation == repeated]

@@ -38,17 +38,18 @@ class OtherClusters:
         self.start_over("", 0)
 
     def start_over(self, cluster: str, restored_at: int) -> None:
-        """Forget all findings, because the relay has a new cluster. A relay in a worker can outlive one."""
+        """Begin to watch for other clusters than ``cluster``. A relay in a worker may outlive one, and get the next."""
         self._cluster, self._restored_at = cluster, restored_at
         self._latest: dict[int, str] | None = None
         """The receivers of the newest delivered rows at the last poll, by id."""
         self._arrived_at: dict[str, float] = {}
+        """For each other cluster, the monotonic time at which a new receipt of it was last seen."""
 
     async def poll(self, caller: BackgroundCaller) -> bool:
         """Return whether another cluster has received rows since the last call. This reads only the newest rows."""
         rows = await caller.execute(outbox.latest_receipts)
         before, self._latest = self._latest, {id: receiver for id, receiver, _ in rows}
-        if before is None:
+        if before is None:  # The first reading cannot tell new receipts from old ones.
             return False
         # If the last reading was a full page, the rows below it were not seen, so their receipts may be old.
         oldest = min(before) if len(before) == outbox.BATCH else 0

@@ -48,7 +48,9 @@ class _Running:
     connections: Collection[object]
     """Its own connection, and those of the transactional functions that have called it."""
     refusal: Exception | None = None
+    """The error for its last refused write, which `refused` raises again if the function has caught it."""
     has_ended: bool = False
+    """Whether it has returned or raised."""
 
 
 _running: Final[ContextVar[_Running | None]] = ContextVar("running", default=None)
@@ -72,13 +74,17 @@ def is_harmless() -> bool:
 
 @contextmanager
 def refused(function: Callable[..., Any], connections: Collection[object]) -> Iterator[None]:
-    """Refuse the block's writes through other than the ``connections``. The block fails even if it catches that."""
+    """Refuse the writes of ``function``, which runs in the block, unless they use one of the ``connections``.
+
+    After a refusal the block fails, even if the function catches the error.
+    """
     running = _Running(function, connections)
     token = _running.set(running)
     try:
         yield
     finally:
-        running.has_ended = True  # A task that it has started may live on.
+        # A task that the function has started may live on with a copy of this context. It may write from now on.
+        running.has_ended = True
         _running.reset(token)
     if running.refusal is not None:
         raise running.refusal
@@ -101,7 +107,7 @@ def is_outside(connection: object) -> bool:
 
 
 def check(sql: str, database: str) -> None:
-    """Raise `UsageError` if a statement is a write, unless a comment allows it. Call this if it `is_outside`."""
+    """Raise `UsageError` if a statement is a write. The frameworks call this for a connection that `is_outside`."""
     running = _running.get()
     if running is None or not is_write(sql) or is_harmless():
         return
@@ -109,6 +115,7 @@ def check(sql: str, database: str) -> None:
     from raftoral.replay.slips.reporting import definition_of, location_of
     from raftoral.replay.transactional import OutsideWrite
 
+    # The user may allow the write by a comment, on the function's `def` line or on a line that leads here.
     for at in (definition_of(running.function), *map(location_of, _frames())):
         if at is not None and slips.is_allowed(at, slips.CODE):
             return
@@ -122,7 +129,7 @@ def check(sql: str, database: str) -> None:
 
 
 def _frames() -> Iterator[FrameType]:
-    """Yield the callers, also those that await SQLAlchemy's greenlet."""
+    """Yield the frames of the callers. Async SQLAlchemy runs statements in a greenlet, so continue in its parents."""
     greenlets = sys.modules.get("greenlet")
     greenlet = None if greenlets is None else greenlets.getcurrent()
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001

@@ -4,8 +4,9 @@ After a switchover, a DNS name or a router moves only new connections, so the ap
 former primary. That server is now read-only. Steps would fail on those connections again and again, and a poll would
 succeed for ever without seeing a new row.
 
-So a connection that refuses a write is discarded. Only such a refusal shows that it is read-only, because a pooler may
-send queries to a replica. A poll writes nothing, so `may_be_former_primary` tries an update of no row for it.
+So a connection that refuses a write is discarded. Asking the server whether it is read-only is not enough, because a
+pooler may send queries to a replica and writes to the primary. A poll writes nothing, so `may_be_former_primary` tests
+its connection with an update that matches no row.
 
 If a step fails on a new connection too, the address still leads to the old server. No connection is then discarded for
 2 s, and later for up to 8 s.
@@ -47,13 +48,17 @@ class _Refusals:
     """The writes that a database has refused since it last accepted one."""
 
     last_at: float = 0.0
+    """The monotonic time of the last one."""
     step_failed_at: float | None = None
+    """When one has last made an attempt of a step fail."""
     discard_at: float = 0.0
     """From when on a read-only connection is discarded again."""
     delay_s: float = 0.0
+    """The delay that led to ``discard_at``."""
 
 
 _refusals: dict[Hashable, _Refusals] = {}
+"""By the database's name."""
 
 
 def is_read_only(error: BaseException) -> bool:
@@ -107,6 +112,7 @@ def note_failed_step(database: Database) -> None:
 
 def note_write(database: Database) -> None:
     """Record that a connection accepts writes."""
+    # Every step comes here, and usually there are none.
     if _refusals:
         _refusals.pop(database.name, None)
 
@@ -120,7 +126,10 @@ def recent_refusals(database: Database) -> tuple[bool, bool]:
 
 
 def refuses_writes(database: Database, which: str) -> bool:
-    """Return whether the open connection is read-only, and if so discard it. This changes no row of the table."""
+    """Return whether the open connection is read-only, and if so discard it.
+
+    This tries an update of no row on the table ``which``: "results" or "outbox".
+    """
     try:
         with discarded_if_read_only(database):
             database.execute(f"UPDATE {{{which}}} SET run_id = run_id WHERE 0 = 1")
@@ -132,7 +141,8 @@ def refuses_writes(database: Database, which: str) -> bool:
 def may_be_former_primary(database: Database, which: str) -> bool:
     """Return whether a connection that polls a table should be replaced. Call this outside a transaction.
 
-    A former primary responds to every poll, but never has a new row. If it still accepts writes, it lacks its standby.
+    A former primary responds to every poll, but never has a new row. It shows in one of two ways: it refuses writes, or
+    it still accepts them, but its synchronous standby is no longer connected.
     """
     if database.vendor not in _MAY_BE_READ_ONLY:
         return False
@@ -140,6 +150,7 @@ def may_be_former_primary(database: Database, which: str) -> bool:
         if not database.execute(_MAY_BE_READ_ONLY[database.vendor]).rows[0][0]:
             note_write(database)
             return database.vendor == POSTGRESQL and lacks_standby(database)
+        # The response may have come from a replica behind a pooler. Only a write tells.
         if refuses_writes(database, which):
             return True
         note_write(database)

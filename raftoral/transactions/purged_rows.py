@@ -24,13 +24,17 @@ def lost_cut_off(database: Database, restored_at: int) -> int:
     # In the marker, `generation` is the time of the last purge, and `created_at` the newest cut-off.
     sql = "SELECT generation, created_at, arguments FROM {results} WHERE {key} = :key"
     for purged_at, cut_off, saved in database.execute(sql, key=MARKER).rows:
+        # If the restored cluster has purged since, only the saved copy is the lost cluster's.
         return int(cut_off if purged_at <= restored_at else saved or 0)
     return 0
 
 
 def save_cut_off(database: Database, since: int, restored_at: int) -> None:
-    """Keep `lost_cut_off` for later, if it is after ``since``."""
-    if "arguments" not in database.columns("results"):
+    """Copy `lost_cut_off` into the marker, if it is after the backup's time ``since``.
+
+    An earlier cut-off has deleted no row from after the backup.
+    """
+    if "arguments" not in database.columns("results"):  # The table is missing or unmigrated.
         return
     with database.autocommit():
         if (cut_off := lost_cut_off(database, restored_at)) > since:

@@ -7,8 +7,9 @@ But a cluster that was restored from a backup, or has started empty, lacks runs 
 So it may refuse rows that were right. A row is *resendable* if it was refused since a given time, and is one of these:
 
 - a row that the lost cluster had accepted, which its ``delivered_at`` shows;
-- a signal that was refused with `RunConflict`, if an earlier start of its run was accepted and is now refused;
-- a signal that was refused with `UnknownRun`, unless a later row starts its run: then it was sent too early.
+- a signal that was refused with `RunConflict` because of its run's start, which is itself a row of the first kind;
+- a signal that was refused with `UnknownRun`, unless a later row starts its run. In that case the application sent it
+  too early, and the restore is not to blame.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ class RefusedRow(NamedTuple):
 def find(database: Database, since: int, *, resendable: bool, limit: int = 0) -> list[RefusedRow]:
     """Return the resendable rows that were refused ``since`` that time, or all other refused rows.
 
-    The newest come first, but late signals last, so that they push no other row beyond the ``limit``.
+    The newest come first. But signals whose runs had ended (`RefusedRow.is_late`) need no action, and come last, so
+    that they push no other row beyond the ``limit``.
     """
     sql = (
         "SELECT r.id, r.kind, r.run_id, r.error FROM {outbox} r WHERE r.state = :state "

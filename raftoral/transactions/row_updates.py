@@ -32,10 +32,11 @@ _CONFLICTS: Final = ("40P01", "40001", 1020, 1213)
 """The values of `error_code` for a deadlock or a serialization failure."""
 
 Changes: TypeAlias = dict[int, dict[str, Any]]
-"""The new values of columns, by the id of their row. Those in `_IDENTITY` are conditions instead."""
+"""The new values of columns, by the id of their row: ``{41: {"state": "delivered", "request": "9f3a...", ...}}``."""
 
 _IDENTITY: Final = ("request", "target")
-"""A database that has gone back gives the id of a lost row to a new one, which differs in these columns."""
+"""The columns in `Changes` that are conditions, and no new values. A database that has gone back gives the id of a lost
+row to a new one, which must not get the lost row's receipt. It differs in these columns."""
 
 
 def update_all(database: Database, changes: Changes) -> None:
@@ -47,7 +48,8 @@ def update_all(database: Database, changes: Changes) -> None:
         except Exception as error:
             if error_code(error) not in _CONFLICTS:
                 raise
-            for id, values in batch.items():  # Another node is recording the same rows.
+            # Another node is recording the same rows. So update them one by one, which locks one row at a time.
+            for id, values in batch.items():
                 _update(database, {id: values})
 
 
@@ -57,6 +59,7 @@ def _batches(changes: Changes, size: int) -> Iterator[Changes]:
     columns = None
     for id, values in changes.items():
         is_small = len(values.get("payload", b"")) <= SHARED_PAYLOAD_BYTES_MAX
+        # The columns of a change that may share a statement; None for one that may not.
         shared = [*values] if is_small and values.get("state") == DELIVERED else None
         if batch and (shared is None or shared != columns or len(batch) == size):
             yield batch
@@ -67,13 +70,16 @@ def _batches(changes: Changes, size: int) -> Iterator[Changes]:
 
 
 def _update(database: Database, batch: Changes) -> None:
+    """Apply a batch in one statement."""
     at = now()
     rows = [{"updated_at": at, **values} for values in batch.values()]
-    # A change with an error is alone in its batch, so only the first row can have one.
+    # An old table of MySQL may not hold all characters of an error. A change with an error is alone in its batch, so
+    # only the first row can have one.
     if text.unfit(database, "outbox", {"error": rows[0].get("error")}):
         rows[0]["error"] = text.in_ascii(rows[0]["error"])
     among, parameters = listed("id", [*batch])
     assignments, conditions = [], [f"id IN {among}", "state <> :state1"]
+    # A column gets a plain value if all rows agree on it, and otherwise a CASE by id.
     for name, first in rows[0].items():
         if name in _IDENTITY:
             expected, values = listed(name, [row[name] for row in rows])

@@ -25,11 +25,14 @@ COLUMNS: Final = {
 """The columns of each table that hold text from outside."""
 
 _ESCAPED: Final = "/utf8/"
-"""No run id or step starts with a slash."""
+"""The prefix of an escaped name. It is unambiguous, since no run id or step starts with a slash."""
 
 
 def unfit(database: Database, which: str, values: Mapping[str, object]) -> list[str]:
-    """Return the columns of a table that would not keep their ``values``. ASCII costs no statement."""
+    """Return the columns of the table ``which`` ("results" or "outbox") that would not keep their ``values``.
+
+    Values in ASCII cost no statement.
+    """
     if database.vendor != MYSQL:
         return []
     texts = {
@@ -39,7 +42,8 @@ def unfit(database: Database, which: str, values: Mapping[str, object]) -> list[
     }
     if not texts:
         return []
-    # This reads no row, so it does not start the transaction's snapshot.
+    # A value passes through three character sets: two of the connection, and its column's. This query for them reads no
+    # row, so it does not start the transaction's snapshot.
     sql = (
         "SELECT @@character_set_client, @@character_set_connection, "
         f"{', '.join(f'CHARSET(MAX({column}))' for column in texts)} FROM {{{which}}} WHERE 0 = 1"
@@ -55,6 +59,7 @@ def unfit(database: Database, which: str, values: Mapping[str, object]) -> list[
 
 
 def _holds(database: Database, character_set: str, value: str) -> bool:
+    """Return whether a value survives a round trip through a character set. It travels as hexadecimal digits."""
     digits = value.encode().hex().upper()
     narrowed = f"CONVERT(CONVERT(UNHEX(:digits) USING {CHARACTER_SET}) USING {character_set})"
     sql = f"SELECT HEX(CONVERT({narrowed} USING {CHARACTER_SET}))"
@@ -72,7 +77,10 @@ def unescaped(stored: str) -> str:
 
 
 def spellings(database: Database, run_id: str) -> tuple[str, str]:
-    """Return the two ways, perhaps equal, in which the table of results may have a run's id or its prefix."""
+    """Return the two ways, perhaps equal, in which the table of results may have a run's id or its prefix.
+
+    The first is how a new row would have it. The second is escaped, as in a row from before `widen`.
+    """
     if database.vendor != MYSQL:
         return run_id, run_id
     is_unfit = unfit(database, "results", {"run_id": run_id})
@@ -101,6 +109,7 @@ def widen(database: Database, which: str) -> None:
     ]
     if not changes:
         return
+    # While the ALTER waits for open transactions, it blocks all new ones. So bound that wait.
     ((previous,),) = database.execute("SELECT @@lock_wait_timeout").rows
     database.execute(f"SET SESSION lock_wait_timeout = {ALTER_WAIT_S}")
     try:

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 EVERY_S: Final = 0.2
 """The shortest time between two reports. A busy relay makes passes far more often."""
 AFTER_ERROR_S: Final = 2.0
+"""The time until the next report after one has failed."""
 IDENTIFY_EVERY_S: Final = 5.0
 """How often a relay asks its server for its identity, to notice a restart or a failover."""
 
@@ -59,12 +60,13 @@ def _digest(value: object) -> str:
 def _server_of(database: Database) -> object:
     """Return something that is equal for all connections to one server, and that needs no privilege."""
     if database.vendor == POSTGRESQL:
+        # The time at which the server started.
         return database.execute(
             "SELECT CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) AS text)"
         ).rows[0][0]
     if database.vendor == MYSQL:
         return [*map(str, database.execute("SELECT @@hostname, @@port").rows[0])]
-    # Containers may mount one file of SQLite under different paths.
+    # Containers may mount one file of SQLite under different paths, so use its inode.
     path = Path(database.database_name)
     return path.stat().st_ino if path.is_file() else ""
 
@@ -75,10 +77,13 @@ class Watermark:
     def __init__(self, node: Local, caller: BackgroundCaller) -> None:
         self._node, self._caller = node, caller
         self._next_at = 0.0
+        """The monotonic time before which no report is sent."""
         self._name = ""
+        """The outbox's name as `name_of` last returned it."""
         self._recorded = ""
         """The name that this relay has last put on record."""
         self._identify_at = 0.0
+        """The monotonic time at which `name_of` is called again."""
 
     async def report(self, done_until: int, started_at: int) -> None:
         """Report a pass that began at ``started_at``, and left no row pending that is older than ``done_until``."""
@@ -87,10 +92,13 @@ class Watermark:
         if done_until < started_at:
             # Rows are left pending. But only signals hold up a timer, and none of a run whose row waits with an
             # error. A node that has the outbox follows the same rule.
+            # `first` has the time of each run's oldest pending signal. With a backlog, it is incomplete.
             first, has_all_runs = await self._caller.execute(outbox.first_signals, ())
             done_until = min([started_at, *first.values()]) if has_all_runs else done_until
         pause_s = EVERY_S
         try:
+            # Usually the name is on record, and one report is enough. Otherwise ask the server for its identity. If
+            # that is unchanged, only put it on record again. A new one replaces the outbox that had this address.
             is_fresh = time.monotonic() < self._identify_at
             if not (is_fresh and await self._send(done_until, IF_RECORDED)):
                 self._name = await self._caller.execute(name_of)
@@ -102,6 +110,8 @@ class Watermark:
         self._next_at = time.monotonic() + pause_s
 
     async def _send(self, done_until: int, how: str) -> bool:
+        """Report a watermark, and return whether the outbox is on record. ``how`` says what to do if it is not."""
+        # A watermark includes its own millisecond, in which a row may still be pending.
         return await self._node.with_receipts(
             lambda each: each.report_watermark(self._name, done_until - 1, how)
         )

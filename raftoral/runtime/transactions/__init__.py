@@ -6,9 +6,10 @@ table in which the application commits starts and signals. A transactional step 
 - The outbox: `receipts` of delivered rows, `lost_rows` and their `redelivery` after a restore, and the
   `outbox_questions` of timers, which `remote_outboxes` answers if only other processes have the outbox.
 - Restored runs, which must not contradict what the original cluster committed: `restored_paths` and `restored_sagas`.
-- Lost commits: `row_guard` parks the runs that would build on one, with `row_watches`, `committed_steps`, `child_rows`
+- Lost commits: `row_guard` blocks the runs that would build on one, with `row_watches`, `committed_steps`, `child_rows`
   and `loss_reasons`. `damaged_runs` reports them.
 - `raftoral doctor`: `database_notes` and their `findings`.
 
-The probes and bars of transactional steps are attempts, so `raftoral.runtime.execution.driver.fences` runs them.
+One job is elsewhere. Before a step's failure is recorded, a special call of its activity checks that the step has not
+committed, and keeps it from committing later. `raftoral.runtime.execution.driver.fences` makes those calls.
 """

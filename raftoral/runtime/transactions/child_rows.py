@@ -33,13 +33,15 @@ class ChildRows:
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
         self._committed_method = routing.serve_plain("run.committed", self._read)
+        """Calls `_read` on a node that stores the child's group."""
 
     async def of(
         self, children: dict[RunId, int], watches: list[RowWatch]
     ) -> dict[RowWatch, list[Committed]]:
         """Return the committed steps of these children and of their descendants, by table.
 
-        ``children`` maps each child to the position of its end in the parent's history. Its steps get that position.
+        ``children`` maps each child to the position of its end in the parent's history. The steps of a child and of its
+        descendants get that position, since the parent builds on them from there on.
         """
         unread, steps = [*children.items()], list[Committed]()
         while unread:
@@ -53,10 +55,14 @@ class ChildRows:
 
     @rerouted
     async def _read(self, run_id: RunId) -> Any:
-        """Return the committed steps of a completed run, and its completed children; none if it has expired."""
+        """Return ``[steps, ids]``: the fields of each committed step of a run, and the ids of its completed children.
+
+        Both are empty unless the run is stored and completed.
+        """
         group = await self._routing.find_group(run_id)
         if not self._routing.is_here(group):
             return await self._committed_method.send_to_group(group, run_id)
+        # Catch up with the group, since this node's replica may not have the child's end yet.
         await self._routing.barrier(group)
         reader = self._routing.state(group)
         run = runs.find(reader, run_id)

@@ -77,7 +77,11 @@ def of_events(
     times: Sequence[int],
     decrypt: Callable[[bytes], bytes] | None = None,
 ) -> list[Committed]:
-    """Return the committed steps among the events that a run has from position ``start`` on."""
+    """Return the committed steps among the ``events`` that a run has from position ``start`` on.
+
+    ``times`` has the time of each event. Without ``decrypt``, a step of an encrypted run keeps its call in encrypted
+    (*sealed*) form, and has no activity's name.
+    """
     ends = [offset for offset, data in enumerate(events) if may_have_row(data)]
     if not ends:
         return []
@@ -88,21 +92,25 @@ def of_events(
     for offset in ends:
         end: Any = decode(decrypt(events[offset]) if decrypt else events[offset])
         path, at = end.path, times[offset] - ahead
-        if path.endswith(OUTCOME):  # A saga has found the row of a step in doubt.
+        # `undo/debit#outcome` is the step by which a saga has learned that `debit` committed. The row is `debit`'s.
+        if path.endswith(OUTCOME):
             path = path.removeprefix(UNDO).removesuffix(OUTCOME)
+        # A retry leaves a record for each step that it has dropped from the history.
         record = reuse.find(reader, run.id, path) if run.retried else None
-        # A fork has copied the first events of its source, and a retry of it may reuse them. Their rows are the
-        # source's.
+        # A fork has copied the first events of its source. A retry of the fork may reuse the end of such a step
+        # (`record.answer`) without an attempt. Those rows are the source's, and have its keys.
         is_of_source = start + offset < copied or (run.forked_from and record and record.answer)
         if not (end.ok and end.outcome) or is_of_source:
             continue
         is_sealed = run.encrypted and not decrypt and may_be_sealed(end.call)
-        # The step is from before a restore. The original cluster may have completed the run, and purged its rows.
+        # If the step is from before a restore, the original cluster may have completed the run, and purged its rows. So
+        # the run counts as completed since that step.
         is_restored = times[offset] + run.clock_offset < restored_at
         steps.append(
             Committed(
                 run_id=run.id,
                 lineage=lineage.of_run(run),
+                # A record without a call gives its step a new key, of the generation `other`.
                 first_generation=record.other if record and not record.call else run.key_generation,
                 last_generation=run.generation,
                 path=path,
@@ -112,6 +120,7 @@ def of_events(
                 at=at,
                 started_at=run.started_at - ahead,
                 completed_at=at if is_restored else completed_at,
+                # The outcome is "done DIGEST".
                 table=end.outcome.partition(" ")[2],
             )
         )
@@ -123,13 +132,15 @@ def completed_children(
 ) -> dict[RunId, int]:
     """Return the children whose results a run has got from position ``start`` on, with the position of each.
 
-    ``requested`` has the children that were open before ``start``, by path. It is brought up to date.
+    ``requested`` has the ids of the children that had been started and had not ended before ``start``, by the path of
+    their step. This call brings it up to date.
     """
     events, _ = runs.page(reader, run, start, run.length - start)
     completed = {}
     for position, data in enumerate(events, start):
         if is_kind(data, ChildRequested):
             request: Any = decode(data)
+            # A run does not get the result of a detached child.
             if not request.detached:
                 requested[request.path] = request.id
         elif is_kind(data, ChildEnded):
@@ -144,12 +155,17 @@ def _count_copied(reader: Reader, run: Run) -> int:
     if not run.forked_from:
         return 0
     first: Any = decode(runs.event(reader, run, 0))
-    # `Run.forked_from` ends with ``@`` and the number of copied events.
+    # `Run.forked_from` ends with ``@`` and the number of copied events. A copied first event is no later than the
+    # fork's start, unlike that of `ContinueAsNew`.
     return int(run.forked_from.rpartition("@")[2]) if first.at <= run.started_at else 0
 
 
 def page(reader: Reader, after: bytes) -> tuple[list[Committed], bytes]:
-    """Return the committed steps of a group's next runs, newest first, and where to continue; empty at the end."""
+    """Return the committed steps of a group's next runs, newest run first, and the ``after`` for the next page.
+
+    ``after`` is empty for the first page, and the returned one is empty after the last.
+    """
+    # The index of all runs by their start time.
     prefix, events = keyspace.LISTS + keyspace.EVERYTHING, 0
     steps: list[Committed] = []
     for key, _ in reader.scan(prefix, after, reverse=True):
@@ -165,8 +181,8 @@ def page(reader: Reader, after: bytes) -> tuple[list[Committed], bytes]:
 def may_fork(reader: Reader, run: Run, lost: Sequence[Committed]) -> bool:
     """Return whether a fork at the first ``lost`` step would repeat only lost work, as far as the history shows.
 
-    A fork repeats all later steps under new keys, so each of those that may have had an effect must be lost too. Three
-    kinds of run are ruled out:
+    A *fork* is a new run with a copy of the history up to some position. It repeats all later steps under new keys, so
+    each of those that may have had an effect must be lost too. Three kinds of run are ruled out:
 
     - a child, since no parent would wait for its fork;
     - a run whose first lost step is a compensation, since a fork cannot start there;

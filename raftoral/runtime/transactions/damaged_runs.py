@@ -51,14 +51,18 @@ class DamagedRuns:
     ) -> None:
         """``inspect_run`` replays a run's events, and returns what a given function reads from that replay.
 
-        ``reporters`` returns one node for each different warning of a loss.
+        ``reporters`` returns the nodes to ask for losses. Nodes that share a database give the same warning, so it
+        names one node for each different warning.
         """
         self._routing, self._watches = routing, watches
         self._inspect_run, self._reporters = inspect_run, reporters
         self._damaged_method = routing.serve_plain("run.damaged", self._known_here)
 
     async def find(self, run_id: str = "") -> list[DamagedRunView]:
-        """Return the losses of one run, or else the oldest of all runs: at most one more than `LISTED_MAX`."""
+        """Return the losses of one run, or without ``run_id`` the oldest losses of all runs.
+
+        The list has at most `LISTED_MAX` + 1 items, so that the caller can tell whether there are more.
+        """
         if not (reporters := self._reporters()):
             return []
         silent = {*self._routing.nodes()}.difference(reporters)
@@ -67,20 +71,22 @@ class DamagedRuns:
         return _oldest({(each.id, each.database): each for each in views}.values())
 
     async def _known_here(self, run_id: str) -> Any:
+        """Return the fields of each loss that this node has found, as its response to `find` on any node."""
         tables = [watch.damaged for watch in self._watches.by_table.values()]
         if run_id:
             views = [each[run_id] for each in tables if run_id in each]
         else:
+            # A list leaves out the SQL statement that repairs each run.
             views = [replace(view, insert="") for each in tables for view in each.values()]
         return [[*astuple(each)] for each in _oldest(views)]
 
     async def unrepaired(
         self, steps: Iterable[Committed], recorded: Container[Hashable]
     ) -> list[Committed]:
-        """Return those of the steps without a row that their runs still rely on.
+        """Return those ``steps`` that their runs still rely on. All of them lack their rows.
 
-        A step in a group that this node does not store is kept if it is ``recorded``: listed as lost in the table
-        itself.
+        This node cannot judge a step in a Raft group that it does not store. Such a step is kept if its identity is in
+        ``recorded``, the list of lost steps that the nodes keep in the table itself.
         """
         by_group: dict[GroupId, dict[RunId, list[Committed]]] = defaultdict(dict)
         for each in steps:
@@ -100,7 +106,10 @@ class DamagedRuns:
     async def _unrepaired_in(
         self, reader: Reader, run: Run, lost: list[Committed]
     ) -> list[Committed]:
-        # A restored cluster may have the run without the step.
+        """Return those ``lost`` steps of one run that it still relies on."""
+        # Find the *generation*, the numbered history of the run, that has each step. It is the current one, or one from
+        # before a retry or a `ContinueAsNew` of the same run (the same *lineage*). A step in neither is dropped: a
+        # restored cluster may have the run without it.
         current = {each.identity for each in committed_steps.of_run(reader, run)}
         by_generation: dict[int, list[Committed]] = defaultdict(list)
         for each in lost:
@@ -121,9 +130,11 @@ class DamagedRuns:
             return skipped
         has_ended = not run.live or generation < run.generation
         if generation < run.generation:
+            # Replay an earlier generation with the version of the code on which it started.
             started: Any = decode(events[0])
             run = run._replace(version=started.version, meaning_hash=started.meaning_hash)
         try:
+            # `unwound` has the steps whose saga has compensated. No event says that, so only a replay knows it.
             unwound: set[str] = await self._inspect_run(
                 run, events, attrgetter("compensations.unwound")
             )

@@ -20,7 +20,9 @@ REPORT_EVERY_S: Final = 3.0
 EXPIRES_S: Final = 150.0
 """How long a note outlives its last report, since a worker may be gone."""
 NOTES_MAX: Final = 20
+"""How many notes a node passes on."""
 LENGTH_MAX: Final = 5_000
+"""The longest text or hint that it passes on."""
 
 SHARED_OUTBOX: Final = "shared_outbox"
 MISSING_ROWS: Final = "missing_rows"
@@ -33,11 +35,11 @@ LATE_SIGNALS: Final = "late_signals"
 WARNINGS: Final = (REFUSED_ROWS, SHARED_OUTBOX, MISSING_ROWS, NO_STANDBY, READ_ONLY_STEPS)
 """The codes that `raftoral doctor` reports as warnings."""
 _CODES: Final = ("lost_runs", REFUSED_ROWS, LATE_SIGNALS, SHARED_OUTBOX)
-"""Those that a worker may send."""
+"""The codes that a worker may send."""
 
 
 class Note(NamedTuple):
-    """The fields of a `WarningView`."""
+    """One note: a code such as `REFUSED_ROWS`, what is wrong, and what to do about it."""
 
     code: str
     text: str

@@ -30,9 +30,14 @@ SKIPS_SHOWN: Final = 3
 
 
 def loss_reason(run: Run, path: str, loss: Loss, skipped: Container[str], *, may_fork: bool) -> str:
-    """Return why the step at ``path`` is not attempted. ``skipped`` has the steps whose compensation is skipped."""
+    """Return why the step at ``path`` is not attempted.
+
+    ``skipped`` has the steps whose compensation an operator has skipped already. ``may_fork`` says that a fork, a new
+    run with a copy of the history, would repeat only lost work.
+    """
     first, run_id = loss.steps[0], shlex.quote(run.id)
     choices = [f"To drop the run, use `raftoral terminate {run_id}`, which compensates nothing."]
+    # A child's id starts with that of its top-level run, and a slash.
     if (top_level := run.id.partition("/")[0]) != run.id:
         choices.append(
             f"But if a parent waits for it, first use `raftoral terminate {shlex.quote(top_level)}`, or that parent "
@@ -58,7 +63,8 @@ def loss_reason(run: Run, path: str, loss: Loss, skipped: Container[str], *, may
 
 def _undoing_choice(run: Run, path: str, loss: Loss, skipped: Container[str]) -> str:
     """Return how to compensate only the steps that are not lost; empty if that does not apply."""
-    # A skip in this run cannot make up for a child's lost step, or for a lost compensation.
+    # A skip in this run cannot make up for a child's lost step, or for a lost compensation. The path of a compensation
+    # is `UNDO` and that of its step, as in `undo/debit`.
     if any(each.run_id != run.id or each.path.startswith(UNDO) for each in loss.steps):
         return ""
     run_id = shlex.quote(run.id)

@@ -30,7 +30,11 @@ _RESENT: Final = re.compile("~resent:(?P<sent_at>[0-9]{1,15}):(?P<id>.+)")
 
 
 def resent_id(signal_id: str, sent_at: int) -> str:
-    """Return the id with which to deliver a signal again, so that it keeps its place among its run's timers."""
+    """Return the id with which to deliver a signal again after a restore.
+
+    The id carries the time at which the signal was first sent. So the run reads it after the timers that were due
+    before then, and before the others.
+    """
     return f"~resent:{sent_at}:{signal_id}"
 
 
@@ -55,14 +59,17 @@ class Restores(NamedTuple):
     """Where the state of a restored cluster comes from."""
 
     sources: Sequence[Mapping[str, int]]
-    """For each group from group 1 on: the clusters that its state was restored from, with the time of each state."""
+    """For each group from group 1 on: the clusters that its state was restored from, with the time of each state. After
+    two restores, a group may have ``{first_cluster: 09:00, second_cluster: 14:00}``."""
     founding_groups: int
+    """How many groups the cluster was formed with."""
     since: int
     """The earliest time of any state that was restored."""
 
     def lacks(self, receiver: str, run_id: str, at: int) -> bool:
-        """Return whether the cluster may lack a row that another one has received ``at`` that time."""
+        """Return whether the restored cluster may lack a row for this run whose receipt has ``receiver`` and ``at``."""
         cluster, group = split_receiver(receiver)
+        # An id hashes to a slot, and `chains` says which group had each slot when the cluster was formed.
         (founding,) = chains((self.founding_groups,))[slot_of(run_id)]
         return at >= self._lost_from(cluster, group or founding)
 
@@ -76,8 +83,10 @@ class Restores(NamedTuple):
         """Return the time from which this cluster lacks what a group of ``cluster`` has received."""
         sources = self.sources[group - 1] if group <= len(self.sources) else {}
         if any(cluster in each for each in self.sources):
-            # Without a record, the backup lacked the group, even if one with its number was added since.
+            # We were restored from `cluster`. If this group has no record of that, the backup lacked the group, and so
+            # all its rows. A group that has the same number now was added since.
             return sources.get(cluster, 0)
-        # A cluster that is no ancestor was itself restored from one, or is older than all of them.
-        # The groups that it has added did not inherit any of our clocks.
+        # We were not restored from `cluster`. It is another restore of one of our sources, or is older than all of
+        # them. For a founding group, take the time of our newest backup of that group. A group that it has added did
+        # not inherit any of our clocks, so take the earliest time of any backup.
         return max(sources.values(), default=0) if group <= self.founding_groups else self.since

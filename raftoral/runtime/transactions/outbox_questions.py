@@ -39,10 +39,11 @@ log = OwnLogger("raftoral.node")
 
 CHECK_EVERY_S: Final = 1.0
 OUTAGE_CHECKS: Final = 60
-"""After how many checks a relay that does not work is overdue. Time in a frozen process does not count."""
+"""After how many checks without progress an outbox is overdue. These are counted, and not timed, so that the time for
+which a process was frozen does not count."""
 
 FIRST_READ_CHECKS: Final = 2
-"""For how many checks timers wait for an optional outbox that has never been read."""
+"""For how many checks timers wait for an outbox that has never been read, after `Questions.make_optional`."""
 
 
 @dataclass(eq=False, slots=True)
@@ -61,7 +62,8 @@ class Question:
     unanswered: int
     all_until: int = DUE_MAX
     hubs: Sequence[str] = ()
-    """The runs of the topics' keys that the run subscribes to. A signal for one of them is an event for the run."""
+    """If the run subscribes to topics: the built-in runs that pass their events on. A pending signal for one of those
+    is an event for this run, and counts too."""
 
 
 class Questions:
@@ -69,15 +71,21 @@ class Questions:
 
     def __init__(self) -> None:
         self.new: deque[Question] = deque()
+        """The questions that the relay has not taken yet."""
         self.open: set[Question] = set()
+        """The questions that this outbox has not answered yet."""
         self.wake: Callable[[], None] | None = None
         """Notifies the relay of a new question, while there is a relay."""
         self._loop = asyncio.get_running_loop()
         self._checks_left = OUTAGE_CHECKS
+        """Counts down to `is_overdue`. Any progress of the relay resets it."""
         self._is_optional = self._is_logged = self.has_failed = False
 
     def make_optional(self) -> None:
-        """Let timers wait through an outage only once the outbox has been read. Tests often lack their database."""
+        """Let timers stop waiting for this outbox if it has never been read.
+
+        This is for nodes in development and tests, which often lack their database. The first progress undoes it.
+        """
         self._is_optional, self._checks_left = True, FIRST_READ_CHECKS
 
     def note_progress(self) -> None:
@@ -122,7 +130,9 @@ class Questions:
         """Count the checks without progress, and notify the open questions of a long outage, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_EVERY_S)
-            if self.wake or self.open:  # The relay starts only after the node, which may take long.
+            # The relay starts only after the node, which may take long. So count only while there is a relay, or a
+            # timer waits.
+            if self.wake or self.open:
                 self._checks_left -= 1
             if self.open and not self.is_awaited():
                 self._close([*self.open], all_until=0)
@@ -132,6 +142,7 @@ class Questions:
                     on_overdue()
 
     def _close(self, questions: Iterable[Question], all_until: int) -> None:
+        """Count this outbox's answer to some questions, and call ``on_clear`` for those that have all their answers."""
         for each in questions:
             if each in self.open:
                 self.open.remove(each)
@@ -155,8 +166,9 @@ class OutboxAnswers:
         self, port: Port, outboxes: Sequence[Questions], on_answer: Callable[[RunId], None]
     ) -> None:
         self.by_run: dict[RunId, _RunTimes] = {}
-        """The executor removes the runs that end."""
+        """In log time. The group's executor removes the runs that end."""
         self.unanswered = 0
+        """How many questions are open."""
         self._port, self._outboxes, self._on_answer = port, outboxes, on_answer
         self._all_clear = 0
         """The log time until which all runs are clear. So of many timers that are due together, only the first ask."""
@@ -166,7 +178,11 @@ class OutboxAnswers:
         return any(each.is_overdue for each in self._outboxes)
 
     def clear_until(self, run: Run, due: int) -> int:
-        """Return until when a run is clear, in its own time. If that is before ``due``, ask the outboxes."""
+        """Return until when a run is clear, in its own time.
+
+        ``due`` is the deadline of its timer. If the run is not clear until then, this asks the outboxes, and
+        ``on_answer`` is called later.
+        """
         at, times = due + run.clock_offset, self.by_run.get(run.id, _RunTimes())
         clear = max(times.clear, self._all_clear)
         if due <= run.resumed_at and any(
@@ -174,6 +190,7 @@ class OutboxAnswers:
         ):
             # An operator has resumed the run since the timer was due, and so decided not to wait for the outbox.
             clear = max(clear, run.resumed_at + run.clock_offset)
+        # Ask unless an earlier question or answer covers this deadline.
         if at > max(times.asked, clear):
             if not (outboxes := [each for each in self._outboxes if each.is_awaited()]):
                 return due
@@ -189,6 +206,7 @@ class OutboxAnswers:
         return clear - run.clock_offset
 
     def _on_clear(self, run_id: RunId, at: int, asked_at: int, offset: int, all_until: int) -> None:
+        """Record that a run is clear until ``at``. That and ``asked_at`` are log times, and ``all_until`` is a date."""
         self.unanswered -= 1
         # The response says nothing about signals that were written after the question.
         self._all_clear = max(self._all_clear, min(asked_at, all_until + offset))

@@ -52,7 +52,10 @@ if TYPE_CHECKING:
 
 
 class Receipt(NamedTuple):
-    """A time on the clock of a run's group, and the run's lineage; empty if there is no such run."""
+    """What a relay stores in a delivered row. ``at`` is the time of the run's group.
+
+    ``lineage`` is that of the run, and empty if there is no such run.
+    """
 
     at: int
     lineage: str
@@ -63,7 +66,7 @@ class Receipt(NamedTuple):
 
 
 class _ReceiptRow(NamedTuple):
-    """The response of ``run.receipt``."""
+    """A receipt as one node sends it to another. ``added_group`` is 0 if the run is in its founding group."""
 
     at: int
     lineage: str
@@ -98,7 +101,7 @@ class Receipts:
 
     @rerouted
     async def receipt(self, run_id: str) -> Receipt:
-        """Return a receipt that covers all acknowledged requests to a run."""
+        """Return a receipt whose time is no earlier than that of any acknowledged request to the run."""
         group = await self._routing.find_group(run_id)
         response: Any = await (
             self._routing.locator.run(lambda: self._serve_receipt(run_id), {run_id: group})
@@ -114,7 +117,8 @@ class Receipts:
         return resent_id(signal_id, sent_at)
 
     async def dated_id(self, signal_id: str, written_at: int) -> str:
-        """Return the id with which to deliver a signal, so that it keeps its place among its run's messages."""
+        """Return a signal's id with the time of its row, so that it keeps its place among its run's messages."""
+        # During an upgrade, some nodes do not know this form of id.
         is_known = self._routing.supports("ordered_inlets")
         return topic_ids.with_time(signal_id, written_at) if is_known else signal_id
 
@@ -122,13 +126,15 @@ class Receipts:
         """Return where the cluster's state comes from; None if it was never restored."""
         routing = self._routing
         groups, founding = routing.groups(), management.group_counts(routing.topology)[0]
+        # For each group, the clusters from which it was restored, with the time of each backup.
         sources = [await self._sources(group) for group in groups[:founding]]
         if not (times := [at for each in sources for at in each.values()]):
             return None
         started = routing.started_groups()
         for group in groups[founding:]:
             sources.append(await self._sources(group) if group in started else {})
-        # Those are log times, which stay ahead of the wall clocks if a group's time was set back.
+        # Those times are from the groups' logs, and stay ahead of the wall clocks if an operator has set a group's time
+        # back. So add the backups' times by the wall clock, and take the earliest.
         times += [(await self._lost_periods.read(group)).since for group in groups[:founding]]
         return Restores(sources, founding, min(filter(None, times), default=0))
 
@@ -141,9 +147,10 @@ class Receipts:
         return dict(response)
 
     async def record_pass(self, label: str, cluster: str, *, by_worker: bool = False) -> None:
-        """Record that a database's outbox has been delivered once to ``cluster``, if workers deliver that outbox.
+        """Record that a relay has been through the whole outbox ``label`` once for ``cluster``.
 
-        After a restore, timers wait for that (`raftoral.runtime.transactions.redelivery`).
+        After a restore, timers wait for that (`raftoral.runtime.transactions.redelivery`). It is stored in group 0, the
+        group that has the cluster's own state, and only for outboxes that a worker has ever delivered.
         """
         routing, digest = self._routing, sha256(label.encode()).digest()
         last = worker_outboxes.clusters(routing.topology).get(digest)
@@ -154,22 +161,29 @@ class Receipts:
         await routing.propose(MANAGEMENT, MarkOutboxes([digest], cluster).encode())
 
     async def report_watermark(self, name: str, watermark: int, how: str) -> bool:
-        """Report how far one of this node's outboxes is delivered; see `RemoteOutboxes.report`."""
+        """Report that an outbox of this node has delivered all signals up to the time ``watermark``.
+
+        See `RemoteOutboxes.report`.
+        """
         return await self.remote_outboxes.report(name, watermark, how, by_worker=False)
 
     async def is_closed(self) -> bool:
-        """Return whether the cluster is closed after a restore."""
+        """Return whether the cluster has been restored, and no operator has reopened it yet."""
         return reopening.read(self._routing.topology).is_closed
 
     async def claim_outbox(self, table: str, label: str, verdict: str) -> str:
-        """Record whether this cluster delivers an outbox, and return what group 0 then says of it.
+        """Record whether this cluster delivers the outbox ``table``, and return what is then stored.
 
-        A relay's ``verdict`` is `outbox_claims.HELD` if the rows have only other clusters' receipts, and empty if it
-        has none to report. An outbox that is `outbox_claims.OWN` stays so.
+        This keeps a cluster away from another cluster's outbox. ``verdict`` is what the relay has found:
+
+        - `outbox_claims.OWN`: the outbox is this cluster's. Once stored, that stays.
+        - `outbox_claims.HELD`: its rows have only other clusters' receipts, so it is not delivered.
+        - empty: nothing, so this call only reads.
         """
         routing, digest = self._routing, sha256(table.encode()).digest()
         standing = outbox_claims.standing(routing.topology, digest)
         if verdict and standing not in (verdict, outbox_claims.OWN):
+            # The command claims the outbox if this is empty, and otherwise shows it to operators.
             held_label = (label or table) if verdict == outbox_claims.HELD else ""
             await routing.propose(MANAGEMENT, ClaimOutbox(digest, held_label).encode())
             await routing.barrier(MANAGEMENT)
@@ -226,7 +240,7 @@ class Receipts:
                     result = await self.open(payload)
                 case _:
                     raise InvalidInput("this is no request about an outbox")
-        except CorruptionError as error:
+        except CorruptionError as error:  # The worker has sent bytes that cannot be unpacked.
             raise InvalidInput(str(error)) from None
         return pack_message(result, 3 * EVENT_BYTES_MAX)
 
@@ -246,6 +260,7 @@ class Receipts:
         return [[cluster, at] for cluster, at in sources.items()]
 
     async def _latest_state(self, group: GroupId) -> Reader:
+        """Return a group's state on this node, once that includes everything committed so far."""
         self._routing.check_here([group])
         await self._routing.barrier(group)
         return self._routing.state(group)

@@ -5,8 +5,9 @@ application's database. At 11:00 the cluster is restored from the backup of 09:0
 is gone. The outbox will deliver it again, but the timer would fire first, and cancel a paid order.
 
 So such timers wait for one *pass* over each outbox: over this node's own since its start, and over those of workers
-since the restore. A node cannot see a worker's databases, so group 0 records to which cluster each of those was last
-delivered. A restore changes the cluster's id, which makes all those records outdated.
+since the restore. A node cannot see a worker's databases, so group 0, the Raft group with the cluster's own state,
+records to which cluster each of those was last delivered. A restore changes the cluster's id, which makes all those
+records outdated.
 
 After `WAIT_S`, the waiting runs are blocked until an operator decides; see `raftoral.owner.outbox_timers`.
 """
@@ -34,7 +35,8 @@ WAIT_S: Final = 60.0
 """How long timers wait before an operator is asked, because a database may be down, or no worker may start."""
 
 REOPENING_S: Final = 2.0
-"""How long timers wait once a restored cluster is reopened. A waiting signal may yet cancel the timer's run."""
+"""How long timers wait after an operator has reopened a restored cluster. Until then its runs were stopped, so a signal
+that was delivered meanwhile may yet cancel the timer's run."""
 
 
 class Redelivery:
@@ -42,15 +44,19 @@ class Redelivery:
 
     def __init__(self, databases: int) -> None:
         self._has_started = False
+        """Whether a timer has waited, which starts the count of `WAIT_S`."""
         self._has_waited_long = False
         self._is_given_up = False
+        """Whether an operator has decided not to wait for the outboxes of workers."""
         self._is_reopening = False
+        """Whether the `REOPENING_S` are running."""
         self._remaining = databases
         """How many databases have yet to `report` their pass."""
         self._has_outboxes = databases > 0
         self._waiting: list[Callable[[], None]] = []
         self._routing: Routing | None = None
-        """Set while the workers' outboxes are not in `_remaining`. Once a timer waits, they count as one database."""
+        """Set while the outboxes of workers may matter, but nothing waits for them yet. When the first timer waits,
+        this is cleared, and they all count as one more database in `_remaining`."""
         self._task: asyncio.Task[None] | None = None
 
     def include_workers(self, routing: Routing) -> None:
@@ -60,7 +66,8 @@ class Redelivery:
     @property
     def is_done(self) -> bool:
         """Whether timers may fire."""
-        # Read at the first restored run, since a joining node has no state of group 0 before.
+        # If no worker has ever delivered an outbox, there is none to wait for. That is read only now, when a restored
+        # run asks, since a node that joins has no state of group 0 at its start.
         if self._routing is not None and not worker_outboxes.clusters(self._routing.topology):
             self._routing = None
         return self._remaining <= 0 and self._routing is None and not self._is_reopening
@@ -85,6 +92,7 @@ class Redelivery:
         self._is_given_up = True
 
     async def _wait_for_workers(self, routing: Routing) -> None:
+        """Call `report` once each outbox of a worker has had a pass for this cluster, or an operator has given up."""
         formed = management.cluster(routing.topology)
         assert formed is not None, "only a cluster has runs"
         cluster, _ = formed
@@ -95,10 +103,12 @@ class Redelivery:
 
         await poll_until(lambda: self._is_given_up or not awaited(), math.inf)
         if digests := awaited():
-            # Otherwise an outbox that is no longer in use would delay timers after every restart.
+            # The operator has given these up, so record them as delivered. Otherwise an outbox that is no longer in use
+            # would delay timers after every restart.
             with suppress(RaftoralError):
                 await routing.propose(MANAGEMENT, MarkOutboxes(digests, cluster).encode())
-        # The signals may have gone through another node. A group that is unavailable must not hold up the others.
+        # The signals may have gone through another node, so let this node's replicas catch up before a timer fires. A
+        # group that is unavailable must not hold up the others.
         groups = filter(routing.is_here, routing.groups())
         await asyncio.gather(*map(routing.barrier, groups), return_exceptions=True)
         await self.report()

@@ -6,9 +6,9 @@ are being deployed. At 12:00 the timer of that wait is due. The run's *owner*, t
 the outbox, and without this code the timer would win.
 
 So after each pass, a relay reports a *watermark* to its node: the date until which it has delivered every signal. The
-first report also records the outbox in group 0, so that nodes still wait for it when no relay is running. An owner that
-lacks a recorded outbox polls all nodes for its watermark, and so answers the questions of
-`raftoral.runtime.transactions.outbox_questions`.
+first report also records the outbox in group 0, the Raft group with the cluster's own state, so that nodes still wait
+for it when no relay is running. An owner that lacks a recorded outbox polls all nodes for its watermark, and so answers
+the questions of `raftoral.runtime.transactions.outbox_questions`.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ log = OwnLogger("raftoral.node")
 POLL_S: Final = 0.1
 
 IF_RECORDED, ADD, REPLACE = "if recorded", "add", "replace"
-"""What a report does if its outbox is not on record: nothing; record it; or record it in the place of the one that had
-its address. `raftoral.transactions.watermarks` says why."""
+"""What a report does if its outbox is not on record: nothing; record it; or record it, and forget the outbox that had
+its address. The last is for a database server that has restarted or failed over, and so has a new identity."""
 
 
 class RemoteOutboxes(Questions):
@@ -48,6 +48,7 @@ class RemoteOutboxes(Questions):
         self.own_count = 0
         """How many outboxes this node's registry has."""
         self._own: set[str] = set()
+        """The outboxes for which a relay of this node has reported."""
         self._watermarks: dict[str, int] = {}
         """What this node's relays and its workers have reported, by the outbox's name."""
         self._watermarks_method = routing.serve_plain("outbox.watermarks", self._serve_watermarks)
@@ -58,6 +59,8 @@ class RemoteOutboxes(Questions):
 
         ``how`` says what to do if the outbox is not on record. Return whether it is on record afterwards.
         """
+        # `name` is ``outbox:DATABASE.TABLE@SERVER/ADDRESS``. One server may have many addresses, so `outbox` lacks
+        # that.
         outbox = outbox_relays.outbox_of(name)
         self._watermarks[outbox] = watermark
         if not by_worker:
@@ -67,11 +70,13 @@ class RemoteOutboxes(Questions):
         recorded = outbox_relays.read(self._routing.topology)
         if name not in recorded and how == IF_RECORDED:
             return False
-        # Group 0 stores whether a worker has delivered the outbox. Such an outbox is never forgotten by `_poll`.
+        # `recorded` says for each name whether a worker has delivered it. `_poll` does not forget such an outbox, since
+        # its workers may only be down.
         if name not in recorded or (by_worker and not recorded[name]):
             await self._routing.propose(MANAGEMENT, NoteRelay(name, by_worker).encode())
         if name not in recorded and how == REPLACE:
             for other in sorted(outbox_relays.replaced_by(recorded, name)):
+                # Despite its name, this command also forgets an outbox.
                 await self._routing.propose(MANAGEMENT, ForgetOffers(other).encode())
         return True
 
@@ -85,7 +90,7 @@ class RemoteOutboxes(Questions):
         return sorted({*recorded} - self._own)
 
     def is_awaited(self) -> bool:
-        """See `Questions.is_awaited`."""
+        """Return whether a due timer must wait for an outbox that this node lacks."""
         return bool(self.lacking()) and super().is_awaited()
 
     def add(self, question: Question) -> None:
@@ -100,10 +105,12 @@ class RemoteOutboxes(Questions):
             self._task.cancel()
 
     async def _answer(self) -> None:
+        """Poll the watermarks, and answer the questions that they have reached, until none is open."""
+        # `watch` counts the time without progress. `last` is the highest watermark that all outboxes have reached.
         watching, last, is_logged = asyncio.create_task(self.watch()), 0, False
         try:
             while self.open:
-                # A question that is added during the poll is as well answered by it, since watermarks are dates.
+                # The poll also answers the questions that are added meanwhile: a watermark stays true.
                 watermarks = await self._poll()
                 until = min(watermarks.values(), default=DUE_MAX)
                 if until > last:
@@ -128,7 +135,8 @@ class RemoteOutboxes(Questions):
             for name, watermark in watermarks:
                 latest[name] = max(watermark, latest.get(name, 0))
         for name, by_worker in outbox_relays.read(self._routing.topology).items():
-            # Only nodes have had this outbox, and a release has removed it from all of them.
+            # Only nodes have had this outbox, and now none of them has it, although all their relays have reported. So
+            # a deploy has removed it, and timers must not wait for it.
             if has_every_report and not by_worker and outbox_relays.outbox_of(name) not in latest:
                 with suppress(RaftoralError):  # The next poll repeats it.
                     await self._routing.propose(MANAGEMENT, ForgetOffers(name).encode())

@@ -27,7 +27,10 @@ ROWS_PER_TABLE: Final = 16
 
 @dataclass(slots=True)
 class NewestRows:
-    """The newest committed steps in a generation's first ``position`` events, by the digest of their table."""
+    """The newest committed steps of a run, by the digest of their table's name. The owner keeps this in memory.
+
+    It covers the first ``position`` events of the history with the number ``generation``. A retry starts another.
+    """
 
     generation: int
     position: int = 0
@@ -35,7 +38,10 @@ class NewestRows:
 
 
 def for_attempt(reader: Reader, cached: CachedRun, path: str) -> list[list[Any]]:
-    """Return the rows that an attempt of the step at ``path`` must find. They travel in `StepInfo.failure`."""
+    """Return the fields of each row that an attempt of the step at ``path`` must find.
+
+    They travel to the worker in `StepInfo.failure`, which an attempt has no other use for.
+    """
     run, replay, rows = cached.core.run, cached.core.replay, cached.newest_rows
     assert replay is not None, "a step is due only in a replay"
     if rows is None or rows.generation != run.generation:
@@ -45,8 +51,9 @@ def for_attempt(reader: Reader, cached: CachedRun, path: str) -> list[list[Any]]
         rows.by_table.setdefault(each.table, deque(maxlen=ROWS_PER_TABLE)).append(each)
     rows.position = run.length
     skipped = replay.compensations.skipped
-    # An operator gives a lost step up by skipping its compensation. Other compensations may then proceed at once, and
-    # other steps once its saga has compensated.
+    # An operator gives a lost step up by skipping its compensation, and its row then need not be found. That holds at
+    # once for the other compensations, whose paths start with `UNDO`. For ordinary steps it holds once the lost step's
+    # saga has compensated (`unwound`).
     excused = skipped if path.startswith(UNDO) else skipped & replay.compensations.unwound
     return [
         [*each] for steps in rows.by_table.values() for each in steps if each.path not in excused

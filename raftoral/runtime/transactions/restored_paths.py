@@ -22,6 +22,9 @@ before it takes such a step. A row is *unreached* if it has a result, and the ru
 
 Timers also wait until the application's outbox has delivered its signals again (`redelivery`). `restored_sagas` handles
 the steps that the lost cluster has compensated.
+
+A *wait* is something that the run's code is blocked on, such as a timer, a signal, or an activity (`ComputeWait`).
+Its *path* names it within its run. The path of a compensation is that of its step after `UNDO`, as in ``undo/ship``.
 """
 
 from __future__ import annotations
@@ -66,14 +69,16 @@ _LISTING: Final = ""
 """The reason of a run that only waits until its rows are listed. Such a run is not parked."""
 
 _REACHING: Final = (ActivityEnded, ChildRequested, StepSkipped)
+"""The events which show that a run has come to the step with their path."""
 
 
 class Verdict(NamedTuple):
     """The result of a check: whether the whole run must stop, and which of its steps must not start."""
 
     stop_reason: str | None = None
-    """Why the run must park; "" while its rows are being listed, and None if it may continue."""
+    """Why the run must park; `_LISTING` while its rows are being listed, and None if it may continue."""
     deferred: Collection[str] = ()
+    """The paths of the steps and timers that must wait."""
 
 
 @dataclass(slots=True)
@@ -81,17 +86,19 @@ class LostRows:
     """The rows that a run has yet to pass."""
 
     key: Hashable
-    """See `_listing_key`."""
+    """The `_listing_key` for which this was listed."""
     activities: set[str] = field(default_factory=set)
     """The activities whose tables have been listed."""
     tables: set[str] = field(default_factory=set)
+    """The ids of those tables. Two activities often share one, which is then listed once."""
     is_listing: bool = False
     steps: dict[str, ListedRow] = field(default_factory=dict)
     """The run's own rows, by path."""
     children: dict[str, ListedRow] = field(default_factory=dict)
     """One result of each descendant, by its id after the run's own id and generation."""
     later: ListedRow | None = None
-    """A result from a later generation (history) of the run, which the lost cluster has therefore reached."""
+    """A result from a later *generation* of the run: a history that a retry or `ContinueAsNew` has started. The lost
+    cluster has got that far, so a step without a row in this generation is on another path."""
     position: int = 0
     """The position in the history up to which passed rows have been removed."""
 
@@ -102,15 +109,20 @@ class RestoredPaths:
     def __init__(
         self, port: Port, fences: Fences, on_progress: Callable[[list[RunId]], None]
     ) -> None:
+        """``port`` reads the group's state. ``fences`` lists rows, through a call of one of the run's activities.
+
+        ``on_progress`` has runs checked again, when their rows have been listed or the outbox has been delivered.
+        """
         self._port = port
         self._fences = fences
         self._on_progress = on_progress
         self._redelivery = fences.attempts.redelivery
         self._awaiting_outbox: dict[RunId, None] = {}
+        """The runs whose timers wait for the outbox, as an ordered set."""
         self._caught_up: dict[Hashable, tuple[set[str], set[str]]] = {}
         """The listed activities and tables of the runs that have no rows left, by `_listing_key`."""
         self._purged_tables: set[str] = set()
-        """The tables that the lost cluster has purged beyond the backup."""
+        """The tables from which the lost cluster has purged rows that are newer than the backup."""
         self._table_of: dict[str, str] = {}
         """The table of each listed activity."""
 
@@ -118,11 +130,14 @@ class RestoredPaths:
         """Return why a run must not continue now, if so, and the paths of the steps and timers that must wait."""
         stop_reason, steps = self._check_steps(cached, replay)
         core, awaiting_outbox = cached.core, self._deferred_timers(cached, replay)
+        # These rules hold for any restored run, even one without rows: a timer or a signal may have to wait for
+        # messages that the restore has lost.
         reason, overdue, signals = restored_timers.check(
             core, self._port.reader, replay, self._port.reopening()
         )
         core.defer_signals(signals)
         beaten = self._check_timers(cached, replay)
+        # A beaten timer is a more exact reason than the general one for a restored timer, so it replaces that.
         if stop_reason is None and (reason is None or reason.kind is Kind.RESTORED_TIMER):
             stop_reason = beaten.stop_reason
         if stop_reason is not None:
@@ -137,20 +152,25 @@ class RestoredPaths:
         # Rows are listed through a transactional activity of the run, so one that has called none has no listing.
         if not any(map(self._fences.is_transactional, (replay.called or {}).values())):
             return Verdict()
+        # The due times by path, of the timers that had the same due time in the lost cluster.
         timers, now = restored_timers.with_first_due(core, reader, replay), core.now()
         if not timers or min(timers.values()) > now:
             return Verdict(deferred=timers)
         if (rows := self._rows_of(cached, replay, waits=[])) is None:
             return Verdict(_LISTING, timers)
+        # Timers are on the run's own clock, and rows on the wall clock. `skew` converts a due time, with a margin.
         restored_at = restored_runs.lost_until(reader) - core.run.clock_offset
         skew = runs.clock_ahead(reader, core.run) + CLOCK_SKEW_MS
         unreached, reason, deferred = self._unreached(cached, replay, rows), None, []
         for path, due in timers.items():
+            # The rows that beat this timer. If it is due after the restore, all of the lost cluster's rows are earlier.
+            # A `created_at` of 0 is unknown.
             earlier = [
                 row
                 for row in _conflicts(replay, path, unreached, rows.later)
                 if due > restored_at or 0 < row.created_at < due - skew
             ]
+            # Park only when firing this timer is the next thing that the run would do. A resume lets it fire.
             if earlier and due <= now and restored_timers.is_next_input(core, reader, replay, due):
                 if restored_timers.is_resumed(reader, core.run, max(restored_at, due)):
                     continue
@@ -164,6 +184,7 @@ class RestoredPaths:
         if self._redelivery.is_done:
             return []
         waits = replay.waits.values()
+        # Sleeps, signals that may come through an outbox, and callbacks with a deadline or a heartbeat timeout.
         paths = [
             wait.path
             for wait in waits
@@ -172,9 +193,11 @@ class RestoredPaths:
             or (isinstance(wait, CallbackWait) and (wait.due or wait.beat) and not wait.abandoned)
         ]
         if self._redelivery.is_overdue:
+            # An operator who has resumed the run since a timer was due has decided not to wait for the outbox.
             timers = outbox_timers.due_timers(cached.core, replay, paths)
             resumed = {path for path, due in timers.items() if due <= cached.core.run.resumed_at}
-            # In a closed cluster, a resume is meant for its own run.
+            # That also ends the wait of all runs for the outboxes of workers. But until a restored cluster is reopened,
+            # runs need a resume anyway, so there it counts only for its own run.
             if resumed and not self._port.reopening().is_closed:
                 self._redelivery.give_up_on_workers()
             paths = [path for path in paths if path not in resumed]
@@ -230,6 +253,7 @@ class RestoredPaths:
         run = cached.core.run
         stopped = [wait.path for wait in waits if (row := rows.steps.get(wait.path)) and row.stop]
         new = [wait.path for wait in waits if wait.path not in rows.steps]
+        # Such a step may have had a row. The run stops before it, so that an operator checks whether it was done.
         cached.core.maybe_purged = [
             wait.path
             for wait in waits
@@ -244,10 +268,11 @@ class RestoredPaths:
         }
         deferred = {*stopped, *conflicts}
         others = [wait for wait in replay.waits.values() if wait.path not in deferred]
-        # The other steps may yet reach those rows, or have the held ones cancelled.
+        # The other steps may yet reach those rows, or have the deferred ones cancelled.
         if conflicts and not any(_may_change_path(wait, rows) for wait in others):
             path, found = next(iter(conflicts.items()))
             return Verdict(_path_reason(run.id, found, f"start step `{path}`"), deferred)
+        # Another branch may yet end, and so cancel the stopped step as it did in the lost cluster.
         if stopped and not any(self._ends_by_itself(run.id, wait) for wait in others):
             return Verdict(_stop_reason(rows.steps[stopped[0]]), deferred)
         return Verdict(deferred=deferred)
@@ -271,6 +296,7 @@ class RestoredPaths:
         if rows.is_listing:
             return None
         assert replay.called is not None, "the replay of a restored run collects them"
+        # `replay.called` has a finished step for each activity that the run has called. One table is listed at a time.
         for wait in (*waits, *replay.called.values()):
             activity = wait.effect.call.activity
             if activity not in rows.activities and self._fences.is_transactional(wait):
@@ -284,6 +310,8 @@ class RestoredPaths:
         """Add the rows from the key ``after`` on, in the table of the activity that ``called`` waits for."""
 
         def on_response(response: Any) -> None:
+            # The page arrives in the details of a failure. None means that the activity could not list it, which is
+            # logged.
             if response is not None:
                 page = Listing.from_details(failure_details(response))
                 self._table_of[called.effect.call.activity] = page.table
@@ -296,6 +324,7 @@ class RestoredPaths:
                     return
                 rows.tables.add(page.table)
             rows.activities.add(called.effect.call.activity)
+            # Compare the new rows with the whole history, at once unless the replay still lags behind it.
             rows.is_listing, rows.position = False, 0
             if (replay := cached.core.replay) is not None and not replay.unfed:
                 self._unreached(cached, replay, rows)
@@ -316,13 +345,15 @@ class RestoredPaths:
             for path, row in rows.steps.items()
             if row.has_result and path not in replay.waits
         ]
-        if run.retried:  # The retry has removed steps that the run had reached from its history.
+        # A retry removes steps from the history, although the run had reached them. So their rows are not unreached.
+        if run.retried:
             found = [(path, row) for path, row in found if not reuse.was_dropped(reader, run, path)]
         found += rows.children.items()
         if not (found or rows.later or any(row.stop for row in rows.steps.values())):
             self._remember_caught_up(rows)
         if run.cancel_asked:
-            # What the lost cluster has compensated does not oppose a compensation.
+            # A step that the lost cluster has both done and compensated has no effect left, so it does not keep a
+            # cancelled run from compensating.
             undone = {path.removeprefix(UNDO) for path, _ in found if path.startswith(UNDO)}
             return [(path, row) for path, row in found if path.removeprefix(UNDO) not in undone]
         return found
@@ -355,7 +386,11 @@ class RestoredPaths:
 
 
 def _listing_key(run: runs.Run) -> Hashable:
-    """Return what a listing is valid for. An operator may change rows, and the resume then changes one of these."""
+    """Return the values for which a listing stays valid.
+
+    The *lineage* tells the run from others with its id, and the *epoch* grows when the run changes its node. An
+    operator may change rows, and the resume that follows changes one of the last two values.
+    """
     return run.id, lineage.of_run(run), run.resumed_at, run.epoch
 
 
@@ -368,14 +403,16 @@ def _add(run: runs.Run, rows: LostRows, row: ListedRow) -> None:
         generation = int(number) if number.isdecimal() else -1
     if generation > run.generation:
         rows.later = row if row.has_result else rows.later
+    # `key_generation` is the oldest generation whose keys the run still uses.
     elif generation < run.key_generation:
         pass
     elif not child:
         # In MariaDB, a step may have a result under one form of its key, and a bar under the other.
         both = rows.steps.get(row.step, row), row
         rows.steps[row.step] = max(both, key=lambda each: (each.generation, each.has_result))
-    # A retry keeps no record of the children that it has removed from the history.
-    # Nor can a top-level run tell which of its steps leads to a shortened id.
+    # A descendant's row counts only if the run can tell when it has reached it. A retried run cannot, since a retry
+    # keeps no record of the children that it has removed from the history. Nor can a top-level run, if the id was too
+    # long and has lost the names of its ancestors.
     elif (
         row.has_result
         and not run.retried
@@ -394,8 +431,10 @@ def _may_change_path(wait: Wait, rows: LostRows) -> bool:
 def _would_start(cached: CachedRun, wait: ComputeWait) -> bool:
     """Return whether the next action for a step is an attempt that runs its SQL."""
     core = cached.core
+    # A step with `outcome_of` only asks whether another step has committed.
     if wait.cancelling or wait.effect.options.outcome_of or core.is_in_flight(wait.path):
         return False
+    # After a retry, a step may get its earlier result without an attempt.
     return core.reused_answer(wait.path, wait.call) is None
 
 
@@ -403,6 +442,7 @@ def _conflicts(
     replay: Replay, path: str, unreached: list[tuple[str, ListedRow]], later: ListedRow | None
 ) -> Iterator[ListedRow]:
     """Yield the unreached rows that show that the lost cluster did not take the step or timer at ``path``."""
+    # For each group of parallel branches around ``path``: the group's path, and that of the branch with ``path``.
     groups = replay.parallel_groups(path) if unreached else []
     for other, row in unreached:
         step = other.removeprefix(UNDO)

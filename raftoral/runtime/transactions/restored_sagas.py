@@ -15,6 +15,9 @@ there again, and then finds its compensations done. So a run continues if it is 
 all have rows. Compensating automatically instead would be wrong if the lost cluster had retried the run.
 
 `raftoral.runtime.transactions.restored_paths` handles the other ways in which a restored run can diverge.
+
+A *wait* is the record of one step in a replay, and its *path* names the step. The compensation of ``debit`` has the
+path ``undo/debit`` (`UNDO`).
 """
 
 from __future__ import annotations
@@ -55,13 +58,15 @@ class Findings:
 
     resumed_at: int
     rows: dict[tuple[str, str, str], str | None] = field(default_factory=dict)
-    """The response of each probe, by its kind, activity and path. None while it is in flight."""
+    """The response of each probe, by its kind, activity and path: `HAS_RESULT`, `HAS_BAR`, or "" for no row. None while
+    the probe is in flight."""
 
 
 class RestoredSagas:
     """Checks the sagas of the restored runs of one group."""
 
     def __init__(self, fences: Fences, on_progress: Callable[[list[RunId]], None]) -> None:
+        """``fences`` sends the probes. ``on_progress`` has a run checked again when a probe has responded."""
         self._fences = fences
         self._on_progress = on_progress
 
@@ -69,6 +74,7 @@ class RestoredSagas:
         """Return None if a run may continue, "" while probes are in flight, and else the reason to park it."""
         steps, run = replay.compensable, cached.core.run
         assert steps is not None, "the replay of a restored run collects them"
+        # An operator may have changed rows before a resume, so look again after one.
         if cached.findings is None or cached.findings.resumed_at != run.resumed_at:
             cached.findings = Findings(run.resumed_at)
         # Each value is a finished step and its compensation. That is `OPEN` while its saga runs, and `KEPT` once the
@@ -84,7 +90,7 @@ class RestoredSagas:
             for wait in replay.waits.values()
             if isinstance(wait, ComputeWait) and not (wait.cancelling or wait.path.startswith(UNDO))
         ]
-        # A step is also looked up before it ends, since the code may request a child at once.
+        # A pending step is looked up too. Once it ends, the code may at once request a child, which cannot be undone.
         calls = {
             wait.path: self._calls(wait, entry=None) for wait in waits if wait.effect.options.undo
         }
@@ -95,14 +101,17 @@ class RestoredSagas:
         # These steps were not compensated, and need no further look-up.
         for path in [path for path in steps if rows[path] != HAS_RESULT]:
             del steps[path]
+        # The remaining steps were compensated. If the saga of one has completed here, no cancellation can compensate
+        # the rest.
         for path, (_, entry) in steps.items():
             if entry.state == KEPT:
                 return _reason(path, f"its saga has now completed. {_TERMINATE}")
+        # The exception: a run that will fail again as it did in the lost cluster may continue.
         undone = next((path for path, row in rows.items() if row == HAS_RESULT), None)
         if undone is None or (repeats := self._repeats_failure(cached, waits, *calls[undone])):
             return None
         if repeats is None:
-            return ""
+            return ""  # A probe is in flight.
         # Not even a cancellation withdraws the request for a child that the code has made.
         advice = _TERMINATE if any(map(is_child, replay.uncommitted)) else _CANCEL
         return _reason(undone, f"the run would now continue as if it held. {advice}")
@@ -110,19 +119,25 @@ class RestoredSagas:
     def _repeats_failure(
         self, cached: CachedRun, waits: list[ComputeWait], called: ComputeWait, subject: ComputeWait
     ) -> bool | None:
-        """Return whether a run is on its way to a bar, through steps that have rows; None during probes."""
+        """Return whether a run is on its way to a bar, through steps that have rows; None during probes.
+
+        ``waits`` are its pending steps. ``called`` and ``subject`` are from `_calls`, for a compensated step.
+        """
         transactional = filter(self._fences.is_transactional, waits)
         rows = {self._probe(cached, FIND, each, each) for each in transactional}
-        # A retry has lifted the bars of descendants, whose generations are not known here.
+        # If no pending step has a bar, a later step or a descendant may have one, which `FIND_BAR` looks for. But a
+        # retry makes earlier bars void, and this code cannot tell which bars of descendants are from before it.
         if rows <= {HAS_RESULT} and not cached.core.run.retried:
             rows.add(self._probe(cached, FIND_BAR, called, subject))
         # A probe responds with "" if it finds nothing.
         return None if None in rows else HAS_BAR in rows and "" not in rows
 
     def _calls(self, step: WorkWait, entry: Compensate | None) -> tuple[ComputeWait, ComputeWait]:
-        """Return the call that reaches the table with the row of a step's compensation, and that compensation.
+        """Return ``(called, subject)`` for a probe of the compensation ``entry`` of a step.
 
-        The step's own table is used if the compensation is a plain activity, or is not known yet.
+        ``subject`` stands for the compensation, whose row is wanted. ``called`` is the step whose activity the probe
+        calls to reach the table. That is the compensation too, unless it is not transactional, or not known yet because
+        the step is pending. Then it is the step itself.
         """
         effect = entry.compensation if entry else step.effect
         assert isinstance(effect, Work), "a step that succeeded is not in doubt"
@@ -146,6 +161,7 @@ class RestoredSagas:
             self._on_progress([cached.id])
 
         if key not in rows:
+            # An activity that is not transactional has no row, and needs no probe.
             rows[key] = None if self._fences.is_transactional(called) else ""
             if rows[key] is None:
                 context = cached.core.context(subject, Pulse())

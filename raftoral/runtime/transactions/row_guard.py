@@ -16,9 +16,10 @@ a step *vouches* for the rows that the step has found, and later steps look for 
 An operator gives a lost step up by skipping its compensation. The step is then *excused*: at once for compensations,
 and for other steps once its saga has compensated. So a run has one `EarlierRows` for each set of excused steps.
 
-`committed_steps` reads the rows from a history, and `child_rows` those of completed children, which count as their
-parent's own. A `RowWatch` stands for one table. `remote_rows` serves the steps that workers execute, and `loss_reasons`
-words what the operator can do.
+A *wait* is a pending step, and its *path* names it. The path of a compensation starts with `UNDO`. `committed_steps`
+reads the rows from a history, and `child_rows` those of completed children, which count as their parent's own. A
+`RowWatch` stands for one table. `remote_rows` serves the steps that workers execute, and `loss_reasons` words what the
+operator can do.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.transactions.row_watches import RowWatch, RowWatches
 
 ROWS_PER_ATTEMPT: Final = 32
-"""If more rows lack a voucher, as after a fan-out or a load, the steps of the run share one look-up."""
+"""The most rows that an attempt looks for itself. If no step vouches for more than these, as after many parallel steps
+or when the run has just been loaded, the steps of the run share one look-up."""
 
 LOOK_UP_VALID_S: Final = 2.0
 """How long a look-up serves the steps that were requested before it."""
@@ -71,11 +73,12 @@ class EarlierRows:
     """What the node that executes a run knows about that run's rows."""
 
     scope: tuple[int, int]
-    """The epoch and the generation in which this holds. A new owner or a new history starts again."""
+    """The run's *epoch* and *generation*, which grow when it gets another node or another history. If either changes,
+    this record starts again."""
     is_suspect: bool = False
     """Whether a row was missing, so that the next look-up covers the whole history."""
     fallback: str = ""
-    """Why the run parks even if that look-up finds all rows."""
+    """Set after `MISSES_MAX` misses: the reason with which the run parks even if that look-up finds all rows."""
     misses: Counter[str] = field(default_factory=Counter)
     """How many attempts of each step have missed a row."""
     position: int = 0
@@ -85,15 +88,19 @@ class EarlierRows:
     first_attempts: dict[str, int] = field(default_factory=dict)
     """For each open step, the length of the history whose rows all its attempts have looked for."""
     open_children: dict[str, RunId] = field(default_factory=dict)
+    """The children that have started and not ended, by the path of their step."""
     unread_children: dict[RunId, int] = field(default_factory=dict)
     """The completed children whose rows are not in ``unvouched`` yet, with the positions of their ends."""
     reading: asyncio.Task[None] | None = None
+    """The task that reads the rows of those children."""
     is_looking: bool = False
+    """Whether a look-up is in flight."""
     found_until: int = 0
     """The length of the history whose rows the last look-up has found."""
     found_at: float = -math.inf
     """When that look-up ended."""
     loss: Loss | None = None
+    """What a look-up of the whole history has found to be lost. The run then parks."""
 
 
 class Clearance(NamedTuple):
@@ -102,7 +109,7 @@ class Clearance(NamedTuple):
     may_start: bool
     reason: str = ""
     rows: list[list[Any]] | None = None
-    """The rows that the attempt itself must find. They travel in `StepInfo.failure`."""
+    """The fields of each row that the attempt itself must find. None if it has no table that is watched here."""
 
 
 class RowGuard:
@@ -117,28 +124,37 @@ class RowGuard:
         self._loop = asyncio.get_running_loop()
 
     def on_loaded(self) -> None:
-        """Have the group's stored histories compared with the tables."""
+        """Have all histories of the group compared with the tables, now that this node has loaded it."""
         for watch in self._all:
+            # A new token, so that a scan which began before this load does not count.
             watch.unscanned[self._group] = object()
 
     def on_settled(self, run: Run, base: int, events: Sequence[bytes]) -> None:
-        """Have new events compared with the tables. Every member does, since an owner may fail with its database."""
+        """Have the ``events`` compared with the tables that a run has appended from position ``base`` on.
+
+        Every member of the group does this, since the node that executes the run may fail together with its database.
+        """
         reader = self._port.reader
         if any(map(committed_steps.may_have_row, events)):
             times = [runs.clock(reader) - run.clock_offset] * len(events)
-            # The state may be ahead of these events, and so lack the first and the last one of their generation.
+            # For a fork or a completed run, `of_events` would read the first or the last event of the history. The
+            # stored state may be ahead of these events, and have another history by now. So present the run as neither.
             current = run._replace(forked_from="", status=runs.RUNNING)
             steps = committed_steps.of_events(reader, current, base, events, times)
             for watch in self._all:
                 watch.new += watch.candidates(steps)
 
     def watch_of(self, fences: Fences, wait: ComputeWait) -> RowWatch | None:
-        """Return the watch of the table in which this node writes the row of a step."""
+        """Return the watch of the table in which this node writes the row of a step; None if there is none.
+
+        ``fences`` tells which steps are transactional. A step that a worker executes has no watch here.
+        """
         call, attempts = wait.effect.call, fences.attempts
         watch = self._watches.of_activity(call.activity)
         if watch is None or attempts.offers.is_remote(call) or not fences.is_transactional(wait):
             return None
-        # Two functions that are not registered may have one name, and a history has only that.
+        # The watch was found by the activity's name. Two functions that are not registered may have one name, so check
+        # that this very function uses that table.
         function = attempts.implementation(call)[0]
         is_same = self._watches.by_table.get(table_of(function)) is watch
         return watch if is_same else None
@@ -152,7 +168,7 @@ class RowGuard:
         is_guarded = (
             wait.path.startswith(UNDO)
             or fences.is_transactional(wait)
-            # Another member, or this node before a restart, may have parked the run.
+            # A node has given the run up, perhaps for a lost row: another member, or this one before a restart.
             or run.refused_by
             or any(each.suspects(run.id) or self._group in each.unscanned for each in self._all)
         )
@@ -164,6 +180,7 @@ class RowGuard:
         # A skipped compensation excuses its step at once only for other compensations.
         excused = skipped if wait.path.startswith(UNDO) else skipped & replay.compensations.unwound
         state = self._update(cached, frozenset(excused))
+        # Park for a loss. Or park for too many misses, but only after the look-up that could name the lost steps.
         if state.loss is not None or (state.fallback and not state.is_suspect):
             why = state.fallback
             if state.loss is not None:
@@ -178,6 +195,7 @@ class RowGuard:
         # The attempt itself looks for a few rows of its own table. More rows, or other tables, need a recent look-up.
         ours = state.unvouched.get(own, []) if own else []
         has_others = any(steps for watch, steps in state.unvouched.items() if watch is not own)
+        # The last look-up must cover the history up to the event that led to this step (`wait.since`), and be recent.
         is_current = (
             state.found_until >= min(wait.since + 1, run.length)
             and self._loop.time() < state.found_at + LOOK_UP_VALID_S
@@ -211,13 +229,15 @@ class RowGuard:
             excused: EarlierRows(scope, is_suspect=True, fallback=fallback, misses=misses)
             for excused in states or [frozenset()]
         }
+        # Make the run a suspect, so that even its steps that are not transactional are checked.
         for watch in self._all:
             watch.named.add(run.id)
 
     def _may_fork(self, fences: Fences, cached: CachedRun, due: ComputeWait, loss: Loss) -> bool:
-        """Return whether a fork would repeat only lost work, so that the operator may be advised to fork.
+        """Return whether to advise a fork: a new run that repeats this one from its first lost step.
 
-        The history does not show the attempts in flight, or those that were lost with their node, so check those too.
+        That must repeat only lost work. ``due`` is the step that was about to start. The history does not show the
+        attempts in flight, or those that were lost with their node, so this checks those too.
         """
         core, lost_in = cached.core, self._watches.of_activity(loss.steps[0].activity)
         assert core.replay is not None
@@ -229,7 +249,8 @@ class RowGuard:
                 or core.has_pending_answer(wait.path)
                 or (wait is not due and core.is_in_flight(wait.path))
             )
-            # A commit in the same table is lost too, or was refused.
+            # An attempt on the table with the loss does no harm: its commit is lost too, or it has missed the row and
+            # rolled back. Any other attempt may have had an effect, which a fork would repeat.
             if is_attempted and self.watch_of(fences, wait) is not lost_in:
                 return False
         return committed_steps.may_fork(self._port.reader, core.run, loss.steps)
@@ -245,6 +266,7 @@ class RowGuard:
         for new in committed_steps.of_run(reader, run, state.position, decrypt):
             if new.path not in excused and (watch := self._watches.of_activity(new.activity)):
                 steps = state.unvouched.setdefault(watch, [])
+                # The new step has found the rows before that position, so its row replaces them.
                 if vouched := state.first_attempts.pop(new.path, 0):
                     steps[:] = [each for each in steps if each.position >= vouched]
                 steps.append(new)
@@ -255,7 +277,10 @@ class RowGuard:
         return state
 
     async def _read_children(self, state: EarlierRows, wake: Callable[[], None]) -> None:
-        """Add the rows of the unread children to the unvouched ones. After an error, the step's alarm tries again."""
+        """Add the rows of the unread children to the unvouched ones.
+
+        After an error they stay unread. A postponed step is checked again after a delay, which starts another read.
+        """
         children = dict(state.unread_children)
         with suppress(RaftoralError):
             for watch, steps in (await self._children.of(children, self._all)).items():
@@ -266,12 +291,14 @@ class RowGuard:
 
     def _look_up(self, cached: CachedRun, state: EarlierRows, wake: Callable[[], None]) -> None:
         """Start looking for the unvouched rows in all tables, unless that is in flight or the node is starting."""
+        # A watch gets its function `look_up` once the node has started.
         tables = [(watch.look_up, [*steps]) for watch, steps in state.unvouched.items()]
         if state.is_looking or not all(look_up for look_up, _ in tables):
             return
         state.is_looking = True
         futures = [asyncio.wrap_future(look_up(steps)) for look_up, steps in tables if look_up]
-        # Attempts keep missing a row that look-ups find. Delay the next one, by a task that reports no loss.
+        # Attempts keep missing a row that look-ups find. Delay the next attempt, by making this look-up last longer:
+        # add a sleep whose result is an empty loss.
         if state.is_suspect and (misses := max(state.misses.values(), default=0)) > 1:
             delay_s = min(FIRST_DELAY_S * 2**misses, LONGEST_DELAY_S)
             futures.append(self._loop.create_task(asyncio.sleep(delay_s, result=Loss([]))))
@@ -286,11 +313,14 @@ class RowGuard:
         wake: Callable[[], None],
         responses: asyncio.Future[list[Loss | BaseException]],
     ) -> None:
+        """Record the ``responses`` of all tables to a look-up that covered the history's first ``position`` events."""
         state.is_looking = False
         losses = [each for each in responses.result() if not isinstance(each, BaseException)]
         is_current = any(each is state for each in (cached.earlier_rows or {}).values())
+        # A table has failed, or `state` was replaced meanwhile. The step is checked again after a delay, which starts
+        # another look-up.
         if len(losses) < len(responses.result()) or not is_current:
-            return  # The step's alarm starts another look-up.
+            return
         loss = next((each for each in losses if each.steps), None)
         # This look-up covered only the unvouched rows. Older ones may be lost too, so look up the whole history.
         if loss and not state.is_suspect:
@@ -299,7 +329,8 @@ class RowGuard:
             state.loss = loss
         else:
             state.is_suspect, state.found_until, state.found_at = False, position, self._loop.time()
-            # All rows were found. Keep only the newest of them, which a later loss would take first.
+            # All rows were found. Keep only the newest of them, which a later loss would take first. Half the limit
+            # leaves room for new steps before the next look-up.
             for steps in state.unvouched.values():
                 found = sorted((s for s in steps if s.position < position), key=lambda s: s.at)
                 later = [each for each in steps if each.position >= position]

@@ -10,7 +10,8 @@ meet:
     the report   names the runs that seem to lack a row (`suspect`), and later clears the others (`finish`)
     the guard    has the rows of a named run looked up before its next step
 
-Call all methods on the node's loop.
+Call all methods on the node's loop. The report does so through a helper that passes each method the node's `Routing`,
+its access to the groups. That is why some methods are async, or take that argument without using it.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.base.routing import Routing
 
 NEW_STEPS_MAX: Final = 100_000
+"""Bounds `RowWatch.new` while no comparison takes the steps. The oldest ones are then dropped."""
 
 
 class RowWatches:
@@ -42,12 +44,14 @@ class RowWatches:
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
+        # The registry has a service for each database. Its `watched` is any object that identifies the table, or None.
         tables = (getattr(each, "watched", None) for each in services_of(registry.attachments()))
         self.by_table = {each: RowWatch(self) for each in tables if each is not None}
 
     def of_activity(self, name: str) -> RowWatch | None:
         """Return the watch of the table in which the activity with this name has its rows."""
         registered = self._registry.activities.get(name)
+        # A workflow may call a function that is not registered. `TABLES` knows those by their names.
         table: Hashable = table_of(registered.function) if registered else TABLES.get(name)
         return self.by_table.get(table)
 
@@ -60,7 +64,7 @@ class RowWatch:
         self.named: set[RunId] = set()
         """The runs that lack a row, or are suspected of it."""
         self.damaged: dict[str, DamagedRunView] = {}
-        """The runs that this node or the table's record knows to have lost a step, by id."""
+        """What `raftoral show` says of each run that is known to have lost a step, by id. The report sets it."""
         self.unscanned: dict[GroupId, object] = {}
         """The groups whose stored histories have not been compared yet, each with a token of its last load."""
         self.new: deque[Committed] = deque(maxlen=NEW_STEPS_MAX)
@@ -73,12 +77,16 @@ class RowWatch:
         return run_id in self.named or any(each.startswith(f"{run_id}/") for each in self.named)
 
     def candidates(self, steps: Iterable[Committed]) -> list[Committed]:
-        """Return the steps of this table, and the encrypted steps, whose table is not known yet."""
+        """Return the steps that may belong to this table.
+
+        The activity's name tells the table. A step of an encrypted run has only its encrypted call (``sealed_call``),
+        so it is a candidate for every table.
+        """
         of_activity = self._watches.of_activity
         return [each for each in steps if each.sealed_call or of_activity(each.activity) is self]
 
     async def own(self, routing: Routing, steps: Iterable[Committed]) -> list[Committed]:
-        """Return the `candidates` that belong to this table. Raises `CodecFailed`."""
+        """Return the steps that belong to this table, decrypting their calls if necessary. Raises `CodecFailed`."""
         plain = []
         for each in steps:
             if each.sealed_call:
@@ -90,19 +98,19 @@ class RowWatch:
         return self.candidates(plain)
 
     async def take_news(self, routing: Routing) -> tuple[list[Committed], dict[GroupId, object]]:
-        """Return and clear `new`, and return `unscanned` without the groups that are not here."""
+        """Return and clear `new`. Also return `unscanned`, without the groups that this node does not store."""
         new, groups = [*self.new], self.unscanned.items()
         self.new.clear()
         return new, {group: token for group, token in groups if routing.is_here(group)}
 
     async def groups(self, routing: Routing) -> list[GroupId]:
-        """Return the execution groups of this node."""
+        """Return the groups on this node that store runs."""
         return [each for each in routing.groups() if each != MANAGEMENT and routing.is_here(each)]
 
     async def page(
         self, routing: Routing, group: GroupId, after: bytes
     ) -> tuple[list[Committed], bytes]:
-        """Return the `candidates` in a `committed_steps.page`, and where to continue."""
+        """Return the `candidates` in a group's next histories, and the next page's ``after``; empty at the end."""
         if not routing.is_here(group):
             return [], b""
         steps, after = committed_steps.page(routing.state(group), after)
