@@ -196,8 +196,9 @@ class Console:
             if len(self._cache) > CACHE_SIZE:
                 del self._cache[next(iter(self._cache))]
         try:
-            # Other viewers may wait for a cached read, so one that leaves must not cancel it. [0] is the result.
-            return caller.redacted((await (asyncio.shield(task) if max_age_s else task))[0])
+            # Other viewers may wait for a cached read, so one that leaves must not cancel it.
+            result, _duration_s = await (asyncio.shield(task) if max_age_s else task)
+            return caller.redacted(result)
         except RaftoralError as error:
             raise caller.redacted_error(error) from None
 
@@ -287,10 +288,10 @@ def _is_stale(
     """Return whether a cached read must be repeated. Slow reads are cached longer, to limit the load on the node."""
     if task is None or not task.done():
         return task is None
-    # The task's result is (value, duration in seconds).
-    return (
-        task.cancelled() or task.exception() is not None or age_s > max_age_s + 5 * task.result()[1]
-    )
+    if task.cancelled() or task.exception() is not None:
+        return True
+    _value, duration_s = task.result()
+    return age_s > max_age_s + 5 * duration_s
 
 
 def _base_path(request: Request) -> str:

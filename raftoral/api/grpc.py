@@ -111,7 +111,7 @@ async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterat
         await server.start()
         yield f"{config.grpc.rpartition(':')[0]}:{port}"
     finally:
-        await server.stop(1)
+        await server.stop(grace=1)
 
 
 def _server_credentials(certificate: ApiCertificate) -> Any:
@@ -141,8 +141,12 @@ class _Method:
         """Return a handler that parses its requests itself, since `grpc.aio` reports a garbled one as a crash."""
         serialize = self._response_type.SerializeToString
         if self._endpoint.stream or self._endpoint.response is bytes:
-            return grpc.unary_stream_rpc_method_handler(self._handle_streaming, None, serialize)
-        return grpc.unary_unary_rpc_method_handler(self._handle_unary, None, serialize)
+            return grpc.unary_stream_rpc_method_handler(
+                self._handle_streaming, response_serializer=serialize
+            )
+        return grpc.unary_unary_rpc_method_handler(
+            self._handle_unary, response_serializer=serialize
+        )
 
     async def _handle_unary(self, data: bytes, context: Any) -> Any:
         (response,) = [each async for each in self._handle_streaming(data, context)]
@@ -159,8 +163,8 @@ class _Method:
             if incoming.warnings:
                 context.set_trailing_metadata([*map(_warning_entry, incoming.warnings)])
             if self._endpoint.response is bytes:
-                async for part in response:
-                    yield self._response_type(data=part)
+                async for chunk in response:
+                    yield self._response_type(data=chunk)
             elif isinstance(response, AsyncIterator):
                 seconds = request.wait_ms / 1000 if request.HasField("wait_ms") else math.inf
                 async for message in _read_messages(response, seconds, context):
@@ -189,7 +193,9 @@ class _Method:
     def _to_incoming(self, request: Any, context: Any) -> serving.Incoming:
         """Convert a gRPC request to the path, query and body of the equivalent HTTP request."""
         endpoint, fields = self._endpoint, proto.set_fields(request)
-        parts = {name: fields.pop(field, "") for name, field in proto.path_fields(endpoint).items()}
+        segments = {
+            name: fields.pop(field, "") for name, field in proto.path_fields(endpoint).items()
+        }
         query = {name: str(fields.pop(name)) for name, _ in endpoint.query if name in fields}
         headers = {
             key: value for key, value in context.invocation_metadata() if key in serving.HEADERS
@@ -200,13 +206,13 @@ class _Method:
             # Pass the call's deadline on, in the header that an HTTP client would send.
             has_deadline = seconds is not None and "policy" in fields
             header = {"raftoral-timeout-ms": int(min(seconds, 60) * 1000)} if has_deadline else {}
-            return Request([*parts.values()], query, proto.parse_json_fields(fields), header)
+            return Request([*segments.values()], query, proto.parse_json_fields(fields), header)
 
         return serving.Incoming(
             partial(access.authenticate, self._node, access.bearer_token(headers), self._peer),
             read,
             headers,
-            endpoint.path.format(**parts),
+            endpoint.path.format(**segments),
             f"{unquote(context.peer())} by gRPC",
             warnings=[],
         )
@@ -299,8 +305,12 @@ class _Health:
     def handlers(self) -> Any:
         serialize = health_pb2.HealthCheckResponse.SerializeToString
         methods = {
-            "Check": grpc.unary_unary_rpc_method_handler(self._check, None, serialize),
-            "Watch": grpc.unary_stream_rpc_method_handler(self._watch, None, serialize),
+            "Check": grpc.unary_unary_rpc_method_handler(
+                self._check, response_serializer=serialize
+            ),
+            "Watch": grpc.unary_stream_rpc_method_handler(
+                self._watch, response_serializer=serialize
+            ),
         }
         return grpc.method_handlers_generic_handler(_HEALTH, methods)
 

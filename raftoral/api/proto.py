@@ -55,7 +55,8 @@ so refuses that call.
 
 def path_fields(endpoint: Endpoint) -> dict[str, str]:
     """Map each path parameter to its field. ``id`` becomes `run` or `schedule`, because bodies have an id too."""
-    noun = endpoint.path.split("/")[2].removesuffix("s")
+    _, _version, collection, *_ = endpoint.path.split("/")  # As in "/v1/runs/{id}".
+    noun = collection.removesuffix("s")
     return {name: noun if name == "id" else name for name in re.findall(r"{(\w+)}", endpoint.path)}
 
 
@@ -68,7 +69,9 @@ def _build_file() -> FileDescriptorProto:
         for kind in (endpoint.body, endpoint.response)
         if kind and kind is not bytes
     }
-    schemas = json_schema([*kinds])[1] | {"Chunk": {"properties": {"data": {"type": "bytes"}}}}
+    _, schemas_by_name = json_schema([*kinds])
+    # A download is a stream of `Chunk` messages.
+    schemas = schemas_by_name | {"Chunk": {"properties": {"data": {"type": "bytes"}}}}
     service = file.service.add(name="Raftoral")
     for name, endpoint in METHODS.items():
         fields = {field: {"type": "string"} for field in path_fields(endpoint).values()}
@@ -104,10 +107,8 @@ def _add_message(
             item = kind.get("items", kind)
             field = message.field.add(name=key, number=number, type=Field.TYPE_STRING)
             if inner := item.get("$ref", "").rpartition("/")[2]:
-                field.type, field.type_name = (
-                    Field.TYPE_MESSAGE,
-                    _add_message(file, inner, schemas[inner]["properties"], schemas),
-                )
+                type_name = _add_message(file, inner, schemas[inner]["properties"], schemas)
+                field.type, field.type_name = Field.TYPE_MESSAGE, type_name
             elif item.get("type") in _SCALARS:
                 field.type = _SCALARS[item["type"]]
             elif "enum" not in item:
@@ -129,9 +130,8 @@ POOL.Add(FILE)
 def message_classes(method: str) -> tuple[Any, Any]:
     """Return the request and response classes of a method."""
     descriptor = POOL.FindServiceByName(SERVICE).methods_by_name[method]
-    return message_factory.GetMessageClass(descriptor.input_type), message_factory.GetMessageClass(
-        descriptor.output_type
-    )
+    request_class = message_factory.GetMessageClass(descriptor.input_type)
+    return request_class, message_factory.GetMessageClass(descriptor.output_type)
 
 
 def parse(kind: Any, data: bytes) -> Any:

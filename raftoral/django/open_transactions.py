@@ -82,10 +82,8 @@ def check_call(method: str) -> None:
     if form:
         state, remedy = "is open", f"Use `{form}` or `transaction.on_commit`{using}"
     else:
-        state, remedy = (
-            "has written",
-            f"Call it after the block, or in `transaction.on_commit`{using}",
-        )
+        state = "has written"
+        remedy = f"Call it after the block, or in `transaction.on_commit`{using}"
     refuse_at(
         slips.caller(),
         f'`{method}` would take effect at once, although a transaction on the database "{alias}" {state}, and may '

@@ -120,7 +120,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         call = self._call_of(task, args, kwargs)
         run_id, database = id_of(call), Database(self.database)
         due = millis_since_epoch(call.run_after) if call.run_after else 0
-        times = StartTimes(Millis(0), Millis(max(0, due)), Millis(0))
+        times = StartTimes(start_at=Millis(max(0, due)))
         labels = {"task": call.path[-_NAME_MAX:]}
         start = outbox.start_message(DJANGO_TASK, {"call": call}, run_id, labels, times)
         task_rows.insert(database, start, call.queue, call.queue_priority)

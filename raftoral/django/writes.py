@@ -29,9 +29,8 @@ _written_in_test: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 def watch() -> None:
     """Watch the connections of this thread, and all that open later. Calling this again changes nothing."""
     connection_created.connect(_watch_connection)
-    if "settings" in vars(
-        connections
-    ):  # Otherwise there are none, and the settings may be incomplete.
+    # Until `connections` has read the settings, no connection exists, and the settings may be incomplete.
+    if "settings" in vars(connections):
         for each in connections.all(initialized_only=True):
             _watch_connection(each)
 
