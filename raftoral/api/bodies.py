@@ -1,7 +1,7 @@
 """Read and decode request bodies, which are JSON or in the binary format of `raftoral.codec`.
 
 Parsing takes far more memory than the bytes do, so a few large requests could exhaust a node. Up to 1 MiB is read at
-once. A larger body first waits for one of a few slots, and its items are counted before it is parsed.
+once. A larger body first waits until only a few others are in memory, and its items are counted before it is parsed.
 """
 
 from __future__ import annotations
@@ -24,10 +24,12 @@ if TYPE_CHECKING:
 WAITING_MAX: Final = 128
 """How many large bodies of one operation may wait, each with 1 MiB read."""
 READ_TIMEOUT_S: Final = 60.0
-"""How long a large body may take to arrive, since others wait for its slot."""
+"""How long a large body may take to arrive, since others wait for it to finish."""
 
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
+"""A JSON string. The closing quote is optional, so that an unterminated one is scanned only once."""
 _JSON_ITEMS_MAX: Final = LARGE_ITEMS_MAX * (FLOATS_PER_ITEM + 2)
+"""More items than the limit of a large value allows. In that limit, `FLOATS_PER_ITEM` floats count as one item."""
 
 
 def is_exact(request: Request, header: str) -> bool:
@@ -56,6 +58,7 @@ async def read_body(
 
 
 async def _read(request: Request, admit: Callable[[], Awaitable[None]] | None) -> bytes:
+    """Return the bytes of a body. Once it exceeds 1 MiB, await ``admit``, raise the limit, and start the timeout."""
     data, limit = bytearray(), SMALL_BODY_BYTES_MAX
     try:
         async with asyncio.timeout(None) as timeout:
@@ -81,7 +84,8 @@ def check_json_items(data: bytes) -> bytes:
         return sum(map(text.count, (b",", b"[", b"{"))) > _JSON_ITEMS_MAX
 
     if len(data) > SMALL_BODY_BYTES_MAX and has_too_many(data):
-        # The first count has included the commas and brackets inside strings. Count again without those.
+        # The first count has included the commas and brackets inside strings. Count again without those. A text with so
+        # many strings that `subn` stops early has too many items anyway.
         outside_strings, strings = _STRING.subn(b"", data, count=2 * ARGUMENT_ITEMS_MAX)
         if strings == 2 * ARGUMENT_ITEMS_MAX or has_too_many(outside_strings):
             raise LimitExceeded(

@@ -1,5 +1,8 @@
 """Serve `raftoral.console` over HTTP: access control, sign-in, and the updates of an open page.
 
+The console is the web interface for operators. An open page polls its own URL with the header ``x-raftoral-live``, and
+gets an *update*: the same page, perhaps without its static parts.
+
 Invariant: pages obtain views only through `Console._read`, which redacts them for the caller.
 """
 
@@ -55,6 +58,7 @@ PAGES: Final = {
     "/schedules": "schedules",
     "/cluster": "cluster",
 }
+"""The name of the page at each path. `raftoral.console.pages` has a function of that name, which loads its data."""
 _MAIN_OPERATIONS: Final = {
     "runs": "list",
     "run": "show",
@@ -64,14 +68,15 @@ _MAIN_OPERATIONS: Final = {
     "schedules": "list_schedules",
     "cluster": "status",
 }
-"""What a caller must be allowed to open each page. Each further read is checked too."""
+"""The operation of the API that a caller must be allowed, to open each page. Each further read is checked too."""
 _OPERATIONS: Final = {
     "approvals": "list_approvals",
     "schedules": "list_schedules",
 }
-"""The operations whose methods have another name."""
+"""The node's methods whose operation has another name than the method."""
 KNOWN: Final = "x-raftoral-known"
-"""The header with the digest of an update. It is no ETag, which proxies change when they compress."""
+"""The header with the digest of the last update that a page has. It is no ETag, which proxies change when they
+compress."""
 CACHE_SIZE: Final = 256
 READ_TIMEOUT_S: Final = 90.0
 _MEDIA: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
@@ -125,6 +130,7 @@ class Console:
                 status,
                 HEADERS,
             )
+            # The token in the cookie is no longer valid, so sign the browser out.
             if isinstance(error, Unauthenticated) and access.cookie_token(request):
                 _set_cookie(request, response, "")
             return response
@@ -135,6 +141,7 @@ class Console:
         typed = request.query_params.get("id", "")
         run_id = typed.strip()
         if run_id and run_id != typed:
+            # If there is no such run, or the caller may not know, use the id without spaces.
             with suppress(RaftoralError):
                 (await access.caller_of(self._node, request)).require(_need("show"))
                 run_id = (await self._node.show(typed)).id
@@ -152,12 +159,16 @@ class Console:
         caller.require(main.need(query.get("workflow", "") if main.target else ""))
         render, read = await self._load_renderer(), partial(self._read, request)
         variables = _common_variables(request, live=live)
+        # Templates build their links from this. Leave out `top`, the time at which an open list of runs was fixed,
+        # which only its updates send.
         variables["query"] = {key: text for key, text in query.items() if key != "top"}
-        # Every page shows its times by this clock, whatever else the caller may see.
+        # The cluster's clock may be set ahead, as in development. Every page shows its times by that clock, so it is
+        # read whatever the caller's scopes.
         variables["clock"] = clock = await self._node.show_clock()
         variables["now"] += clock.offset_ms
         subject = path_param(request) if request.path_params else ""
         variables |= await getattr(render.pages, name)(read, subject, query)
+        # The list of nodes is optional on a page.
         with suppress(Unavailable, TimeoutError, Forbidden):
             async with asyncio.timeout(0.5):  # A node that hangs must not delay every page.
                 variables["nodes"] = (await read("status", max_age_s=5)).nodes
@@ -180,8 +191,10 @@ class Console:
         caller: access.Caller = request.state.caller
         await self._authorize(caller, method, args, kwargs)
         caller.check_filter(kwargs.get("where", ""))
+        # The entry is removed and added again, so the cache's first entry is the least recently used.
         key, now = (method, args, *kwargs.items(), cache_key), time.monotonic()
         started, task = self._cache.pop(key, (now, None))
+        # The page's script sends the header `fresh` when it must not get a cached read.
         if (
             not max_age_s
             or request.headers.get("x-raftoral-fresh")
@@ -207,6 +220,7 @@ class Console:
     ) -> None:
         """Raise `Forbidden` unless the caller may make the request that one of the node's methods stands for."""
         # `method` is the name of a method of the node, the class of an operation, or a function that takes the node.
+        # Such a function needs the right to read histories.
         name = _OPERATIONS.get(method, method) if isinstance(method, str) else "history"
         if isinstance(method, type):
             await caller.require_for(method(*args, **kwargs), self._node._perform)  # noqa: SLF001
@@ -266,7 +280,10 @@ def _need(operation: str, target: str = "") -> Need:
 
 
 def _target_of(operation: str, args: Any, kwargs: Any) -> str:
-    """Return the target among the arguments of the node's method for an operation; empty if there is none."""
+    """Return what a call of a node's method is about, such as a workflow's name; empty if nothing.
+
+    A caller's grant may be limited to such *targets*.
+    """
     spec = BY_NAME[operation].spec
     # The arguments up to the target are in the order of the operation's fields.
     given = dict(zip((each.name for each in spec.fields), args, strict=False)) | kwargs
@@ -287,7 +304,7 @@ def _is_stale(
 ) -> bool:
     """Return whether a cached read must be repeated. Slow reads are cached longer, to limit the load on the node."""
     if task is None or not task.done():
-        return task is None
+        return task is None  # A read in flight is shared.
     if task.cancelled() or task.exception() is not None:
         return True
     _value, duration_s = task.result()

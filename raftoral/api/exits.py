@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
 STOPPING: Final = "stopping"
-"""A file in the data folder that a stopping node keeps locked. It holds the id of its parent process.
+"""A file in the data folder that a stopping node keeps locked. It holds the id of the node's parent process.
 
 If the node is still storing results after its ``stop_grace``, it keeps touching the file, so that siblings wait longer.
 """
@@ -70,6 +70,7 @@ class ExitHook:
     def __init__(self, stop: Callable[[], None]) -> None:
         self._stop, self._process = stop, os.getpid()
         self._atexit_hooks = 0
+        """How many `atexit` hooks there were at `run_before_executors_close`."""
         atexit.register(self._run)
         self._celery = getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)
         if self._celery is not None:
@@ -82,9 +83,10 @@ class ExitHook:
             if os.getpid() == self._process:
                 callback()
 
-        if is_exiting():
+        if is_exiting():  # That moment has passed.
             return
-        # Their hooks must be registered first, since hooks run in reverse order.
+        # These modules register the hooks that close the executors. Hooks run in reverse order, so ours must be
+        # registered after theirs.
         import_module("concurrent.futures.thread")
         import_module("concurrent.futures.process")
         # CPython has no public hook for that moment.
@@ -98,6 +100,7 @@ class ExitHook:
 
     def cancel(self) -> None:
         """Remove the hook."""
+        # The hook of `run_before_executors_close` cannot be removed. This makes it do nothing.
         self._process = 0
         atexit.unregister(self._run)
         if self._celery is not None:
@@ -112,6 +115,7 @@ def has_application_threads() -> bool:
     """Return whether a thread keeps this process running, besides the main thread and those that the exit ends."""
     for thread in threading.enumerate():
         if not thread.daemon and thread is not threading.main_thread():
+            # The module of the thread's function, or else of its class.
             module = getattr(getattr(thread, "_target", None) or thread, "__module__", "")
             if module not in (__name__, "concurrent.futures.thread", "concurrent.futures.process"):
                 return True
@@ -120,7 +124,7 @@ def has_application_threads() -> bool:
 
 # ------------------------------------------------------------------ the processes of one server
 def server_drain_s() -> float | None:
-    """If this process's server is known to be stopping all its processes, return how long their requests may take."""
+    """If Hypercorn is stopping all its processes, return how long their requests may take. Otherwise return None."""
     module = sys.modules.get("hypercorn.asyncio.run")
     for name in ("asyncio_worker", "uvloop_worker"):
         variables = main_thread_locals(getattr(module, name, None))
@@ -139,6 +143,7 @@ def announcing_stop(data: str) -> Iterator[None]:
             os.utime(path)
 
     with ExitStack() as stack:
+        # These are called repeatedly while a stop still stores results after its grace period.
         storing.listeners.append(touch)
         stack.callback(storing.listeners.remove, touch)
         with suppress(OSError):  # A full or lost disk must not prevent the stop.
@@ -161,6 +166,7 @@ def _is_sibling_stopping(data: str) -> bool:
 
     Only a sibling counts: a process that an activity has started would wait for its own end.
     """
+    # A file that exists but is not locked is left over from a process that has died.
     with suppress(OSError), Path(data, STOPPING).open("rb") as file:
         if file.read() == b"%d" % os.getppid():
             try:
@@ -172,7 +178,8 @@ def _is_sibling_stopping(data: str) -> bool:
 
 async def wait_for_sibling(data: str, stop_grace_s: float) -> None:
     """If another child of this process's server is stopping the node of ``data``, wait until it has finished."""
-    # The sibling may not have begun its stop yet: it first finishes its requests, or gets the signal later.
+    # The sibling may not have begun its stop yet: it first finishes its requests, or gets the signal later. So wait up
+    # to `start_s` for that, as long as the node's socket exists.
     if (drain_s := server_drain_s()) is not None:
         start_s = drain_s + CLOSE_S
     else:

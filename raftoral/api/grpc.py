@@ -45,6 +45,7 @@ _CODES: Final = {
     409: "FAILED_PRECONDITION", 422: "FAILED_PRECONDITION", 413: "RESOURCE_EXHAUSTED", 502: "UNAVAILABLE",
     503: "UNAVAILABLE", 429: "UNAVAILABLE",
 }  # fmt: skip
+"""The gRPC status for each HTTP status."""
 
 MESSAGE_BYTES_MAX: Final = 3_000
 """The most that an error's message takes in a trailer. By default, nginx accepts 4 KiB for all trailers."""
@@ -83,6 +84,7 @@ async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterat
     limits = {
         "grpc.max_receive_message_length": BODY_BYTES_MAX,
         "grpc.max_allowed_incoming_connections": connections_max() // 2,
+        # By default, a second server could bind the same port without an error.
         "grpc.so_reuseport": 0,
         # HTTP/2 pings keep a quiet stream within the read timeout of a proxy.
         "grpc.keepalive_time_ms": int(1000 * KEEP_ALIVE_SECONDS),
@@ -115,7 +117,7 @@ async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterat
 
 
 def _server_credentials(certificate: ApiCertificate) -> Any:
-    """Return server credentials that follow the API's certificate."""
+    """Return server credentials that use the API's current certificate, also after it has been renewed."""
     served = certificate.current()
 
     def configuration() -> Any:
@@ -124,6 +126,7 @@ def _server_credentials(certificate: ApiCertificate) -> Any:
     def fetch() -> Any:
         nonlocal served
         before, served = served, certificate.current()
+        # None tells gRPC to keep what it has.
         return None if served is before else configuration()
 
     return grpc.dynamic_ssl_server_credentials(configuration(), fetch)
@@ -203,7 +206,8 @@ class _Method:
 
         async def read() -> Request:
             seconds = context.time_remaining()
-            # Pass the call's deadline on, in the header that an HTTP client would send.
+            # Pass the call's deadline on, in the header that an HTTP client would send. This is done only for a request
+            # that sets `policy`, which a start may do.
             has_deadline = seconds is not None and "policy" in fields
             header = {"raftoral-timeout-ms": int(min(seconds, 60) * 1000)} if has_deadline else {}
             return Request([*segments.values()], query, proto.parse_json_fields(fields), header)
@@ -259,6 +263,7 @@ async def _read_messages(
             pending = asyncio.ensure_future(anext(messages, None))
     finally:
         pending.cancel()
+        # Wait until the stream has cleaned up. Nobody is left to get its error.
         with suppress(Exception, asyncio.CancelledError):
             await pending
 
@@ -274,7 +279,10 @@ def _fit_message(message: str) -> str:
 
 
 def _error_entries(problem: dict[str, Any], message: str) -> list[tuple[str, str]]:
-    """Return the metadata for the fields of an error that its status lacks. ``omitted`` lists the oversized ones."""
+    """Return the metadata with those fields of an error that the gRPC status lacks.
+
+    While they do not fit next to ``message``, the largest is dropped, and its name is listed under ``omitted``.
+    """
     fields = {
         name: value
         for name, value in json.loads(to_json(problem)).items()
@@ -321,6 +329,7 @@ class _Health:
             view = await self._node.status()
         except Unavailable:
             return "NOT_SERVING"
+        # Each of these is a reason why the node is not ready, or empty.
         return "NOT_SERVING" if view.waiting or view.starting else "SERVING"
 
     async def _check(self, data: bytes, context: Any) -> Any:

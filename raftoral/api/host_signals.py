@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 AFTER_SIGNAL_S: Final = 5.0
 """How long a start may continue after the signal, so that an ordinary one is followed by a graceful stop."""
 SAME_SIGNAL_S: Final = 1.0
-"""A signal this soon after the begin of a stop is a copy of the first: a server passes it on to its processes."""
+"""A signal this soon after a stop has begun is only a copy of the first one, which a server passes on to its
+processes."""
 
 
 @asynccontextmanager
@@ -76,6 +77,7 @@ def cut_by_signal(cut: Callable[[], None]) -> Iterator[None]:
 
 @contextmanager
 def _on_stop_signals(on_signal: Callable[[], None]) -> Iterator[None]:
+    """Call ``on_signal`` at each SIGTERM or SIGINT during the block. Only the main thread can install handlers."""
     with ExitStack() as handlers:
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and gunicorn.current_worker() is None:
@@ -86,7 +88,10 @@ def _on_stop_signals(on_signal: Callable[[], None]) -> Iterator[None]:
 
 @contextmanager
 def _chained(number: signal.Signals, on_signal: Callable[[], None]) -> Iterator[None]:
-    """Call ``on_signal`` before the host's handler. Without one, the signal ends the wait by itself, or is ignored."""
+    """During the block, call ``on_signal`` before the host's handler of a signal.
+
+    If the host has no handler, do nothing: the signal then ends the wait by itself, or is ignored.
+    """
     host_handler = signal.getsignal(number)
     if not callable(host_handler) or host_handler is signal.default_int_handler:
         yield
@@ -100,7 +105,8 @@ def _chained(number: signal.Signals, on_signal: Callable[[], None]) -> Iterator[
         handler.is_over = True
         if signal.getsignal(number) is handler:  # The host may have installed another meanwhile.
             while isinstance(host_handler, _Handler) and host_handler.is_over:
-                host_handler = host_handler.next  # Two nodes have stopped at the same time.
+                # That is the handler of another node, whose block has ended while ours was in front of it.
+                host_handler = host_handler.next
             _replace_python_handler(number, host_handler)
 
 
@@ -130,6 +136,7 @@ def _replace_python_handler(
     sigaction = ctypes.CDLL(None).sigaction
     # More than any system's `struct sigaction`, which stays opaque.
     saved = (ctypes.c_uint64 * 64)()
+    # sigaction(number, new, old): first only read the action, and afterwards only write it back.
     is_saved = sigaction(number, None, saved) == 0
     signal.signal(number, handler)
     if is_saved:

@@ -33,8 +33,8 @@ _AS_CLIENT: Final = 'To call that node as it is, pass role="client"'
 def check_own_holder(data: str, held: Registry, new: Registry, *, dev: bool) -> None:
     """Raise `UsageError` if a second node of this process has a function that the first one lacks.
 
-    ``held`` is the first node's registry. With ``dev``, any second node is refused, since later edits would not reach
-    the first.
+    ``held`` is the registry of the first node, which has the folder, and ``new`` that of the second. With ``dev``, any
+    second node is refused, since later edits would not reach the first.
     """
     if dev or not _functions_of(new) <= _functions_of(held):
         raise UsageError(
@@ -50,7 +50,8 @@ def _functions_of(registry: Registry) -> set[object]:
 
 def check_other_holder(data: str, process: str, *, dev: bool) -> None:
     """Raise `UsageError` if ``process``, which has the folder, is this one's reloader."""
-    if process != str(os.getppid()) or not can_open():  # A fork has the code of its parent.
+    # A fork of the node cannot open the folder. It has the code of its parent, so forwarding is right.
+    if process != str(os.getppid()) or not can_open():
         return
     advice = (
         "Start the node only in the serving process, as with `lifespan`, or turn the reloader off"
@@ -72,7 +73,7 @@ def _parent_has(variable: str) -> bool:
 
     The parent is then the serving process, and this one is a program that it has started.
     """
-    with suppress(OSError):
+    with suppress(OSError):  # Not every system has /proc.
         entries = Path(f"/proc/{os.getppid()}/environ").read_bytes().split(b"\0")
         return any(each.startswith(f"{variable}=".encode()) for each in entries)
     return False

@@ -28,6 +28,7 @@ def build_document(
     A body that depends on the workflow, such as that of a start, becomes an ``anyOf`` of one variant per workflow (or
     per signal or update) and the general schema.
     """
+    # The dataclasses of all bodies. `by_kind` gets the schema of each, usually a `$ref` into `components`.
     kinds = list({kind for e in endpoints for kind in (e.body, e.response) if kind is not None})
     kinds.append(responses.ErrorResponse)
     schemas, components = json_schema(kinds)
@@ -37,6 +38,7 @@ def build_document(
         components |= {name: {**each, "title": name} for name, each in workflow.components.items()}
     used_names = {_normalize_name(name) for name in components}
     types_by_name = {kind.__name__: kind for kind in kinds}
+    # For example, `StartRequest` becomes `StartRequest.any`: `checkout.StartRequest`, ..., or `StartRequest` itself.
     for title, cases in _body_variants(workflows).items():
         if cases and (kind := types_by_name.get(title)):
             general = components[by_kind[kind]["$ref"].removeprefix(_SCHEMAS)]
@@ -93,11 +95,12 @@ def _name_schema(workflow: Schemas) -> dict[str, Any]:
 
 
 def _body_variants(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
-    """Map each body type to its variants: (name, field schemas) for each workflow, signal, update or topic."""
+    """Return the variants of each body type: ``{"StartRequest": [("checkout", {"input": schema, ...})], ...}``."""
+    # Topics and alerts are built-in workflows, which callers do not start. A topic's event is its workflow's signal.
     topics = [w for w in workflows if w.name.startswith(topic_ids.PREFIX)]
     workflows = [w for w in workflows if not w.name.startswith((topic_ids.PREFIX, ALERTS_PREFIX))]
     starts = [(w.name, _name_schema(w) | {"input": w.input}) for w in workflows]
-    # The result is null until the run completes, and without the scope `values`.
+    # The result is null until the run completes, and for a caller who lacks the scope `values`.
     results = [
         (w.name, _name_schema(w) | {"result": w.result and {"anyOf": [w.result, {"type": "null"}]}})
         for w in workflows
@@ -115,6 +118,7 @@ def _body_variants(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, di
 def _message_variants(
     schemas_by_workflow: Iterable[tuple[str, dict[str, dict[str, Any]]]],
 ) -> list[tuple[str, dict[str, Any]]]:
+    """Return a variant named ``WORKFLOW.MESSAGE`` for each signal or update, with the schema of its payload."""
     return [
         (f"{workflow}.{name}", {"payload": schema})
         for workflow, schemas in schemas_by_workflow

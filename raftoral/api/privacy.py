@@ -1,7 +1,9 @@
 """Keep the values in API requests from error trackers, which patch Starlette for the whole process.
 
 Sentry exports the body of each request whose endpoint is a function, and the query string of each request that a
-Starlette application receives. Bodies hold inputs, and query strings hold the values of searches.
+Starlette application receives. Bodies hold inputs, and query strings hold the values of searches. So our endpoints are
+objects (`route`), and the query string is hidden from the application until after the point where a tracker reads it
+(`HideQuery`, `RestoreQuery`).
 """
 
 from __future__ import annotations

@@ -38,6 +38,7 @@ JSON_SUFFIX: Final = "_json"
 METHODS: Final = {
     each.name.title().replace("_", ""): each for each in ENDPOINTS if each.path.startswith("/v1/")
 }
+"""The endpoint of each method, by its name: ``list_schedules`` becomes ``ListSchedules``."""
 METHODS["RetryWithOptions"] = METHODS["Retry"]
 METHODS["SignalWithStart"] = METHODS["Signal"]
 METHODS["UpdateWithOptions"] = METHODS["Update"]
@@ -48,8 +49,8 @@ _OMITTED: Final = {
 }
 """The fields that these methods leave to their variants above, such as ``dry_run`` to `RetryWithOptions`.
 
-protobuf ignores unknown fields, so a node of an earlier release would really retry the run. It lacks the variant, and
-so refuses that call.
+protobuf ignores unknown fields. If `Retry` had ``dry_run``, a node of an earlier release would ignore it, and really
+retry the run. Such a node lacks `RetryWithOptions`, and so refuses that call.
 """
 
 
@@ -102,6 +103,8 @@ def _add_message(
     if all(each.name != name for each in file.message_type):
         message = file.message_type.add(name=name)
         for number, (key, schema) in enumerate(properties.items(), 1):
+            # `kind` is the field's one type apart from null; {} for a union. `item` is that of a list's items, or
+            # `kind`.
             kinds = [each for each in schema.get("anyOf", [schema]) if each.get("type") != "null"]
             kind = kinds[0] if len(kinds) == 1 else {}
             item = kind.get("items", kind)
@@ -111,11 +114,12 @@ def _add_message(
                 field.type, field.type_name = Field.TYPE_MESSAGE, type_name
             elif item.get("type") in _SCALARS:
                 field.type = _SCALARS[item["type"]]
-            elif "enum" not in item:
+            elif "enum" not in item:  # An enum stays a string. Anything else is one JSON text.
                 field.name, item = key + JSON_SUFFIX, kind
             # `item` differs from `kind` only for a list whose items protobuf can represent.
             field.label = Field.LABEL_OPTIONAL if item is kind else Field.LABEL_REPEATED
-            if item is kind:  # Distinguish an unset field from zero.
+            # `optional` tells an unset field from zero. A descriptor spells that as a oneof with one member.
+            if item is kind:
                 field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
                 message.oneof_decl.add(name=f"_{field.name}")
     return f".{PACKAGE}.{name}"
@@ -161,11 +165,12 @@ def parse_json_fields(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def to_message_fields(response: Any, descriptor: Any) -> dict[str, Any]:
-    """Convert a view to the keyword arguments of its protobuf message."""
+    """Convert a response, which is a dataclass, to the keyword arguments of its protobuf message."""
     arguments: dict[str, Any] = {}
     for field in descriptor.fields:
         # `responses.Ok` lacks a field of its message.
         value: Any = getattr(response, field.name.removesuffix(JSON_SUFFIX), None)
+        # None leaves a field unset. But an item of a stream may itself be null.
         if value is None and not (isinstance(response, StreamItem) and field.name == "value_json"):
             continue
         if field.name.endswith(JSON_SUFFIX):

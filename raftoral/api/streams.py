@@ -67,6 +67,7 @@ class Message(NamedTuple):
 
 def wait_seconds(request: Request) -> float:
     """Return how long a request may wait for a run."""
+    # Only the node's own server has this event. It is None if the API is mounted.
     return WAIT_SECONDS_MAX if request.app.state.stopping else MOUNTED_SECONDS
 
 
@@ -99,7 +100,7 @@ async def stream_response(
     first = asyncio.ensure_future(anext(messages, None))
     await asyncio.wait({first}, timeout=FIRST_EVENT_SECONDS)
     if first.done():
-        first.result()
+        first.result()  # Raises the stream's error.
     body = _stream_body(messages, first, operation, stopping, seconds, pack, timeout_event)
     return StreamingResponse(body, 200, _HEADERS, "text/event-stream")
 
@@ -142,6 +143,7 @@ async def _stream_body(
     finally:
         stop.cancel()
         next_message.cancel()
+        # Wait until the stream has cleaned up. Nobody is left to get its error.
         with suppress(Exception, asyncio.CancelledError):
             await next_message
 

@@ -34,6 +34,8 @@ def _check_task_backends() -> Iterator[checks.CheckMessage]:
         for key, remedy in sorted(backend.misplaced.items()):
             text = f"{key!r} in TASKS[{backend.alias!r}] has no effect."
             yield checks.Warning(text, remedy, id="raftoral.W006")
+    # In SQLite's default mode, a transaction that has read fails at once when it writes after another has. The node
+    # writes whenever it delivers or starts a task.
     for alias in {each.database for each in backends if each.has_sqlite}:
         if not settings.DATABASES[alias].get("OPTIONS", {}).get("transaction_mode"):
             text = f'Requests that enqueue a task may find the database "{alias}" locked.'
@@ -44,6 +46,7 @@ def _check_task_backends() -> Iterator[checks.CheckMessage]:
 def _check_daphne() -> Iterator[checks.CheckMessage]:
     if not apps.is_installed("daphne"):
         return
+    # Read the ASGI module as text, since importing it could start a node.
     source = ""
     with suppress(Exception):  # Daphne reports a missing application.
         spec: Any = find_spec(getattr(settings, "ASGI_APPLICATION", "").rpartition(".")[0])

@@ -17,8 +17,11 @@ class TaskBackend(Protocol):
 
     alias: str
     database: str
+    """The alias of the database that has the tasks' rows."""
     limits: dict[str, int]
+    """How many tasks of each queue may run at once."""
     misplaced: dict[str, str]
+    """The keys of its entry in ``TASKS`` that have no effect there, each with a remedy."""
 
     @property
     def has_sqlite(self) -> bool:
@@ -44,6 +47,7 @@ def task_backends() -> list[TaskBackend]:
         with suppress(Exception):  # Django reports it when the alias is used.
             if not params["BACKEND"].startswith("django."):
                 kind = import_string(params["BACKEND"])
+        # If the alias names our backend or a subclass, the import above has loaded this module.
         ours = sys.modules.get("raftoral.django.task_backend")
         if ours is not None and isinstance(kind, type) and issubclass(kind, ours.Backend):
             found.append(kind(alias, params))

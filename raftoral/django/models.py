@@ -1,7 +1,7 @@
 """The tables for the results of transactional activities, and for the outbox.
 
 Such an activity commits its result together with its own SQL, so that a retry reads the result instead of repeating the
-work.
+work. The *outbox* has the starts and signals that the application commits with its own data, for nodes to deliver.
 """
 
 from __future__ import annotations
@@ -14,15 +14,20 @@ from django.db import models
 class Result(models.Model):
     """The result of one step, committed together with its SQL; see `raftoral.transactions.rows`."""
 
+    # A digest of the run and the step, which all attempts of the step share.
     key: Any = models.UUIDField(primary_key=True)
     run_id: Any = models.TextField()
+    # The number of the run's history that the key includes. `raftoral retry` and `ContinueAsNew` each start the next.
     generation: Any = models.BigIntegerField()
     step: Any = models.TextField()
     created_at: Any = models.BigIntegerField()
     result: Any = models.BinaryField(null=True)
     function_name: Any = models.TextField(null=True)
+    # Digests of the call, so that another call does not get this result.
     arguments: Any = models.CharField(max_length=32, null=True)
+    # A step that has failed gets a row too, which keeps a late attempt from committing.
     failure: Any = models.BinaryField(null=True)
+    # The run's generation at the failure. A later one may attempt the step again.
     failed_in: Any = models.BigIntegerField(null=True)
 
     objects: ClassVar[models.Manager[Result]]
@@ -40,15 +45,18 @@ class Message(models.Model):
     id: Any = models.BigAutoField(primary_key=True)
     kind: Any = models.CharField(max_length=16)
     run_id: Any = models.TextField()
+    # A digest of `run_id`, which is too long for an index.
     target: Any = models.CharField(max_length=32)
     name: Any = models.TextField()
     version: Any = models.BigIntegerField(null=True)
     payload: Any = models.BinaryField()
+    # The id by which the cluster deduplicates the row.
     request: Any = models.CharField(max_length=32)
     state: Any = models.CharField(max_length=16)
     error: Any = models.TextField(null=True)
     created_at: Any = models.BigIntegerField()
     updated_at: Any = models.BigIntegerField(null=True)
+    # Which cluster has received the row, when, and for which run with that id. A restored cluster needs these.
     cluster_id: Any = models.CharField(max_length=64, null=True)
     delivered_at: Any = models.BigIntegerField(null=True)
     lineage: Any = models.TextField(null=True)

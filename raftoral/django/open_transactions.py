@@ -33,6 +33,7 @@ _OUTBOX_FORMS: Final = {
     "signal": "signal_in_transaction",
     "publish": "publish_in_transaction",
 }
+"""The methods of the node that have a counterpart which writes to the outbox, with its name."""
 
 _CHANGING_A_RUN: Final = frozenset(
     {
@@ -45,13 +46,13 @@ _CHANGING_A_RUN: Final = frozenset(
 """The methods of nodes and handles whose effect a rollback cannot take back."""
 
 is_checked: ContextVar[bool] = ContextVar("is_checked", default=False)
-"""Set while `start_on_commit` calls the node. A transaction on another database may still be open then."""
+"""Turns the check off while `start_on_commit` calls the node. A transaction on another database may still be open."""
 
 writes.watch()
 
 
 def check_work(work: Coroutine[Any, Any, Any]) -> None:
-    """Like `check_call`, for a call of any blocking node or client that has not started yet."""
+    """Like `check_call`, given the coroutine of a call of any blocking node or client, before it has started."""
     if (method := getattr(work, "__name__", "")) in _CHANGING_A_RUN and _changes_a_run(work):
         check_call(method)
 
@@ -66,14 +67,16 @@ def _changes_a_run(work: Coroutine[Any, Any, Any]) -> bool:
 def check_call(method: str) -> None:
     """Raise `UsageError` if a method of the node that changes a run is called inside a transaction.
 
-    A method without a form for the outbox passes until the transaction has written: a view may only want its result.
+    A method that has no counterpart for the outbox is allowed until the transaction has written. With
+    ``ATOMIC_REQUESTS`` every view is in a transaction, and one may only want the call's result.
     """
     if is_checked.get():
         return
     form = _OUTBOX_FORMS.get(method)
     opened = [each for each in _open_connections() if form or writes.has_written(each)]
     if opened and (committed := _committed_connection()) is not None:
-        # With ATOMIC_REQUESTS on two databases, the hooks of one run inside the other's block.
+        # The caller is an `on_commit` hook, as the error advises. With ATOMIC_REQUESTS on two databases, the hooks of
+        # one run inside the other's block, which the user cannot avoid. So only the hook's own database counts.
         opened = [each for each in opened if each is committed]
     if not opened:
         return
@@ -84,6 +87,7 @@ def check_call(method: str) -> None:
     else:
         state = "has written"
         remedy = f"Call it after the block, or in `transaction.on_commit`{using}"
+    # This raises, unless the application's calling line has a comment that allows it.
     refuse_at(
         slips.caller(),
         f'`{method}` would take effect at once, although a transaction on the database "{alias}" {state}, and may '

@@ -56,6 +56,8 @@ def validate_start(workflow: Any, input: Any, id: str | None, version: int | Non
     code = workflow if isinstance(workflow, Workflow) else registered(workflow, version)
     name = workflow if code is None else code.name
     raw_input = {} if input is None else input
+    # `code` is None for a name that the project lacks, such as that of a `.rwf` workflow. Its input cannot be validated
+    # here.
     plain: Any = EXACT_VALUES.encode(raw_input) if code is None else caller_input(code, raw_input)
     pack(plain, floats=True)  # Raises if the input cannot be stored.
     run_id = fit_id(f"{name}-{os.urandom(12).hex()}") if id is None else id
@@ -71,6 +73,7 @@ def registered(name: object, version: int | None) -> Workflow[Any, Any] | None:
     if not isinstance(name, str):
         raise UsageError(f"{name!r:.60} is neither a workflow nor the name of one")
     known = project.registry().workflows
+    # The keys are (name, version).
     versions = [
         each for known_name, each in known if known_name == name and version in (None, each)
     ]

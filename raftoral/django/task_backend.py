@@ -84,6 +84,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         return engine.endswith(("sqlite3", "spatialite"))
 
     def _read_limits(self) -> dict[str, int]:
+        """Return how many tasks of each queue may run at once, by the queue's name in the cluster."""
         default = 1 if self.has_sqlite else CONCURRENCY
         names = self.queues or {api.base.DEFAULT_TASK_QUEUE_NAME}
         given = self.options.get("CONCURRENCY", default)
@@ -96,7 +97,11 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         return {self._queue(name): limits.get(name, default) for name in names}
 
     def _queue(self, name: str) -> str:
-        """Without ``QUEUES`` Django allows any name. All then share one queue, since a queue needs limits."""
+        """Return the name in the cluster for one of Django's queues, such as ``tasks.default.mail``.
+
+        Without ``QUEUES``, Django allows any name. All of those then share one queue, since the cluster must know each
+        queue's limit in advance.
+        """
         own = name if self.queues else api.base.DEFAULT_TASK_QUEUE_NAME
         return quote(f"tasks.{self.alias}.{own}", safe="")[:_NAME_MAX]
 
@@ -110,7 +115,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Insert the task into the outbox, in the open transaction if there is one. This calls no node."""
-        # Defining a task creates its backend, which should not slow down every command.
+        # Imported late: defining a task creates its backend, which should not slow down every command.
         from raftoral.django import setup_warnings
         from raftoral.django.database import Database
         from raftoral.django.task_runs.calls import id_of
@@ -124,6 +129,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         labels = {"task": call.path[-_NAME_MAX:]}
         start = outbox.start_message(DJANGO_TASK, {"call": call}, run_id, labels, times)
         task_rows.insert(database, start, call.queue, call.queue_priority)
+        # At the commit, wake a node on this machine, so that it polls the outbox at once.
         database.hint_on_commit(for_tasks=True)
         setup_warnings.check_delivery(database)
         result = outcomes.task_result(run_id, call, task, outcomes.Outcome())
@@ -162,9 +168,11 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             queue_priority=calls.queue_priority(task.priority),
             repeats=bool(self.options.get("REPEAT_INTERRUPTED")),
             process=bool(self.options.get("PROCESS")),
+            # The run's id is a digest of the call, so this gives equal calls different ids.
             nonce=os.urandom(16).hex(),
             signature="",
         )
+        # A node runs only signed calls, since anyone who may start runs could otherwise call any task.
         return calls.signed(call)
 
     def get_result(self, result_id: str) -> Any:

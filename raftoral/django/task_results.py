@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
     """Return a task's call and its outcome so far; None if there is no such task. Raises `Unavailable`."""
     row = task_rows.undelivered(Database(database), run_id)
-    # A row that a restore has brought back may be encrypted.
+    # A row that a restore has made undelivered again may be encrypted. Its input is then no dict, and only the node can
+    # tell.
     input = None if row is None else unpack(row.payload)
     waiting = (_call_of(input), Outcome()) if isinstance(input, dict) else None
     if waiting is not None and row is not None and not row.has_started:
@@ -44,8 +45,9 @@ def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
         view = node.show(run_id)
         if view.name != DJANGO_TASK:
             return None
+        # The same history that the view describes. `raftoral retry` starts another, with the next *generation*.
         stored = node.history(run_id, generation=view.generation)
-    except UnknownRun, ResultExpired:
+    except UnknownRun, ResultExpired:  # The cluster has no such run, but the row may be waiting.
         return waiting
     except Unavailable:
         if roles.is_testing():  # Without a node of its own, a test has no delivered task.
@@ -63,10 +65,13 @@ def _call_of(input: Any) -> Call:
 
 
 def _outcome_of(view: RunView, events: Sequence[history.Event], times: Sequence[int]) -> Outcome:
+    """Return a task's outcome so far, from its run and the ``events`` of its history, with their ``times``."""
     part, running = outcomes.part_name(view.generation), Outcome()
     for event, at in zip(events, times, strict=True):
+        # A finished task has stored its outcome with `remember`, under the name `part`.
         if isinstance(event, history.Remembered) and event.part == part:
             return cast("Outcome", event.value)
+        # This event precedes the first attempt of a step that has waited in a queue.
         if isinstance(event, history.AttemptClaimed) and event.attempt and not running:
             # The attempt's heartbeat has the exact facts, but takes up to 2 s to arrive.
             claimed_at = instant_of(at).isoformat()
@@ -81,7 +86,8 @@ def _outcome_of(view: RunView, events: Sequence[history.Event], times: Sequence[
         return outcome | Outcome(finished_at=instant_of(view.ended_at or 0).isoformat())
     for attempt in view.attempts:
         last = cast("Outcome", attempt.heartbeat or {})
-        # The step waits for its turn, for its next attempt or for an operator, so the task is not running.
+        # The task is not running if its step waits: in its queue, for a thread or process, for its next attempt, or for
+        # an operator ("parked").
         if attempt.queue or attempt.waits_for or attempt.next_ms or view.status == "parked":
             return last | Outcome(status=READY)
         return last or running

@@ -44,10 +44,12 @@ def _watch_connection(connection: Any, **_: object) -> None:
 def _on_statement(
     execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
 ) -> Any:
+    """Refuse a step's write through another connection, note a transaction's first write, and execute the statement."""
     connection = context["connection"]
     if outside_writes.is_outside(connection):
         outside_writes.check(_text_of(sql, connection), f'the database "{connection.alias}"')
     is_write = is_in_transaction(connection) and outside_writes.is_write(_text_of(sql, connection))
+    # The writes of a cache or of a log handler do not count.
     if is_write and not has_written(connection) and not outside_writes.is_harmless():
         _note_write(connection)
     return execute(sql, params, many, context)
@@ -77,10 +79,10 @@ def has_written(connection: Any) -> bool:
 def _note_write(connection: Any) -> None:
     # Tests may count their hooks. So they get none, and the savepoint of the application's block is noted instead.
     if _is_in_test_case(connection):
-        # The outermost block has no savepoint.
+        # Find the savepoint of the first block after the `TestCase`'s own. The outermost block has none, hence the - 1.
         of_tests = sum(each._from_testcase for each in connection.atomic_blocks)  # noqa: SLF001
         _written_in_test[connection] = connection.savepoint_ids[of_tests - 1] or ""
-    elif connection.commit_on_exit:
+    elif connection.commit_on_exit:  # Otherwise AUTOCOMMIT is off, and the block commits nothing.
         connection.on_commit(_written)
 
 

@@ -26,6 +26,7 @@ from raftoral.transactions.database import POSTGRESQL, log
 AUTOCOMMIT: Final = "AUTOCOMMIT"
 
 _reset_loses_level: Final[WeakKeyDictionary[sa.Engine, bool]] = WeakKeyDictionary()
+"""For each engine that was switched before: whether it is of the second kind."""
 
 
 def switch(connection: sa.Connection, level: str) -> None:
@@ -34,8 +35,9 @@ def switch(connection: sa.Connection, level: str) -> None:
     if level != AUTOCOMMIT and connection.dialect.driver == "pg8000":
         _begin_at_level(connection, level)
         return
+    # There is nothing to switch. And the reset after a switch would turn off an autocommit from `connect_args`.
     if level == AUTOCOMMIT and has_autocommit(connection):
-        return  # The reset would turn off an autocommit that came from `connect_args`.
+        return
     # Other pools keep no connection, or share theirs with the application, which may have a transaction on it.
     if isinstance(connection.engine.pool, sa.QueuePool):
         if _would_lose_level(connection) or _would_keep_level(connection, level):
@@ -54,7 +56,8 @@ def _begin_at_level(connection: sa.Connection, level: str) -> None:
             pooled.invalidate(soft=True)  # The pool reconnects at the next checkout.
             driver.autocommit = False
         else:
-            driver.cursor().execute("COMMIT")  # The level must precede the queries of listeners.
+            # A level can be set only before a transaction's first query, and a listener may have sent one already.
+            driver.cursor().execute("COMMIT")
         driver.cursor().execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
     except BaseException:
         discard(connection)
@@ -70,7 +73,11 @@ def has_autocommit(connection: sa.Connection) -> bool:
 
 
 def _would_keep_level(connection: sa.Connection, level: str) -> bool:
-    """Return whether ``level`` would outlast the reset, which only turns an engine's autocommit on again."""
+    """Return whether ``level`` would stay on the connection after the reset.
+
+    For an engine with autocommit, the reset only turns that on again. Except with PostgreSQL, the level is a setting of
+    the server's session, and so would stay.
+    """
     sets_it_on_server = connection.dialect.name != POSTGRESQL
     return level != AUTOCOMMIT and sets_it_on_server and has_autocommit(connection)
 

@@ -42,6 +42,7 @@ def _announced_process(connection: sa.Connection) -> int:
     driver: Any = connection.connection.driver_connection
     if connection.dialect.driver == "asyncpg":
         return int(driver.get_server_pid())
+    # pg8000 keeps the server's message BackendKeyData, whose first four bytes are that id.
     return int.from_bytes((getattr(driver, "_backend_key_data", None) or b"")[:4])
 
 
@@ -55,14 +56,14 @@ def one_transaction(connection: sa.Connection) -> Iterator[None]:
         if not connection.invalidated:
             _send(connection, "ROLLBACK")
         raise
-    except BaseException:
+    except BaseException:  # A cancellation. The server may still be working on the statement.
         discard(connection)
         raise
     _send(connection, "COMMIT")
 
 
 def _send(connection: sa.Connection, sql: str) -> None:
-    """Execute statements in a single request."""
+    """Execute statements in a single request, through the driver, which then prepares nothing."""
     driver: Any = connection.connection.driver_connection
     try:
         if connection.dialect.driver == "asyncpg":

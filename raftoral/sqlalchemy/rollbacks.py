@@ -11,7 +11,10 @@ After an error, a connection is in one of four states:
 | clean     | the rollback succeeded, and the driver reports no transaction        | it returns to the pool         |
 | uncertain | the BEGIN, the commit or a poll was interrupted, or a rollback raised | discarded                      |
 | given up  | SQLAlchemy invalidated it, since the activity interrupted a statement | the activity's error counts    |
-| dead      | SQLAlchemy invalidated it otherwise, or it cannot roll back           | discarded; the error is *lost* |
+| dead      | SQLAlchemy invalidated it otherwise, or it cannot roll back           | discarded; sets `has_died`     |
+
+The last two differ in their cause. If the connection has died, the step's outcome counts as unknown, and another
+attempt may succeed. If the activity has given up on its own statement, its error is an ordinary failure of the step.
 
 SQLAlchemy alone is not enough. It misses the interruption of a statement that a listener sends through the driver's
 cursor, and its adapter for asyncpg forgets a transaction whose BEGIN or ROLLBACK has raised.
@@ -40,10 +43,14 @@ class Watch:
 
     def __init__(self, connection: sa.Connection) -> None:
         self.has_died = False
+        """Whether the transaction has ended with its connection dead."""
         self._connection = connection
         self._activity_error: BaseException | None = None
+        """What the activity has raised. Another error around it comes from the rollback."""
         self._is_uncertain = False
+        """Whether the activity was interrupted while asyncpg may have been sending its BEGIN."""
         self._is_given_up = False
+        """Whether SQLAlchemy has invalidated the connection because of an interruption."""
 
     @contextmanager
     def activity(self) -> Iterator[None]:
@@ -76,7 +83,10 @@ class Watch:
 
     @contextmanager
     def _noting_invalidation(self) -> Iterator[None]:
-        """Note why SQLAlchemy invalidates the connection. Only the application's pool has an event for that."""
+        """Note why SQLAlchemy invalidates the connection during the block.
+
+        This wraps the method, because the only event for that is on the pool, which belongs to the application.
+        """
         connection = self._connection
         invalidate = connection.invalidate
 
@@ -95,12 +105,14 @@ class Watch:
                 vars(connection)["invalidate"] = own
 
     def _clean_up(self, error: BaseException, *, had_transaction: bool) -> None:
+        """Roll back after ``error``, and decide which state of the module's table the connection is in."""
         connection = self._connection
         is_from_activity = error is self._activity_error
         has_rollback_raised = self._activity_error is not None and not is_from_activity
         is_interrupted_outside = _is_interruption(error) and not is_from_activity
         if self._is_uncertain or is_interrupted_outside:
-            is_dead = connection.invalidated  # A rollback could wait for the interrupted request.
+            # Send no rollback, since it could wait for the interrupted request.
+            is_dead = connection.invalidated
         else:
             is_dead = not _roll_back(connection)
         is_still_open = _reports_transaction(connection) and not had_transaction
@@ -134,11 +146,12 @@ def discarded_if_broken(connection: sa.Connection) -> Iterator[None]:
 
 
 def roll_back_or_discard(connection: sa.Connection, error: BaseException) -> None:
-    """End the transaction on a session's other database, after ``error`` has ended the step."""
+    """End a transaction that the activity's session has opened on another database, after the step's ``error``."""
     if _may_be_starting(connection, error):
         discard(connection)
     elif is_server(connection) and not connection.in_nested_transaction():
-        # Otherwise the session still rolls its savepoint back, which fails once the transaction has ended.
+        # A connection with a savepoint is left to the session. That would still roll the savepoint back, which fails
+        # once the transaction has ended.
         _roll_back(connection)
 
 
@@ -150,7 +163,8 @@ def is_server(source: sa.Engine | sa.Connection) -> bool:
 def _roll_back(connection: sa.Connection) -> bool:
     """Roll back through the driver, and return whether the connection is alive. If it is not, discard it.
 
-    This sends no ping. That of asyncpg starts a transaction, which a cancellation would leave open in the pool.
+    This sends no ping. SQLAlchemy's ping for asyncpg starts a transaction, which a cancellation would leave open in the
+    pool.
     """
     if connection.closed or connection.invalidated:
         return not connection.invalidated
@@ -172,12 +186,14 @@ def _has_continued(error: BaseException) -> bool:
 
     That counts as a lost connection, since another attempt may succeed.
     """
+    # Raftoral raises this for an activity that returns although its transaction has ended.
     if isinstance(error, UsageError):
         return True
     return any(isinstance(each, sa.exc.PendingRollbackError) for each in causes_of(error))
 
 
 def _is_interruption(error: BaseException | None) -> bool:
+    """Return whether an error is a caller's timeout, or no `Exception` at all, like a cancellation."""
     if isinstance(error, TimeoutError):
         return error.errno is None  # Otherwise the operating system has given the connection up.
     return error is not None and not isinstance(error, Exception)

@@ -1,7 +1,8 @@
 """Defines Raftoral's two tables for SQLAlchemy, and migrates them. They equal those of `raftoral.django.models`.
 
-The table of *results* has a row for each transactional step that has committed or is barred from committing. The
-*outbox* has a row for each start or signal that the application has sent in a transaction.
+The table of *results* has a row for each transactional step: its result, committed together with its SQL, or its
+failure, which keeps a late attempt from committing. The *outbox* has a row for each start or signal that the
+application has sent in a transaction.
 
 `migrate` finds a table missing, old or current. An old one is from an earlier release: it lacks some columns of
 results, or on MySQL the character set for all of Unicode. If it cannot be altered, `migrate` only logs a warning.
@@ -36,15 +37,20 @@ def results(name: str, metadata: sa.MetaData) -> sa.Table:
     return sa.Table(
         name,
         metadata,
+        # A digest of the run and the step, which all attempts of the step share.
         sa.Column("key", sa.Uuid(as_uuid=False), primary_key=True),
         sa.Column("run_id", sa.Text, nullable=False),
+        # The number of the run's history that the key includes. `raftoral retry` and `ContinueAsNew` each start the
+        # next.
         sa.Column("generation", sa.BigInteger, nullable=False),
         sa.Column("step", sa.Text, nullable=False),
         sa.Column("created_at", sa.BigInteger, nullable=False),
         sa.Column("result", _BYTES),
         sa.Column("function_name", sa.Text),
+        # Digests of the call, so that another call does not get this result.
         sa.Column("arguments", sa.String(32)),
         sa.Column("failure", _BYTES),
+        # The run's generation at the failure. A later one may attempt the step again.
         sa.Column("failed_in", sa.BigInteger),
         keep_existing=True,
         **_ANY_TEXT,
@@ -59,15 +65,18 @@ def outbox(name: str, metadata: sa.MetaData) -> sa.Table:
         sa.Column("id", sa.BigInteger().with_variant(sa.Integer, "sqlite"), primary_key=True),
         sa.Column("kind", sa.String(16), nullable=False),
         sa.Column("run_id", sa.Text, nullable=False),
+        # A digest of `run_id`, which is too long for an index.
         sa.Column("target", sa.String(32), nullable=False),
         sa.Column("name", sa.Text, nullable=False),
         sa.Column("version", sa.BigInteger),
         sa.Column("payload", _BYTES, nullable=False),
+        # The id by which the cluster deduplicates the row.
         sa.Column("request", sa.String(32), nullable=False),
         sa.Column("state", sa.String(16), nullable=False),
         sa.Column("error", sa.Text),
         sa.Column("created_at", sa.BigInteger, nullable=False),
         sa.Column("updated_at", sa.BigInteger),
+        # Which cluster has received the row, when, and for which run with that id. A restored cluster needs these.
         sa.Column("cluster_id", sa.String(64)),
         sa.Column("delivered_at", sa.BigInteger),
         sa.Column("lineage", sa.Text),

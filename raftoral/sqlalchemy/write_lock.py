@@ -23,8 +23,8 @@ _LOCKING_BEGIN: Final = re.compile(r"\s*BEGIN\s+(IMMEDIATE|EXCLUSIVE)\b", re.IGN
 def defer_write_lock(connection: sa.Connection) -> None:
     """Postpone a listener's ``BEGIN IMMEDIATE`` until the first write. Use the connection for one transaction.
 
-    Timers wait for reads of the outbox, so a long transaction would delay them. The listener still runs, since it may
-    also prepare the connection.
+    A due timer first reads the outbox, the table of committed signals, so a long transaction of the application would
+    delay timers. The listener still runs, since it may also prepare the connection.
     """
     deferred_begin = ""
     has_written = False
@@ -43,7 +43,10 @@ def defer_write_lock(connection: sa.Connection) -> None:
         return statement, parameters
 
     def before_end(own: sa.Connection) -> None:
-        """Start an empty transaction, which takes no lock, for a listener that sends COMMIT or ROLLBACK."""
+        """If the BEGIN was never sent, send a plain one, which takes no lock.
+
+        The application may have a listener that sends COMMIT or ROLLBACK itself, which fails without a transaction.
+        """
         if deferred_begin and not own.invalidated:
             driver = own.connection.driver_connection
             if not getattr(driver, "in_transaction", False):

@@ -48,8 +48,11 @@ class Call:
     database: str
     queue: str
     queue_priority: int
+    # The backend's option ``REPEAT_INTERRUPTED``.
     repeats: bool
+    # The backend's option ``PROCESS``.
     process: bool
+    # Random, so that equal calls get different ids.
     nonce: str
     signature: str
 
