@@ -75,7 +75,7 @@ _REACHING: Final = (ActivityEnded, ChildRequested, StepSkipped)
 class Verdict(NamedTuple):
     """The result of a check: whether the whole run must stop, and which of its steps must not start."""
 
-    stop_reason: str | None = None
+    park_reason: str | None = None
     """Why the run must park; `_LISTING` while its rows are being listed, and None if it may continue."""
     deferred: Collection[str] = ()
     """The paths of the steps and timers that must wait."""
@@ -128,7 +128,7 @@ class RestoredPaths:
 
     def check(self, cached: CachedRun, replay: Replay) -> tuple[Obstacle | None, set[str]]:
         """Return why a run must not continue now, if so, and the paths of the steps and timers that must wait."""
-        stop_reason, steps = self._check_steps(cached, replay)
+        park_reason, steps = self._check_steps(cached, replay)
         core, awaiting_outbox = cached.core, self._deferred_timers(cached, replay)
         # These rules hold for any restored run, even one without rows: a timer or a signal may have to wait for
         # messages that the restore has lost.
@@ -138,10 +138,10 @@ class RestoredPaths:
         core.defer_signals(signals)
         beaten = self._check_timers(cached, replay)
         # A beaten timer is a more exact reason than the general one for a restored timer, so it replaces that.
-        if stop_reason is None and (reason is None or reason.kind is Kind.RESTORED_TIMER):
-            stop_reason = beaten.stop_reason
-        if stop_reason is not None:
-            reason = Obstacle(Kind.RESTORED, stop_reason)
+        if park_reason is None and (reason is None or reason.kind is Kind.RESTORED_TIMER):
+            park_reason = beaten.park_reason
+        if park_reason is not None:
+            reason = Obstacle(Kind.RESTORED, park_reason)
         if reason is None and self._is_blocked_by_outbox(cached, replay, awaiting_outbox):
             reason = outbox_timers.NOT_REDELIVERED
         return reason, {*steps, *awaiting_outbox, *overdue, *beaten.deferred}
