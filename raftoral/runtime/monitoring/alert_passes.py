@@ -134,8 +134,8 @@ class AlertPasses:
 
     async def _is_watched(self, name: str) -> bool:
         """Return whether a node with a lower id makes the passes for a declaration."""
-        later = {each for each in self._routing.nodes() if each >= self._routing.node}
-        responses = await self._watching_method.without(later).on_all(name)
+        not_lower = {each for each in self._routing.nodes() if each >= self._routing.node}
+        responses = await self._watching_method.without(not_lower).on_all(name)
         return any(is_watching for is_watching, *_ in responses.values())
 
     async def _serve_watching(self, name: str) -> list[bool]:
@@ -160,20 +160,42 @@ class AlertPasses:
         """Return the causes that `raftoral attention` lists, with activities that lack a worker and damaged runs."""
         view = await self._services.counts.attention(watch.selection)
         others = [
-            CauseView(NO_WORKER, "", 0, activity, "", steps, [], 0, "")
+            CauseView(
+                NO_WORKER,
+                workflow="",
+                version=0,
+                step=activity,
+                error="",
+                runs=steps,
+                examples=[],
+                since=0,
+                where="",
+            )
             for activity, steps in unserved_steps(self._symptoms()).items()
         ]
         if damaged := [each.id for each in await self._damaged.find()]:
             others.append(
-                CauseView(DAMAGED, "", 0, "", "", len(damaged), damaged[:EXAMPLES], 0, "")
+                CauseView(
+                    DAMAGED,
+                    workflow="",
+                    version=0,
+                    step="",
+                    error="",
+                    runs=len(damaged),
+                    examples=damaged[:EXAMPLES],
+                    since=0,
+                    where="",
+                )
             )
         return replace(view, causes=[*view.causes, *others])
 
     async def _send(self, workflow: str, alert: Alert) -> None:
         services = self._services
-        op = Signal(alert.id, REPORT, alert, self._unique(), "", workflow)
+        op = Signal(alert.id, REPORT, payload=alert, id=self._unique(), by="", start=workflow)
         run_id = await services.signal_starts.admit(op)
-        start = await services.starts.command(run_id, workflow, None, {}, for_message=True)
+        start = await services.starts.command(
+            run_id, workflow, version=None, given={}, for_message=True
+        )
         await services.signal_starts.send(op, start)
 
     async def _resume(self, run_id: str) -> None:

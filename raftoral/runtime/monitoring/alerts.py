@@ -237,14 +237,15 @@ class Watch:
         present = self._alerts_of(view.causes)
         self._sent = {key: each for key, each in self._sent.items() if key in open_ids}
         gone = [
-            each for each in open_ids if each not in present and not self._may_be_cut(view, each)
+            each
+            for each in open_ids
+            if each not in present and not self._may_be_omitted(view, each)
         ]
         self._gone_since = {each: self._gone_since.get(each, now) for each in gone}
-        # A "cleared" report has 0 runs, so the last condition keeps it from being sent twice.
         cleared = [
             Alert(each, "cleared")
             for each, since in self._gone_since.items()
-            if now - since >= self._patience(view, each) and self._sent.get(each, (1, 0))[0]
+            if now - since >= self._patience(view, each) and not self._is_reported_cleared(each)
         ]
         return [*(each for each in present.values() if self._is_news(each, now)), *cleared]
 
@@ -259,12 +260,20 @@ class Watch:
     def _is_news(self, alert: Alert, now: int) -> bool:
         """Return whether a cause is new, has grown by a quarter, or has changed and was last reported long ago."""
         runs, at = self._sent.get(alert.id, (0, 0))
-        return 4 * alert.runs >= 5 * runs or (alert.runs != runs and now - at >= REFRESH_MS)
+        has_grown = 4 * alert.runs >= 5 * runs
+        return has_grown or (alert.runs != runs and now - at >= REFRESH_MS)
+
+    def _is_reported_cleared(self, alert_id: str) -> bool:
+        """Return whether an alert's last report was "cleared", which has 0 runs. It need not be sent twice."""
+        if alert_id not in self._sent:
+            return False
+        runs, _ = self._sent[alert_id]
+        return runs == 0
 
     def _kind_of(self, alert_id: str) -> str:
         return alert_id.removeprefix(self.prefix).partition("-")[0]
 
-    def _may_be_cut(self, view: AttentionView, alert_id: str) -> bool:
+    def _may_be_omitted(self, view: AttentionView, alert_id: str) -> bool:
         """Return whether the view may lack a cause only because it has too many of that kind."""
         kind = self._kind_of(alert_id)
         return view.more and sum(each.kind == kind for each in view.causes) >= CAUSES_MAX

@@ -29,8 +29,8 @@ def api_certificate_expiry(engine: Observed) -> Iterator[WarningView]:
 
 def refused_certificates(engine: Observed) -> Iterator[WarningView]:
     """Warn of certificate files that have changed but are not in use, and of those in use that peers would refuse."""
-    holders = (engine.tls, engine.api_certificate)
-    for refusal in dict.fromkeys(each.refusal for each in holders if each and each.refusal):
+    loaders = (engine.tls, engine.api_certificate)
+    for refusal in dict.fromkeys(each.refusal for each in loaders if each and each.refusal):
         yield WarningView(
             "certificate_refused",
             "warning",

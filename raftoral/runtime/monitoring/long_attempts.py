@@ -35,7 +35,10 @@ def long_attempt_row(attempts: Iterable[Attempt], now: float) -> list[Any]:
         and each.effect.options.within is None
         and each.effect.options.heartbeat is None
     ]
-    return [len(found), *min(found)[1:]] if found else []
+    if not found:
+        return []
+    _, run_id, activity = min(found)
+    return [len(found), run_id, activity]
 
 
 def long_attempt_notes(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:

@@ -48,7 +48,7 @@ def view_of(run_id: RunId, record: approvals.Record, request: Value) -> Approval
 
 def outcome_of(reader: Reader, run_id: RunId, record: approvals.Record) -> ApprovalView:
     """Return the view of an approval that has ended, with its decision as it is stored."""
-    view = replace(view_of(run_id, record, None), state=record.state, by=record.by)
+    view = replace(view_of(run_id, record, request=None), state=record.state, by=record.by)
     if record.state != approvals.DECIDED:
         return view
     for data in reversed(runs.history(reader, run_id, generation=record.generation)):
@@ -75,7 +75,8 @@ def age(view: ApprovalView) -> tuple[int, bytes]:
 def parse_cursor(cursor: str) -> tuple[int, str]:
     """Return the time and the id in an `ApprovalView.cursor`. Raises `InvalidInput`."""
     since, _, approval_id = cursor.partition(":")
-    if not (since.isascii() and since.isdecimal() and len(since) < 19 and ":" in approval_id):
+    is_time = since.isascii() and since.isdecimal() and len(since) < 19
+    if not (is_time and ":" in approval_id):
         raise InvalidInput(f"`after` takes the `cursor` of an approval, not {cursor!r:.80}")
     return int(since), approval_id
 

@@ -53,8 +53,8 @@ class Attributes:
         """The required values whose stored bytes cannot be enumerated; `match_values` compares them."""
         for path, data in sorted(cells.items()):
             given = unpack(data)
-            is_sealed = sealer is not None and path not in sealer.plain_cells
-            if (forms := _forms(given, is_sealed=is_sealed)) is None:
+            is_encrypted = sealer is not None and path not in sealer.plain_cells
+            if (forms := _forms(given, is_encrypted=is_encrypted)) is None:
                 self.unindexed[path] = given
                 continue
             packed = {data, *_pack_all(forms)}
@@ -84,21 +84,21 @@ class Attributes:
         )
 
 
-def _forms(given: Any, *, is_sealed: bool) -> list[Any] | None:
+def _forms(given: Any, *, is_encrypted: bool) -> list[Any] | None:
     """Return the forms of a required value, or None if there are too many."""
     if isinstance(given, (list, dict)):
         items = given.values() if isinstance(given, dict) else given
-        parts = [_forms(item, is_sealed=is_sealed) or [] for item in items]
-        if not 0 < prod(map(len, parts)) <= FORMS_MAX:
+        forms_of_items = [_forms(item, is_encrypted=is_encrypted) or [] for item in items]
+        if not 0 < prod(map(len, forms_of_items)) <= FORMS_MAX:
             return None
         if isinstance(given, dict):
-            return [dict(zip(given, each, strict=True)) for each in product(*parts)]
-        return [*map(list, product(*parts))]
+            return [dict(zip(given, each, strict=True)) for each in product(*forms_of_items)]
+        return [*map(list, product(*forms_of_items))]
     forms = [given]
     if isinstance(given, str):
         if (instant := _parse_time(given)) is not None:
             # The digest of an encrypted time also covers its microseconds.
-            return None if is_sealed else [given, instant]
+            return None if is_encrypted else [given, instant]
         for parse in _PARSERS:
             with suppress(ValueError, ArithmeticError, RaftoralError):
                 if to_json(parsed := parse(given)) == to_json(given):
@@ -115,7 +115,7 @@ def _is_form(value: Any, given: Any) -> bool:
         return given.keys() == value.keys() and all(_is_form(value[k], given[k]) for k in given)
     if isinstance(given, list) and isinstance(value, list):
         return len(given) == len(value) and all(map(_is_form, value, given))
-    return pack(value, floats=True) in _pack_all(_forms(given, is_sealed=False) or [])
+    return pack(value, floats=True) in _pack_all(_forms(given, is_encrypted=False) or [])
 
 
 def _pack_all(forms: list[Any]) -> set[bytes]:

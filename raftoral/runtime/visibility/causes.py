@@ -109,10 +109,8 @@ def held_cause(
     hold = held_steps.first_in_doubt(state, RunId(run_id))
     if hold is None:
         return cause, with_hold_time(state, since, run_id)
-    return cause._replace(step=hold.activity, detail=hold.error, in_doubt=True), (
-        hold.since,
-        run_id,
-    )
+    in_doubt = cause._replace(step=hold.activity, detail=hold.error, in_doubt=True)
+    return in_doubt, (hold.since, run_id)
 
 
 class HeldCauses:
@@ -128,12 +126,12 @@ class HeldCauses:
         self, state: Reader, cause: Cause, since: int, run_id: str
     ) -> tuple[Cause, tuple[int, str]]:
         """Return `held_cause`. A run's holds change only together with its record."""
-        version = hash((state.get(keyspace.record_key(RunId(run_id))), cause, since))
+        inputs_hash = hash((state.get(keyspace.record_key(RunId(run_id))), cause, since))
         known = self._known.get(run_id)
-        if known is None or known[0] != version:
+        if known is None or known[0] != inputs_hash:
             if len(self._known) >= self.RUNS_MAX:
                 self._known.clear()
-            known = self._known[run_id] = version, held_cause(state, cause, since, run_id)
+            known = self._known[run_id] = inputs_hash, held_cause(state, cause, since, run_id)
         return known[1]
 
 
@@ -150,8 +148,9 @@ def view_of(cause: Cause, number: int, oldest: list[Any]) -> CauseView:
     kind, workflow, version, step, detail, *_ = cause
     error = detail if kind in ("failed", "failing", HELD, IN_DOUBT) else ""
     ids = [run_id for _, run_id in oldest]
+    since, _ = oldest[0]
     view = CauseView(
-        kind, workflow, version, step, error, number, ids, oldest[0][0], _where_of(cause, error)
+        kind, workflow, version, step, error, number, ids, since, _where_of(cause, error)
     )
     message = ""
     if kind == SKIPPING:

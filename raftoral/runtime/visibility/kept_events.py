@@ -119,10 +119,8 @@ class KeptEventReader:
         select all.
         """
         state, _ = await self._state_with(hub_id)
-        hub, examples = (
-            hubs.find(state, hub_id),
-            hubs.first_subscribers(state, hub_id, SUBSCRIBERS_SHOWN_MAX),
-        )
+        hub = hubs.find(state, hub_id)
+        examples = hubs.first_subscribers(state, hub_id, SUBSCRIBERS_SHOWN_MAX)
         # An event from an earlier release has no record of its runs. The present subscribers may have got it.
         unrecorded = addressees.Addressees(examples[: addressees.NAMED_MAX], has_more=True)
         rows: list[Any] = []

@@ -70,10 +70,12 @@ def unread_rows(state: Reader, run_id: RunId) -> Iterator[list[Any]]:
     """Yield the fields of each unread message, oldest first, with its payload as it is stored."""
     kinds, size = (mail.SIGNAL, mail.UPDATE), 0
     unread = [(kind, *each) for kind in kinds for each in kind.pending(state, run_id)]
-    for kind, message_id, seen in sorted(unread, key=lambda each: each[2].log_index):
-        _, stored = unpack_record(state.get(kind.mail_key(run_id, seen.name, seen.number)) or b"")
+    for kind, message_id, record in sorted(unread, key=lambda each: each[2].log_index):
+        _, stored = unpack_record(
+            state.get(kind.mail_key(run_id, record.name, record.number)) or b""
+        )
         if (size := size + len(stored)) > PAYLOAD_BYTES_MAX:
             raise UsageError(
                 f"the unread messages of run {run_id} take more than {PAYLOAD_BYTES_MAX:,} bytes"
             )
-        yield [kind.noun, seen.name, message_id, seen.with_start, stored]
+        yield [kind.noun, record.name, message_id, record.with_start, stored]

@@ -83,7 +83,7 @@ def _narrowest(
 
 def _allowed_values(conditions: list[Condition], field: str) -> set[str] | None:
     """Return the strings that a field may equal, or None if it is unconstrained."""
-    sets = [{*each.values} for each in conditions if each[:2] == (field, "in")]
+    sets = [{*each.values} for each in conditions if (each.field, each.op) == (field, "in")]
     return set.intersection(*sets) if sets else None
 
 
@@ -145,27 +145,27 @@ def _possible_statuses(conditions: list[Condition]) -> set[Any] | None:
 
 def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[bytes] | None:
     """Return the facets of the runs whose checkpoint equals one of ``values``; None if the index is unusable."""
-    is_sealed = sealer is not None and path not in sealer.plain_cells
+    is_encrypted = sealer is not None and path not in sealer.plain_cells
     try:
         packed = [
             pack(form, floats=True)
             for value in values
-            for form in _stored_forms(value, is_sealed=is_sealed)
+            for form in _stored_forms(value, is_encrypted=is_encrypted)
         ]
     except RaftoralError, ArithmeticError:
         return None
     # Runs from before encryption was enabled have unencrypted checkpoints, and a plain one is encrypted if it was
     # set before it became searchable.
-    sealed = [] if sealer is None else map(sealer.bare, packed)
-    return [search.facet(path, data) for data in (*packed, *sealed)]
+    digests = [] if sealer is None else map(sealer.bare, packed)
+    return [search.facet(path, data) for data in (*packed, *digests)]
 
 
-def _stored_forms(value: Any, *, is_sealed: bool) -> list[Any]:
+def _stored_forms(value: Any, *, is_encrypted: bool) -> list[Any]:
     """Return every stored value that equals a literal, because an index compares only bytes.
 
     Raises `InvalidInput` if they cannot be enumerated.
 
-    ``is_sealed`` is whether the checkpoint is encrypted.
+    ``is_encrypted`` is whether the checkpoint is encrypted.
     """
     match value:
         case bool():
@@ -173,7 +173,7 @@ def _stored_forms(value: Any, *, is_sealed: bool) -> list[Any]:
         case str() | datetime():
             if (millis := parse_instant(value)) is None:
                 return [value]
-            if is_sealed:  # A digest covers microseconds too.
+            if is_encrypted:  # A digest covers microseconds too.
                 raise InvalidInput("this value is not indexed")
             return [value, instant_of(millis)]
         case Money(amount, currency):

@@ -45,7 +45,7 @@ class Timers:
             if run_id in self._ancestry(run):
                 times += [each.at for each in await self._of_run(group, run)]
             await asyncio.sleep(0)
-        times += [each.at for each in self._alarms() if each.id == run_id]
+        times += [each.at for each in self._starts_and_time_limits() if each.id == run_id]
         return min(times, default=None)
 
     async def due_by(self, until: int) -> list[DueView]:
@@ -60,10 +60,10 @@ class Timers:
             by_due = schedules.by_due(self._routing.state(group))
             for at, schedule in takewhile(lambda each: each[0] <= until, by_due):
                 due.append(DueView(at, "schedule", schedule))
-        due += [each for each in self._alarms() if each.at <= until]
+        due += [each for each in self._starts_and_time_limits() if each.at <= until]
         return sorted(due, key=lambda each: (each.at, each.id, each.step))
 
-    def _alarms(self) -> Iterator[DueView]:
+    def _starts_and_time_limits(self) -> Iterator[DueView]:
         """Yield the delayed starts and the time limits of all runs."""
         for group in self._executors:
             state = self._routing.state(group)
