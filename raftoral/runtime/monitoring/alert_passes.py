@@ -1,12 +1,13 @@
 """Looks for causes of alerts every few seconds, on one node of the cluster.
 
 An application declares ``Alerts(page)``, and 1,000 payouts then wait for an operator because a bank is down. In each
-*pass*, a node lists such causes, compares them with the open alerts, and signals the differences. Each open alert is a
-run of a built-in workflow, which calls ``page``. `raftoral.runtime.monitoring.alerts` has that comparison and that
-workflow.
+*pass*, a node lists such causes, compares them with the open alerts, and signals the differences. A *cause* is a reason
+that many runs share, such as one error at one step. Each open alert is a run of a built-in workflow, which calls
+``page``. `raftoral.runtime.monitoring.alerts` has that comparison and that workflow.
 
-Of the nodes that have a declaration, the one with the lowest id makes its passes. The others ask each time whether it
-still does, so a node that is dead, stuck or cut off delays an alert only briefly.
+A *declaration* is one `Alerts` object in the application's code. Of the nodes that have it, the one with the lowest id
+makes the passes. Before each pass, the others ask that node whether it still does, so a node that is dead, stuck or cut
+off delays an alert only briefly.
 
 If a release removes the declaration, its open alerts are *orphans*: no node has their code, so they are terminated.
 """
@@ -57,6 +58,7 @@ ORPHANED_S: Final = 10.0
 """How long orphans are left alone. A starting node deploys a declaration before it records that it has the code."""
 
 EXAMPLES: Final = 5
+"""How many run ids the alert about damaged runs lists."""
 
 
 class AlertPasses:
@@ -70,12 +72,17 @@ class AlertPasses:
         background: Background,
         unique: Callable[[], str],
     ) -> None:
+        """``symptoms`` returns what each node has reported about its own health, and ``unique`` a new id for a signal.
+
+        ``damaged`` finds the *damaged* runs, whose commits the application's database has lost.
+        """
         self._services, self._routing = services, services.routing
         self._symptoms, self._damaged = symptoms, damaged
         self._background, self._unique = background, unique
         self._passed_at: dict[str, float] = {}
-        """When the last pass for each declaration has succeeded."""
+        """For each declaration's name, when this node last finished a pass, by the loop's clock."""
         self._orphans: set[str] = set()
+        """The names of the declarations that are deployed, but that no node has any longer."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._has_started = False
         self._watching_method = self._routing.serve_plain("alerts.watching", self._serve_watching)
@@ -90,14 +97,18 @@ class AlertPasses:
         self.refresh()
 
     def refresh(self) -> None:
-        """Look for declarations that the last node has lost, after a change in group 0."""
+        """Start to terminate the alerts of declarations that no node has any longer.
+
+        Call this after a change in group 0, the Raft group that stores the cluster's metadata (``topology``).
+        """
         topology = self._routing.topology
         deployed = {each for each in catalog.names(topology) if each.startswith(ALERTS_PREFIX)}
         if not (deployed and self._has_started):
             return
+        # For each node, the Python workflows that it has registered; None if it has no application.
         registered = offers.workflows_of_nodes(topology)
         if registered.get(self._routing.node) is None:
-            return  # A node that was started without its code knows of no release.
+            return  # This node was started without the application, so it cannot tell what a release has removed.
         orphans = deployed.difference(*filter(None, registered.values()))
         for name in sorted(orphans - self._orphans):
             self._spawn(self._end_orphans(name))
@@ -117,15 +128,19 @@ class AlertPasses:
 
     # -------------------------------------------------------------- passes
     async def _keep_passing(self, alerts: Alerts) -> None:
+        """Make a pass for one declaration every `EVERY_S`, unless another node does, until cancelled."""
+        # `record` tells `raftoral doctor` whether the passes succeed. `watch` remembers what they have reported.
         record, watch = self._background.shared(ALERTS, alerts.activity.name), Watch(alerts)
         while True:
             await asyncio.sleep(EVERY_S)
             try:
-                # The gate is closed after a restore, until an operator reopens the cluster.
+                # A cluster that was restored from a backup stays closed until an operator reopens it, and the gate says
+                # so.
                 if self._services.gate.is_open and not await self._is_watched(alerts.name):
                     await record.watch(self._pass(watch), PASS_TIMEOUT_S)
                     self._passed_at[alerts.name] = asyncio.get_running_loop().time()
                 else:
+                    # What this node remembers of its own reports becomes outdated while it makes no passes.
                     watch = Watch(alerts)
             except (RaftoralError, TimeoutError) as error:
                 log.debug("cannot look for alerts: %s", error)  # `doctor` reports it if it lasts.
@@ -139,19 +154,24 @@ class AlertPasses:
         return any(is_watching for is_watching, *_ in responses.values())
 
     async def _serve_watching(self, name: str) -> list[bool]:
+        """Tell a peer whether this node has recently finished a pass for a declaration: ``[True]`` or ``[False]``."""
         return [asyncio.get_running_loop().time() - self._passed_at.get(name, -inf) < OVERDUE_S]
 
     async def _pass(self, watch: Watch) -> None:
+        """Compare the causes with the open alerts once, and signal the runs of the alerts that have news."""
         view, statuses = await self._attention(watch), await self._open_runs(watch.prefix)
         now = round(asyncio.get_running_loop().time() * 1_000)
 
         async def report(alert: Alert) -> None:
+            # `locator.run` finds the Raft group of the run that the call needs, and repeats the call if necessary.
             await self._routing.locator.run(partial(self._send, watch.alerts.name, alert))
             watch.on_sent(alert, now)
 
         work = [*map(report, watch.reports(view, statuses, now))]
-        # A restore parks an alert's run if its timer is overdue, and no other alert would report that.
+        # After a restore from a backup, an alert's run with an overdue timer is *parked*: it stops until somebody
+        # resumes it. No other alert would report that, so the pass resumes it.
         work += [self._resume(each) for each, status in statuses.items() if status == runs.PARKED]
+        # Let all the work finish, and only then raise the first error.
         for outcome in await asyncio.gather(*work, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
@@ -190,6 +210,7 @@ class AlertPasses:
         return replace(view, causes=[*view.causes, *others])
 
     async def _send(self, workflow: str, alert: Alert) -> None:
+        """Send a report to an alert's run as a signal, which starts the run if it is absent or has completed."""
         services = self._services
         op = Signal(alert.id, REPORT, payload=alert, id=self._unique(), by="", start=workflow)
         run_id = await services.signal_starts.admit(op)
@@ -199,6 +220,7 @@ class AlertPasses:
         await services.signal_starts.send(op, start)
 
     async def _resume(self, run_id: str) -> None:
+        # The run may have ended since the pass read its status.
         with suppress(RunEnded):
             await self._routing.locator.run(partial(self._services.requests.resume, run_id))
 
@@ -212,6 +234,7 @@ class AlertPasses:
         return {run_id: status for run_id, status, *_ in chain.from_iterable(responses)}
 
     async def _serve_open(self, groups: list[GroupId], prefix: str) -> list[list[str]]:
+        """Return ``[run id, status]`` for each live run in some local groups whose id has the prefix."""
         self._routing.check_here(groups)
         return [
             [run.id, run.status]
@@ -228,6 +251,7 @@ class AlertPasses:
             await asyncio.sleep(ORPHANED_S)
             if name not in self._orphans:
                 return
+            # After an error, and while the cluster is closed, the loop tries again.
             with suppress(RaftoralError):
                 for run_id in (
                     await self._open_runs(f"{name}:") if self._services.gate.is_open else ()

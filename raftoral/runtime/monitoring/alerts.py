@@ -1,13 +1,14 @@
 """`Alerts`: tells a person when something needs attention, once for each cause.
 
 A bank is down, and 1,000 payouts are *held*: they wait for an operator, who does not know that yet. A hook for each run
-would call 1,000 times, and would be lost with its node. So this compares states instead. A *cause* is a reason that
-runs share, such as one error at one step. Each open alert is a run of a built-in workflow, whose id is a digest of its
-cause. One node compares the causes with those runs, and sends each run a *report* (`Watch`). The run decides whether
-that is worth a page, and reminds by its own timer.
+would call 1,000 times, and would be lost with its node. So we compare the present causes with the open alerts instead.
+A *cause* is a reason that runs share, such as one error at one step. Each open alert is a run of a built-in workflow,
+whose id is a digest of its cause. One node compares the causes with those runs, and sends each run a *report*
+(`Watch`). The run decides whether that is worth a page, and reminds by its own timer.
 
-The runs are the only state that counts. So a report may be repeated or come from two nodes, and a page survives crashes
-as any step does. `raftoral.runtime.monitoring.alert_passes` does this on a node, and `World` in a test.
+To *page* is to call the application's activity, which tells a person. The alerts' runs are the only durable state. So a
+report may be repeated or come from two nodes, and a page survives crashes as any step does.
+`raftoral.runtime.monitoring.alert_passes` makes the comparisons on a node, and the in-memory engine `World` in a test.
 """
 
 from __future__ import annotations
@@ -45,26 +46,29 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Span
 
 REPORT: Final = "report"
-"""The signal with start that carries a report."""
+"""The name of the signal that carries a report. It starts the alert's run if that is absent or has completed."""
 
 NO_WORKER, DAMAGED = "no_worker", "damaged"
+"""Two kinds of causes: no worker has a step's activity; the application's database has lost a run's commits."""
 DEFAULT_KINDS: Final = (
     "held", "in_doubt", "failed", "overdue", "parked", "failing", "skipping", "unread", NO_WORKER, DAMAGED
 )  # fmt: skip
 KINDS: Final = (*DEFAULT_KINDS, "cancelling", "delayed", "waits", "paused")
+"""All kinds of causes. `CauseView` describes those other than the two above."""
 
 _OF_OWNERS: Final = ("failing", "cancelling", "waits", NO_WORKER)
-"""The kinds that only a run's owner knows, and that a silent node therefore hides."""
+"""The kinds that only a run's *owner*, the node that executes it, knows. They vanish while it does not respond."""
 
 CLEAR_AFTER_MS: Final = 15_000
 """How long a cause must be gone, so that one which comes and goes stays one alert."""
 TAKEOVER_MS: Final = 60_000
-"""The same while a node is silent, whose runs first need new owners."""
+"""Replaces `CLEAR_AFTER_MS` for those kinds while a node does not respond, since its runs first need new owners."""
 REFRESH_MS: Final = 60_000
 """A run learns of a small change of its cause at most this often."""
 
 ACTIVITY_NAME_MAX: Final = 120
 PAGE_ATTEMPTS: Final = 1_000_000
+"""So many that a page is in effect attempted until it succeeds."""
 
 SOURCE: Final = """\
 def alert(last, paged, remind_at):
@@ -74,7 +78,9 @@ def alert(last, paged, remind_at):
     if report.state != "cleared":
         yield from ContinueAsNew(report, paged, remind_at)
 """
-"""What stands for the workflow's code in hashes and views. It is permanent, so an upgrade edits no alert."""
+"""A sketch that stands for the workflow's code in hashes and views. It never changes, so an upgrade of Raftoral does
+not count as an edit of the alerts' workflow. The real code is in `Alerts.__init__`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,10 +133,15 @@ class Alerts(BuiltIn):
         self.workflows = None if workflows is None else _checked_names(workflows)
         period = positive_span(remind, "remind")
 
+        # The built-in workflow. It handles one report or reminder, and then continues as new, with a fresh history.
+        # `last` is the previous report, and `remind_at` the time of the next reminder. `paged` is the number of runs at
+        # the last page, or the lowest number since then; a page is due when that has doubled.
         # Clusters store the histories of this function, so every later release must replay them.
         def alert(
             last: Alert | None = None, paged: int = 0, remind_at: datetime | None = None
         ) -> Flow[None]:
+            # No person sends this signal, so `attention` must not list the wait. Nor does the signal come through an
+            # outbox, so the timeout need not wait for the application's database.
             wait = ReceiveSignal(REPORT, Alert, unattended=True, outbox=False)
             report: Alert | None
             if remind_at is None:
@@ -138,11 +149,13 @@ class Alerts(BuiltIn):
             else:
                 report = yield from wait.timeout(remind_at - (yield from Now()))
             if report is not None and report.state == "cleared":
+                # Without `last`, nobody was paged for this alert, so there is nothing to take back.
                 if last is not None:
                     yield from _page(page, last, "cleared")
                 return
             latest = report or last
             assert latest is not None, "the first generation waits for a report"
+            # No report means that the reminder is due. The first report always pages, since `paged` is 0.
             if report is None or latest.runs >= 2 * paged:
                 yield from _page(page, latest, "still" if last else "open")
                 paged, remind_at = latest.runs, (yield from Now()) + period
@@ -157,7 +170,7 @@ class Alerts(BuiltIn):
 def _page(
     page: Activity[[Alert], Any], alert: Alert, state: Literal["open", "still", "cleared"]
 ) -> Flow[None]:
-    """Call ``page``. The step is never held, since nobody would be told of that."""
+    """Call ``page``. A failure never makes the step wait for an operator, since nobody would be told of that."""
     step = Compute("page", page, replace(alert, state=state, text=f"{state}: {alert.text}"))
     step = step.best_effort().retry(PAGE_ATTEMPTS, first="1s").allow_changed_arguments()
     try:
@@ -187,6 +200,7 @@ def _checked_page(page: Any) -> Activity[[Alert], Any]:
 
 
 def _listed(given: Iterable[Any], option: str) -> list[Any]:
+    """Return the items of an option. Raises `UsageError` for none, and for a single item that is not in a list."""
     if isinstance(given, str | Workflow) or not (items := [*given]):
         raise UsageError(
             f"`{option}` of `Alerts` takes a list with at least one item; to have the default, omit it"
@@ -215,6 +229,7 @@ def _checked_names(workflows: Iterable[object]) -> frozenset[str]:
 
 def _advice(cause: CauseView) -> str:
     """Return the command that tells a woken person what to do."""
+    # These two kinds concern a schedule and a topic, so showing a run would not explain them.
     is_of_run = cause.examples and cause.kind not in ("skipping", "unread")
     command = f"show {shlex.quote(cause.examples[0])}" if is_of_run else "attention"
     return f"see `raftoral {command}`"
@@ -226,14 +241,18 @@ class Watch:
     def __init__(self, alerts: Alerts) -> None:
         self.alerts = alerts
         self.prefix = f"{alerts.name}:"
-        """The start of the ids of its runs."""
+        """The start of the ids of the alerts' runs. A whole id is ``PREFIX`` + ``KIND-DIGEST``."""
         self.selection = Selection(sorted(alerts.kinds), sorted(alerts.workflows or ()))
         self._sent: dict[str, tuple[int, int]] = {}
-        """The number of runs in each alert's last report, and the time of that."""
+        """For each alert's id, ``(number of runs in its last report, time of that report in milliseconds)``."""
         self._gone_since: dict[str, int] = {}
+        """For each open alert whose cause is gone, when that was first noticed."""
 
     def reports(self, view: AttentionView, open_ids: Collection[str], now: int) -> list[Alert]:
-        """Return the reports to send, given a view of `selection`. Call `on_sent` after each."""
+        """Return the reports to send. Call `on_sent` after each.
+
+        ``view`` has the present causes in `selection`, and ``open_ids`` the ids of the open alerts.
+        """
         present = self._alerts_of(view.causes)
         self._sent = {key: each for key, each in self._sent.items() if key in open_ids}
         gone = [

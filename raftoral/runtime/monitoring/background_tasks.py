@@ -2,8 +2,8 @@
 
 Suppose that a bucket's keys expire, and every backup of node 2 fails. No caller gets an error, and the operator may run
 `doctor` at node 1. So each node records how its tasks fare (`raftoral.runtime.base.background`), and sends the troubled
-ones to its peers, as part of its `Symptoms`. `troubled_rows` chooses them at the sender, and `task_warnings` words them
-at any node.
+ones to its peers, as part of its `Symptoms`, the node's report on its own health. `troubled_rows` chooses them at the
+sender, and `task_warnings` words them at any node.
 
 A task *lags* if it works, but is far behind. Only the delivery of an *outbox*, the application's table of starts and
 signals, reports a lag.
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 FAILING_S: Final = 30
 """How long a task may fail without a warning, as it does while a database restarts."""
 LAG_S: Final = 60
+"""From this lag on, a task gets a warning."""
 REPORTED_MAX: Final = 20
 
 _JOBS: Final = {
@@ -43,10 +44,11 @@ _JOBS: Final = {
     background.SCHEDULE: "store the declaration of schedule",
     background.ALERTS: "look for alerts for",
 }
+"""What each task does, as the middle of the sentence "node 2 cannot ... TARGET"."""
 
 
 def troubled_rows(reports: Iterable[TaskReport]) -> list[list[Any]]:
-    """Return the tasks that deserve a warning, as they are sent to peers."""
+    """Return the tasks that deserve a warning, to be sent to peers. Each row has the fields of a `TaskReport`."""
     return [
         [*each] for each in reports if each.failing_s >= FAILING_S or (each.lag_s or 0) >= LAG_S
     ][:REPORTED_MAX]
@@ -61,6 +63,7 @@ def task_warnings(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
             if report.error:
                 yield _failure_warning(node, report)
             else:
+                # Several nodes may read the same outbox. It gets one warning, with the worst lag.
                 lags[report.target] = max(lags.get(report.target, 0), report.lag_s or 0)
     for target, lag_s in lags.items():
         yield WarningView(

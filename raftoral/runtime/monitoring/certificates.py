@@ -20,7 +20,11 @@ if TYPE_CHECKING:
 
 
 def api_certificate_expiry(engine: Observed) -> Iterator[WarningView]:
-    """Warn if the API has a certificate of its own that expires soon. The cluster's rules cover the node's."""
+    """Warn if the HTTP API has a certificate of its own that expires soon.
+
+    ``engine`` is the running node. If the API uses the node's peer certificate (``of_node``), the warning about that
+    one covers it.
+    """
     certificate = engine.api_certificate
     if certificate and (info := certificate.current().info) and not certificate.of_node:
         until, lifetime = millis_since_epoch(info.until), millis_of(info.lifetime)
@@ -30,6 +34,7 @@ def api_certificate_expiry(engine: Observed) -> Iterator[WarningView]:
 def refused_certificates(engine: Observed) -> Iterator[WarningView]:
     """Warn of certificate files that have changed but are not in use, and of those in use that peers would refuse."""
     loaders = (engine.tls, engine.api_certificate)
+    # `refusal` says why the files on disk are not in use. Equal texts give one warning.
     for refusal in dict.fromkeys(each.refusal for each in loaders if each and each.refusal):
         yield WarningView(
             "certificate_refused",
@@ -37,6 +42,7 @@ def refused_certificates(engine: Observed) -> Iterator[WarningView]:
             f"this node keeps using its old certificate: {refusal}",
             "Put the right files in place before the node restarts; it loads them by itself",
         )
+    # `distrust` says why a peer with the same CAs would refuse the certificate that is in use.
     if engine.tls is not None and engine.tls.loaded.distrust:
         yield WarningView(
             "certificate_untrusted",

@@ -5,8 +5,8 @@ Version 3 of ``report`` sorts a huge list in its workflow code. That code shares
 a workflow that keeps large variables while it waits fills the node's memory budget, and pushes other runs out of the
 cache.
 
-Each node sends its worst cases to its peers, as part of its `Symptoms`, so that any node can name them. The reports
-have versions and source lines, but no values.
+Each node sends its worst cases to its peers, as part of its `Symptoms`, its report on its own health. So that any node
+can name them. The reports have versions and source lines, but no values.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ SLOW_S: Final = 5
 
 
 def slow_rows(records: Iterable[SlowCode]) -> list[list[Any]]:
-    """Return a node's slowest code as it is sent to peers."""
+    """Return a node's slowest code, aborted code first. Each row is the fields of a `SlowCode`, to be sent to peers."""
     notable = [each for each in records if each.aborts or each.seconds >= SLOW_S]
     notable.sort(key=lambda each: (not each.aborts, -each.seconds))
     return [
@@ -43,6 +43,8 @@ def slow_rows(records: Iterable[SlowCode]) -> list[list[Any]]:
 
 def code_warnings(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
     """Yield a warning for each version with slow code, and for each node whose memory budget is full."""
+    # The reports of all nodes, by (kind, workflow, version). The kind says what the code was called for: `RUN` for the
+    # replay of a run, or another word, such as "retry".
     by_code: dict[tuple[object, ...], list[SlowCode]] = {}
     for _, reported in sorted(symptoms.items()):
         for row in reported.slow_code:
@@ -55,6 +57,7 @@ def code_warnings(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
 
 
 def _slow_warning(reports: list[SlowCode]) -> WarningView:
+    """Return the warning for one version's code: the totals of all nodes' reports, and the line of the worst one."""
     code = max(reports, key=lambda each: (each.aborts, each.seconds))
     aborts, seconds = sum(each.aborts for each in reports), sum(each.seconds for each in reports)
     name = f"{code.workflow} version {code.version}" if code.version else code.workflow

@@ -3,8 +3,9 @@
 A read of one old history fails its checksum. The storage layer notes that in `seen_damage`, by the folder's path. From
 then on, the node purges and deletes no runs, and `raftoral doctor` shows an error.
 
-Most reads that fail do not stop the node, and a start verifies only the logs. So a file beside the database keeps the
-finding across restarts, and the node reads its whole store again to learn when it no longer holds.
+Most reads that fail do not stop the node, and a start verifies only the logs. A restart would thus forget the damage,
+so a file beside the database keeps the error's text. From time to time, the node reads its whole store again, and
+deletes that file if everything is readable.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ if TYPE_CHECKING:
     from raftoral.storage.base import NodeStore
 
 NOTE: Final = "db/damaged"
-"""The file with the finding. It is among the database's files, so whatever replaces those removes it."""
+"""The file with the error's text. It is among the database's files, so whatever replaces those removes it."""
 
 POLL_S: Final = 1.0
 SLICE_S: Final = 0.002
+"""How long a reading of the store may block the event loop at a time, and how long it then pauses."""
 PAUSE_FACTOR: Final = 20
 """How much longer the pause between two readings of a damaged store is than a reading."""
 
@@ -37,9 +39,13 @@ class Damage:
         self._store, self._path = store, store.path or ""
         self._note = Path(self._path, NOTE)
         self._is_noted = False
-        seen_damage.pop(self._path, None)  # This process may have had another store there.
+        """Whether the file `NOTE` has been written."""
+        # `seen_damage` is global, and this process may have had another store in the same folder.
+        seen_damage.pop(self._path, None)
+        # Large values are kept in separate files. One that was missing at the start counts as damage too.
         if store.files is not None:
             store.files.note_missing_files()
+        # A store in memory has no path. An undamaged store has no note, so reading that usually fails.
         if self._path:
             with suppress(OSError):
                 seen_damage[self._path] = self._note.read_text("utf-8", "replace")
@@ -76,6 +82,7 @@ class Damage:
 
     def _write_note(self) -> None:
         if not self._is_noted and (problem := seen_damage.get(self._path)) is not None:
+            # If the write fails, `_watch` tries again after `POLL_S`.
             with suppress(OSError):
                 self._note.write_text(problem, "utf-8", "replace")
                 self._is_noted = True

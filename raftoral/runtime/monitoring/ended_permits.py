@@ -3,7 +3,7 @@
 A queue allows two calls of a bank at a time, and each running attempt has one of its two *permits*. A synchronous
 attempt times out, but its thread hangs in the call. It keeps its permit, since the limit would otherwise be exceeded.
 The queue now seems full, although no run shows an attempt there. So each node reports such permits among its
-`Symptoms`, and `raftoral doctor` explains them.
+`Symptoms`, its report on its own health, and `raftoral doctor` explains them.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 def ended_permit_notes(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
     """Yield a note for each queue and node with such permits."""
     for node, each in sorted(symptoms.items()):
+        # `run` and `activity` are those of the oldest such attempt. `*_` skips fields that a later release may add.
         for queue, count, run, activity, *_ in each.ended_permits:
             others = f", like {count - 1:,} more" if count > 1 else ""
             yield WarningView(

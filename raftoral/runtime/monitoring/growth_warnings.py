@@ -22,17 +22,22 @@ if TYPE_CHECKING:
 
 NODES_PER_GROUP_MAX: Final = 6
 NODES_PER_GROUP_ADVISED: Final = 4
+"""`doctor` advises a growth above the first of these ratios, to enough groups for the second."""
 NEARLY_FULL: Final = LIVE_RUNS_MAX * 4 // 5
 
 
 def growth_warnings(
     topology: Reader, nodes: Sequence[NodeView], groups: Sequence[GroupView]
 ) -> Iterator[WarningView]:
-    """Report the growth in progress or, if there is none, the reasons for one."""
+    """Report the growth in progress or, if there is none, the reasons for one.
+
+    ``topology`` reads the cluster's metadata.
+    """
     if not (progress := growth.progress(topology)):
         # Group 0 has the cluster's metadata, and no runs.
         yield from _advice(nodes, [each for each in groups if each.id])
         return
+    # The nodes that have yet to learn of the added groups.
     unaware = {each.id for each in growth.unaware_nodes(topology)}
     down = [each for each in nodes if each.id in unaware and not each.alive]
     for node in down:
@@ -49,6 +54,7 @@ def growth_warnings(
 
 
 def _advice(nodes: Sequence[NodeView], groups: Sequence[GroupView]) -> Iterator[WarningView]:
+    """Advise a growth if the execution ``groups`` are too few or too full, and the cluster may have more."""
     count, staying = len(groups), sum(not each.leaving for each in nodes)
     if not 0 < count < GROUPS_MAX:
         return

@@ -23,11 +23,13 @@ LISTED_RUNS_MAX: Final = 10
 async def serve_busy(engine: Observed) -> Value:
     """Handle the peer call ``node.busy``: return ``[count, *first run ids]`` of the runs that this node delays.
 
-    These runs have an activity in flight here, in a group where this node no longer takes new work.
+    ``engine`` is the running node. These runs have an activity in flight here, in a group where this node no longer
+    takes new work.
     """
     busy = {
         attempt.context.run_id
         for group, executor in engine.executors.items()
+        # A group gives new work only to the members that it has recorded as up.
         if engine.node not in runs.members_up(engine.host.groups[group].state)
         for attempt in executor.attempts_in_flight()
     }
@@ -39,6 +41,7 @@ async def handover_delays(engine: Observed) -> list[str]:
     routing = engine.services.routing
     topology = routing.topology
     is_moving = len(management.stable_groups(topology)) < len(management.groups(topology))
+    # Without a membership change, nothing can be delayed, so the peers need not be asked.
     if not (is_moving or management.leaving_nodes(topology)):
         return []
     responses = await engine.status_methods.busy.on_all()

@@ -4,8 +4,8 @@ Node 3 responds to every heartbeat, but its link is too slow for the group's wri
 believes that node 2 can be restarted. Then the group cannot commit until node 3 has caught up.
 
 A distance in entries would not show this, since a healthy member of a busy group is always a little behind. So the
-leader compares what each member has now with what was committed `LAG_S` ago. `raftoral doctor` warns if a group has no
-spare voter without the lagging ones.
+leader compares what each member has now with what was committed `LAG_S` ago. `raftoral doctor` warns if the voters that
+do not lag are too few to lose another one.
 """
 
 from __future__ import annotations
@@ -31,10 +31,12 @@ class LagWatch:
 
     def __init__(self, interval_s: float) -> None:
         """`check` is called about every ``interval_s`` seconds."""
-        # One more check than spans `LAG_S`, since each may come a little early.
+        # n checks span n - 1 intervals. One more is added, since each check may come a little early.
         self._checks = round(LAG_S / interval_s) + 2
         self._commits: dict[tuple[GroupId, Term, NodeId], deque[Index]] = {}
-        """The commit index at each of the latest checks, as far back as the member has responded in this term."""
+        """For each member, the leader's commit index at each of the latest checks, oldest first. A member starts anew
+        in each term, and whenever it fails to respond.
+        """
 
     def check(
         self, led: Iterable[GroupView], responds: Callable[[NodeId], bool]

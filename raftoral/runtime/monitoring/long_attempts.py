@@ -1,8 +1,8 @@
 """The note about attempts that may hang: they have run for long, and no limit would end them.
 
 An activity reads from a socket whose peer has vanished, and its step has no timeout. Nothing fails, so the run would
-look busy forever. Each node therefore reports such attempts of its runs among its `Symptoms`, and `raftoral doctor`
-names the oldest.
+look busy forever. Each node therefore reports such attempts of its runs among its `Symptoms`, its report on its own
+health, and `raftoral doctor` names the oldest.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ def long_attempt_row(attempts: Iterable[Attempt], now: float) -> list[Any]:
 
     Those have shown no sign of life for `LONG_S`, and have neither a timeout (``within``) nor a required heartbeat.
     """
+    # `beaten_at` is the time of the attempt's last heartbeat.
     found = [
         (each.begun_at, each.context.run_id, each.effect.call.activity)
         for each in attempts
@@ -42,7 +43,7 @@ def long_attempt_row(attempts: Iterable[Attempt], now: float) -> list[Any]:
 
 
 def long_attempt_notes(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
-    """Yield a note for each owner that reports such attempts."""
+    """Yield a note for each node that reports such attempts."""
     for node, each in sorted(symptoms.items()):
         if each.long_attempts:
             count, run, activity, *_ = each.long_attempts

@@ -41,7 +41,13 @@ if TYPE_CHECKING:
 
 
 class ObservedServices(Protocol):
-    """The services that monitoring reads."""
+    """The services that monitoring reads.
+
+    ``routing`` finds and calls the Raft groups, and ``times`` compares their times with the clocks. ``damage`` reports
+    a corrupt store. ``node_reports`` and ``releases`` know each node's disk space, certificates and release.
+    ``permits`` has the places in queues that this node uses, and ``receipts`` concerns the outboxes in the
+    application's databases.
+    """
 
     routing: Routing
     times: GroupTimes
@@ -60,9 +66,13 @@ class Observed(Protocol):
     """The members of `raftoral.runtime.engine.Engine` that monitoring reads.
 
     ``host`` drives the node's Raft groups, ``executors`` execute their runs, and ``loader`` loads workflow code.
-    ``lanes`` are the admission queues for requests, and ``warnings`` come from startup. ``phase`` describes the
-    current stage of startup or shutdown, and ``waiting`` why the node cannot serve requests yet. ``condition``
-    returns the node's disk space and certificate expiry.
+    ``lanes`` are the admission queues, one for each class of requests, and ``warnings`` come from startup. ``phase``
+    describes the current stage of startup or shutdown, and ``waiting`` why the node cannot serve requests yet.
+    ``condition`` returns the node's disk space and certificate expiry.
+
+    ``remote`` gives steps to workers, and ``cache_budget`` limits the memory of waiting runs. ``symptoms`` exchanges
+    the nodes' reports on their own health. ``incarnation`` is the id of this start of the node. ``slow_code`` returns
+    the workflow code that has computed for too long, and ``wall`` the wall clock.
     """
 
     config: NodeConfig

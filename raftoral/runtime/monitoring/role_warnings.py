@@ -4,9 +4,8 @@ A *storage-only* node stores and votes, but has no application, and executes no 
 their third vote. `raftoral doctor` warns of two errors in such a set-up:
 
 - A group has only one application node. If that node fails, the group may keep its majority, but its runs stop.
-- A node has no application, but lacks ``--storage-only``. It may then own and start runs with its own settings.
-
-``meant`` are a group's intended voters.
+- A node has no application, but lacks ``--storage-only``. It may then start and execute runs with its own settings,
+  which need not be the application's.
 """
 
 from __future__ import annotations
@@ -32,6 +31,7 @@ def role_warnings(
 ) -> Iterator[WarningView]:
     """Yield the warnings. ``offers`` are the workflows and activities that each node has recorded."""
     storage_only = {each.id for each in nodes if each.storage_only}
+    # `meant` lists a group's intended voters.
     weak = [
         group
         for group in groups
@@ -50,8 +50,8 @@ def role_warnings(
             "`raftoral nodes remove`",
         )
     bare = {node for node, each in offers.items() if not (each.workflows or each.activities)}
-    # If no node has an application, that is no oversight: such nodes can own `.rwf` runs whose activities are on
-    # workers.
+    # If no node has an application, that is no oversight. Such nodes can execute workflows in our language `.rwf`,
+    # whose code the cluster stores, while workers run the activities.
     for node in nodes if len(bare) < len(offers) else ():
         if node.id in bare and node.alive and not node.storage_only:
             yield WarningView(

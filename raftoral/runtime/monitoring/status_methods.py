@@ -1,8 +1,8 @@
 """The peer methods through which `status` and `workers` collect what each node knows.
 
-Only a group's leader knows how far its members lag, and only a run's owner knows its steps on workers. So the node that
-gets `raftoral status` or `raftoral workers` calls its peers. Each attribute here is such a call: ``lag.on_all()``, for
-example, runs `serve_lag` on every node (`raftoral.runtime.base.peer_methods`).
+Only a group's leader knows how far its members lag, and only the node that executes a run knows its steps on workers.
+So the node that gets `raftoral status` or `raftoral workers` calls its peers. Each attribute here is such a call:
+``lag.on_all()``, for example, runs `serve_lag` on every node (`raftoral.runtime.base.peer_methods`).
 """
 
 from __future__ import annotations
@@ -29,5 +29,7 @@ class StatusMethods:
         self.groups = serve("group.show", show_groups)
         self.lag = serve("group.lag", lambda: serve_lag(engine))
         self.voters = serve("group.voters", lambda: serve_voters(engine))
+        # The runs whose activities keep a node from leaving a group.
         self.busy = serve("node.busy", lambda: serve_busy(engine))
+        # A node's workers, and the steps that run on them or wait for them.
         self.census = serve("work.census", lambda: serve_census(engine))

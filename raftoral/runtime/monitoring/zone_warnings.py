@@ -22,14 +22,18 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
 
 ZONES_MIN: Final = 3
-"""With fewer zones no placement survives each of them, so that is only a note."""
+"""With fewer zones, some zone has half of a group's voters wherever they are. The weakness is then only a note."""
 
 
 def zone_warnings(topology: Reader, groups: Iterable[GroupView]) -> Iterator[WarningView]:
-    """Warn of zones without which a group's current voters have no majority, and say what helps."""
+    """Warn of zones without which a group's current voters have no majority, and say what helps.
+
+    ``topology`` reads the cluster's metadata. The zone of a node that has none is "".
+    """
     zone_of = management.zones_of(topology)
     if not any(zone_of.values()):
         return
+    # The zone of each node that may vote, such as ["a", "a", "b"].
     voting = [zone_of[each] for each in management.may_vote(topology)]
     if not (named := {*voting} - {""}):
         return
@@ -47,6 +51,8 @@ def zone_warnings(topology: Reader, groups: Iterable[GroupView]) -> Iterator[War
     text = f"the loss of {_zones(critical, 'or')} would leave a group without a majority"
     replicas = management.replicas(topology)
     size = min(replicas, len(voting))
+    # A zone may have fewer than half of a group's voters. `capacity` counts the nodes that are usable within that
+    # limit: 2 for the zones a, a and b, where 3 are needed.
     if zones.capacity(voting, size) < size:
         yield WarningView("zones_too_small", severity, text, _what_to_add(voting, replicas))
         return

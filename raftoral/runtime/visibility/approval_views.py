@@ -1,7 +1,7 @@
 """Builds the views of approvals, and the cursors by which the inbox is paged.
 
 An *approval* is a step that waits for a person's decision, and its *request* is what that person is shown, such as an
-expense claim. The *inbox* lists the open approvals of all runs, oldest first (`raftoral.runtime.control.approvals`). A
+expense report. The *inbox* lists the open approvals of all runs, oldest first (`raftoral.runtime.control.approvals`). A
 cursor is ``SINCE:ID``, the time and the id of a page's last approval.
 
 A view is built in two stages. A member of the run's Raft group fills it with the stored values, which may be encrypted.
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 def view_of(run_id: RunId, record: approvals.Record, request: Value) -> ApprovalView:
-    """Return the view of an approval, with its ``request`` as it is given."""
+    """Return the view of a stored approval. ``request`` goes into it unchanged, so it may still be encrypted."""
     approval_id = approvals.id_of(run_id, record.tag)
     return ApprovalView(
         id=approval_id,
@@ -51,6 +51,8 @@ def outcome_of(reader: Reader, run_id: RunId, record: approvals.Record) -> Appro
     view = replace(view_of(run_id, record, request=None), state=record.state, by=record.by)
     if record.state != approvals.DECIDED:
         return view
+    # The decision is only in the history that had the approval (its `generation`). An approval is built on a callback,
+    # so the decision is the value of the event that has ended that callback.
     for data in reversed(runs.history(reader, run_id, generation=record.generation)):
         if history.is_kind(data, history.CallbackEnded):
             event = history.decode(data)
@@ -62,6 +64,7 @@ def outcome_of(reader: Reader, run_id: RunId, record: approvals.Record) -> Appro
 def of_run(reader: Reader, run_id: RunId) -> list[ApprovalView]:
     """Return the open approvals of a run, with their requests as they are stored."""
     return [
+        # `request_of` returns the request and its size.
         view_of(run_id, each, approvals.request_of(reader, run_id, each.tag)[0])
         for each in approvals.open_of(reader, run_id)
     ]
@@ -75,6 +78,7 @@ def age(view: ApprovalView) -> tuple[int, bytes]:
 def parse_cursor(cursor: str) -> tuple[int, str]:
     """Return the time and the id in an `ApprovalView.cursor`. Raises `InvalidInput`."""
     since, _, approval_id = cursor.partition(":")
+    # At most 18 digits fit in 64 bits. An approval's id is RUN:TAG, so it has a colon of its own.
     is_time = since.isascii() and since.isdecimal() and len(since) < 19
     if not (is_time and ":" in approval_id):
         raise InvalidInput(f"`after` takes the `cursor` of an approval, not {cursor!r:.80}")
@@ -82,7 +86,10 @@ def parse_cursor(cursor: str) -> tuple[int, str]:
 
 
 def as_data(request: Value) -> Value:
-    """Return a stored request without its classes, and without the secrets of callback tokens."""
+    """Return a stored request as plain data, without the tags that name its Python classes.
+
+    It may contain a callback's token, with which anyone could complete that callback. The token's secret is removed.
+    """
     return unpack_trusted(
         history.without_secrets(strip_tags(pack(request, floats=True, bytes_max=sys.maxsize)))
     )

@@ -2,7 +2,8 @@
 
 A *checkpoint* (a *cell* in the code) is a replicated variable of a workflow. A caller lists the runs with ``{"total":
 5}``. One run has stored the integer 5, another the float 5.0, and a third ``Decimal("5.00")``. All should match, since
-a caller may have only JSON. But the index compares bytes, and in an encrypted cluster only keyed digests of them.
+a caller may have only JSON. But the index compares bytes, and in an encrypted cluster only keyed digests of them, which
+a `Sealer` computes.
 
 So a required value is expanded to its *forms*, the stored values that it matches, and each is looked up. The forms of a
 number are all equal numbers. Those of a string include the time, decimal, amount, duration or bytes that a response
@@ -42,13 +43,19 @@ _PARSERS: Final[tuple[Callable[[str], object], ...]] = (
     lambda text: Money(Decimal(text[:-3]), text[-3:]),
     lambda text: -parse_span(text[1:]) if text[:1] == "-" else parse_span(text),
 )
+"""Each tries to read a string as another type: a decimal, bytes, an amount with its currency, or a duration."""
 
 
 class Attributes:
-    """The required values of one list. ``cells`` holds them packed; pass ``sealer`` in an encrypted cluster."""
+    """The required values of one list.
+
+    ``cells`` maps each checkpoint's name to the value, *packed* into its stored bytes. Pass ``sealer`` in an encrypted
+    cluster.
+    """
 
     def __init__(self, cells: Mapping[str, bytes], sealer: Sealer | None) -> None:
         self._indexed: dict[str, set[bytes]] = {}
+        """For each checkpoint that the index can serve, its packed forms, and their digests in an encrypted cluster."""
         self.unindexed: dict[str, Any] = {}
         """The required values whose stored bytes cannot be enumerated; `match_values` compares them."""
         for path, data in sorted(cells.items()):
@@ -58,8 +65,9 @@ class Attributes:
                 self.unindexed[path] = given
                 continue
             packed = {data, *_pack_all(forms)}
-            # Runs from before encryption was enabled have plain checkpoints, and one that is exempt is still
-            # encrypted if it was set before it became searchable.
+            # Look for both the plain forms and their digests (`bare`). Runs from before encryption was enabled have
+            # plain checkpoints. And one of `plain_cells`, which are exempt from encryption, is still encrypted if it
+            # was set before it became searchable.
             self._indexed[path] = packed.union(() if sealer is None else map(sealer.bare, packed))
 
     def facets(self) -> list[bytes]:
@@ -71,6 +79,7 @@ class Attributes:
 
     def match_stored(self, cells: Mapping[str, bytes]) -> bool:
         """Return whether a run's packed checkpoints match, as far as that shows without decoding them."""
+        # `normalize_packed` drops the tags that name Python types, and reduces an encrypted value to its digest.
         return self.unindexed.keys() <= cells.keys() and all(
             path in cells and normalize_packed(cells[path]) in forms
             for path, forms in self._indexed.items()
@@ -89,6 +98,7 @@ def _forms(given: Any, *, is_encrypted: bool) -> list[Any] | None:
     if isinstance(given, (list, dict)):
         items = given.values() if isinstance(given, dict) else given
         forms_of_items = [_forms(item, is_encrypted=is_encrypted) or [] for item in items]
+        # Each combination of the items' forms is one form. The product is 0 if an item cannot be enumerated.
         if not 0 < prod(map(len, forms_of_items)) <= FORMS_MAX:
             return None
         if isinstance(given, dict):
@@ -97,13 +107,16 @@ def _forms(given: Any, *, is_encrypted: bool) -> list[Any] | None:
     forms = [given]
     if isinstance(given, str):
         if (instant := _parse_time(given)) is not None:
-            # The digest of an encrypted time also covers its microseconds.
+            # A plain time is indexed in whole milliseconds. The digest of an encrypted one also covers its
+            # microseconds, so its forms are too many.
             return None if is_encrypted else [given, instant]
         for parse in _PARSERS:
+            # Most strings are none of these types. One counts only if a response would show it as this very string.
             with suppress(ValueError, ArithmeticError, RaftoralError):
                 if to_json(parsed := parse(given)) == to_json(given):
                     forms.append(parsed)
     elif type(given) in (int, float, Decimal):
+        # A number with too many digits matches only as it was given.
         with suppress(InvalidInput):
             forms += _equal_numbers(Decimal(str(given)))
     return forms
@@ -137,6 +150,7 @@ def _parse_time(text: str) -> datetime | None:
 
 def _equal_numbers(number: Decimal) -> list[Any]:
     """Return the decimals, floats and integers that equal a number."""
+    # Zero has no significant digits, so it is listed here. `EXACT.prec` is the most digits that a decimal can have.
     if not number:
         return [0, 0.0, -0.0, *(Decimal(f"0E-{places}") for places in range(EXACT.prec + 1))]
     if not number.is_finite():
@@ -150,7 +164,10 @@ def _equal_numbers(number: Decimal) -> list[Any]:
 
 
 def with_trailing_zeros(number: Decimal) -> list[Decimal]:
-    """Return a number with every count of trailing zeros that can be stored."""
+    """Return a number with every count of trailing zeros that can be stored: 5, 5.0, 5.00 and so on.
+
+    Raises `InvalidInput` for zero, and for a number with too many digits.
+    """
     sign, digits, exponent = number.as_tuple()
     significant = "".join(map(str, digits)).rstrip("0")
     if not significant or len(significant) > EXACT.prec:

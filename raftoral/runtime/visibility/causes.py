@@ -1,4 +1,4 @@
-"""Builds and merges the causes that `raftoral attention` lists, for a node and for the test world.
+"""Builds and merges the causes that `raftoral attention` lists, on a node and in the engine for tests.
 
 A payment provider is down, and 4,000 orders keep failing at the step `charge`. An operator needs one line for that, and
 not 4,000. A *cause* is such a shared reason: a kind, a workflow and its version, a step, and an error. Each Raft group
@@ -59,11 +59,17 @@ _STATUS_OF_CAUSE: Final = {
     OVERDUE: runs.CANCELLED,
     DELAYED: runs.PAUSED,
 }
-"""The status of a cause's runs, unless that is the cause's kind."""
+"""The status of the runs with each kind of cause. The kinds that are missing here, such as "failed", are statuses.
+
+`OVERDUE` runs were cancelled by their time limit, and `DELAYED` ones have yet to start.
+"""
 
 
 class Selection(NamedTuple):
-    """The causes that one `raftoral.Alerts` pages for. Without ``workflows``, those of all but the alerts' own."""
+    """The causes for which one `raftoral.Alerts` notifies a person. Empty ``workflows`` select all workflows.
+
+    The built-in workflows that send the alerts are never selected.
+    """
 
     kinds: list[str]
     workflows: list[str]
@@ -84,19 +90,27 @@ def listed_rows(merged: list[CauseRow], selection: Selection | None) -> list[Cau
 
 
 def _first_of_each_kind(rows: Iterable[CauseRow], limit: int) -> list[CauseRow]:
+    """Return the first ``limit`` rows of each kind. The rows must be sorted by kind."""
     by_kind = groupby(rows, key=lambda row: row[0].kind)
     return [row for _, same in by_kind for row in islice(same, limit)]
 
 
 def need_of(run: runs.Run, steps: list[StandingView]) -> tuple[str, StandingView] | None:
-    """Return the kind of cause that only a replay shows for a live run, and its step; None if it has none."""
+    """Return the kind of cause that only a replay shows for a live run, and its step; None if it has none.
+
+    ``steps`` are the run's pending steps. The kind is "cancelling" if a cancelled step has yet to end, "failing" if a
+    step keeps failing, and "waits" if the run waits for a signal from a person.
+    """
     first = main_step(steps)
-    if first.kind == last_key(first.path) == "sleep":  # It may be an update's time limit.
+    # An unnamed sleep may only be the timeout of a wait for an update. The update then says more.
+    if first.kind == last_key(first.path) == "sleep":
         first = next((each for each in steps if each.kind == "update"), first)
+    # The group's stored counters already have the runs that are paused, parked or held.
     if run.status != runs.RUNNING or first.held:
         return None
     if first.cancelling and not run.held:
         return "cancelling", first
+    # With `unattended`, the workflow has declared that no person has to send the signal.
     if failing_steps(steps) or (awaited_signals(steps) and not first.unattended):
         return "failing" if first.error else "waits", first
     return None
@@ -105,7 +119,11 @@ def need_of(run: runs.Run, steps: list[StandingView]) -> tuple[str, StandingView
 def held_cause(
     state: Reader, cause: Cause, since: int, run_id: str
 ) -> tuple[Cause, tuple[int, str]]:
-    """Return the cause of a held run, which is its first step in doubt if it has one, and its [time, id] pair."""
+    """Return the cause of a held run, and its ``(time, id)`` pair.
+
+    ``cause`` and ``since`` come from the group's index. If the run has a step in doubt, the first such step replaces
+    them.
+    """
     hold = held_steps.first_in_doubt(state, RunId(run_id))
     if hold is None:
         return cause, with_hold_time(state, since, run_id)
@@ -114,7 +132,10 @@ def held_cause(
 
 
 class HeldCauses:
-    """Remembers `held_cause`, which scans a run's holds. An open alert asks for each held run every few seconds."""
+    """A cache for `held_cause`, which scans a run's held steps.
+
+    With `raftoral.Alerts`, a node needs the cause of each held run every few seconds.
+    """
 
     RUNS_MAX: Final = 50_000
 
@@ -125,7 +146,7 @@ class HeldCauses:
     def of(
         self, state: Reader, cause: Cause, since: int, run_id: str
     ) -> tuple[Cause, tuple[int, str]]:
-        """Return `held_cause`. A run's holds change only together with its record."""
+        """Return `held_cause`. A run's held steps change only with its record, so an equal record means no change."""
         inputs_hash = hash((state.get(keyspace.record_key(RunId(run_id))), cause, since))
         known = self._known.get(run_id)
         if known is None or known[0] != inputs_hash:
@@ -136,7 +157,10 @@ class HeldCauses:
 
 
 def skipping_rows(state: Reader) -> Iterator[CauseRow]:
-    """Yield a row for each schedule of a group that keeps skipping. Its run is the one that is in the way."""
+    """Yield a row for each schedule of a group that keeps skipping its times, because an earlier run has not ended.
+
+    The row's example is that run. Its ``step`` is the schedule's id, and its ``detail`` the number of skipped times.
+    """
     for schedule, skipped, run_id in schedules.skipping(state):
         spec = schedule.plan
         cause = Cause(SKIPPING, spec.name, spec.version, schedule.id, str(skipped.times))
@@ -146,6 +170,7 @@ def skipping_rows(state: Reader) -> Iterator[CauseRow]:
 def view_of(cause: Cause, number: int, oldest: list[Any]) -> CauseView:
     """Return the view of a row. Most messages come from an example run, and are left for the caller to add."""
     kind, workflow, version, step, detail, *_ = cause
+    # For the other kinds, `detail` is no error, but for example the reason of a pause.
     error = detail if kind in ("failed", "failing", HELD, IN_DOUBT) else ""
     ids = [run_id for _, run_id in oldest]
     since, _ = oldest[0]
@@ -156,6 +181,7 @@ def view_of(cause: Cause, number: int, oldest: list[Any]) -> CauseView:
     if kind == SKIPPING:
         message = f"{detail} in a row, because its last run has not ended. End that run, and set `cancel_after`"
     elif kind == UNREAD:
+        # A topic has dropped an event that no subscriber has read. The example is the built-in run of the event's key.
         message = (
             "its key is in the id. Handle it by hand, and `raftoral delete` that id once its run has completed, which "
             "is when the key has no subscriber and no kept event"
@@ -164,7 +190,10 @@ def view_of(cause: Cause, number: int, oldest: list[Any]) -> CauseView:
 
 
 def with_hold_time(state: Reader, indexed_at: int, run_id: str) -> tuple[int, str]:
-    """Return when a run's first listed step was held, and its id. A migration renews the time in the index."""
+    """Return when a run's first held step was held, and the run's id.
+
+    ``indexed_at``, the time in the index, is only the fallback, because moving the run to another version renews it.
+    """
     run = runs.find(state, RunId(run_id))
     hold = None if run is None else next(held_steps.listed(state, run), None)
     return indexed_at if hold is None else hold.since, run_id
@@ -191,6 +220,7 @@ def _where_of(cause: Cause, error: str) -> str:
         if kind == OVERDUE:
             equal["overdue"] = True
     where = " and ".join(f"{name} == {literal(value)}" for name, value in equal.items())
+    # A filter has no field for "delayed", but only such runs have a time in `starts`.
     return f"{where} and starts > 1970-01-01T00:00Z" if kind == DELAYED else where
 
 
@@ -198,6 +228,7 @@ def merge_rows(rows: list[CauseRow], selection: Selection | None = None) -> list
     """Merge the selected rows that have the same cause, and sort them by urgency."""
     by_cause: dict[Cause, CauseRow] = {}
     for stored, number, oldest in rows:
+        # A reason may end with advised commands, which name the run. They would give each run a cause of its own.
         cause = stored._replace(detail=without_commands(stored.detail))
         _, total, examples = by_cause.get(cause, (cause, 0, []))
         by_cause[cause] = cause, total + number, sorted([*examples, *map(list, oldest)])[:EXAMPLES]

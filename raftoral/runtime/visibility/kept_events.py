@@ -4,9 +4,9 @@ An order still waits for its payment, although the event was published. Did it g
 order's mailbox? A topic keeps its recent events in a *hub*, the built-in run of one key, and this module lists them
 with their fates.
 
-That takes two kinds of read. The hub's Raft group knows the first few runs to which it has posted an event
-(`raftoral.machines.topics.addressees`). The group of each such run knows the event's *fate* there: received, unread or
-set aside. Reporting each fate back to the hub instead would cost a commit for every event.
+That takes two kinds of read. The hub's Raft group knows an event's *addressees*, the first few runs to which it has
+sent the event (`raftoral.machines.topics.addressees`). The group of each such run knows the event's *fate* there:
+received, unread or set aside. Reporting each fate back to the hub instead would cost a commit for every event.
 """
 
 from __future__ import annotations
@@ -52,10 +52,13 @@ class KeptEventReader:
             raise InvalidInput(
                 f"{op.id} is not the run of a topic's key; such an id is {topic_ids.PREFIX}NAME:KEY"
             )
+        # Until an upgrade is finished, other nodes may lack the methods below. The hub's view has the totals.
         if not self._routing.supports("traced_events"):
             return (await self._lookup.show(op.id)).topic_key or TopicKeyView()
+        # The hub stores an event under the id with which it delivers it, which is derived from the publisher's id.
         wanted = op.event_id and topic_ids.delivered_id(op.id, topic_ids.event_id(op.event_id))
         group = await self._routing.find_group(runs.check_known_id(op.id))
+        # `examples` are some of the subscribers. `*_` skips fields that a later release may add.
         events, subscribers, examples, rows, *_ = await self._kept_method.on_any_member(
             group, op.id, op.before or 0, min(op.limit, EVENTS_MAX), wanted or "", op.brief
         )
@@ -65,7 +68,11 @@ class KeptEventReader:
     async def _view_of(
         self, number: int, event_id: str, at: int, stored: bytes, omitted: int, *sent: Any
     ) -> KeptEventView:
-        """Return the view of a row from `_serve_kept`. ``omitted`` is the size of a payload that is left out, or 0."""
+        """Return the view of a row from `_serve_kept`.
+
+        ``omitted`` is the size of a payload that is left out, or 0. ``sent`` has the addressees, and whether there were
+        more.
+        """
         run_ids, has_more, *_ = sent
         payload = None
         if not omitted:
@@ -90,6 +97,7 @@ class KeptEventReader:
         return [*map(with_states, kept)]
 
     async def _fates(self, run_id: str, event_ids: list[str]) -> dict[str, str]:
+        """Return the fate of each of these events in one run, by the event's id; nothing if the run cannot be read."""
         try:
             group = await self._routing.find_group(runs.check_known_id(run_id))
             fates = await self._fates_method.on_any_member(group, run_id, event_ids)
@@ -102,6 +110,7 @@ class KeptEventReader:
         checked_id = runs.check_known_id(run_id)
         group = await self._routing.find_group(checked_id)
         self._routing.check_here([group])
+        # This waits until the replica is up to date. The node may lose the replica meanwhile, so check again.
         await self._lookup.find_latest(group, checked_id)
         self._routing.check_here([group])
         return self._routing.state(group), checked_id
@@ -124,6 +133,7 @@ class KeptEventReader:
         # An event from an earlier release has no record of its runs. The present subscribers may have got it.
         unrecorded = addressees.Addressees(examples[: addressees.NAMED_MAX], has_more=True)
         rows: list[Any] = []
+        # The hub numbers its events, and keeps those from `first` to just before `end`.
         for number in reversed(range(hub.first, min(hub.end, before or hub.end))):
             if len(rows) == limit:
                 break

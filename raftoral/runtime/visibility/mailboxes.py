@@ -42,12 +42,18 @@ class MailboxReader:
         self._mailbox_method = routing.serve_plain("run.mailbox", self._serve_mailbox)
 
     async def read(self, run_id: str) -> MailboxView:
-        """Return the mailbox of a run, decrypted and without the secrets of callback tokens."""
+        """Return the mailbox of a run, decrypted.
+
+        A payload may contain a callback's token, with which anyone could complete that callback. Its secret is removed.
+        """
         routing = self._routing
         group = await routing.find_group(runs.check_known_id(run_id))
         response = await self._mailbox_method.on_any_member(group, run_id)
+        # `generation` and `events` are the number of the run's current history and its length. With them, the debugger
+        # can tell whether the mailbox belongs to the history that it has.
         now, generation, events, rows, *_ = response
         messages = []
+        # `with_start` marks a message that starts its run if necessary. `*_` skips fields of later releases.
         for kind, name, message_id, with_start, stored, *_ in rows:
             value = await routing.encryption.open(unpack(stored))
             data = without_secrets(pack(value, floats=True, bytes_max=sys.maxsize))
@@ -57,18 +63,20 @@ class MailboxReader:
         return MailboxView(now, generation, events, messages)
 
     async def _serve_mailbox(self, run_id: str) -> list[Any]:
-        """Return a run's time, generation and length, and its `unread_rows`."""
+        """Return ``[present time of the run, generation, number of events, rows]``; see `unread_rows` for the rows."""
         checked_id = runs.check_known_id(run_id)
         group = await self._routing.find_group(checked_id)
         self._routing.check_here([group])
         run = await self._find_latest(group, checked_id)
         rows = [*unread_rows(self._routing.state(group), run.id)]
+        # `clock_offset` is the difference between the group's log time and the times in the run's history.
         return [self._executors[group].now() - run.clock_offset, run.generation, run.length, rows]
 
 
 def unread_rows(state: Reader, run_id: RunId) -> Iterator[list[Any]]:
     """Yield the fields of each unread message, oldest first, with its payload as it is stored."""
     kinds, size = (mail.SIGNAL, mail.UPDATE), 0
+    # Each item is (kind, message id, record). The record has the index of the log entry that delivered it.
     unread = [(kind, *each) for kind in kinds for each in kind.pending(state, run_id)]
     for kind, message_id, record in sorted(unread, key=lambda each: each[2].log_index):
         _, stored = unpack_record(

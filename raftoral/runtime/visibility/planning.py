@@ -37,6 +37,7 @@ FACETS_MAX: Final = 2_000
 """A checkpoint's index is used only if the requested values have at most this many stored forms."""
 
 _NEVER: Final = 2**63
+"""The end of a period that has none."""
 _WITH_ERROR: Final = frozenset(runs.ENDED) - {runs.COMPLETED}
 """The statuses in which a run can have an error."""
 _WITH_STEP: Final = frozenset((*runs.LIVE, runs.FAILED))
@@ -48,7 +49,8 @@ def sources(
 ) -> list[Range | RunId]:
     """Return index ranges and run ids that cover all matching runs. Pass ``sealer`` in an encrypted cluster.
 
-    ``by_parent`` is whether the index by parent is complete.
+    ``run_filter`` has the request's simple criteria, and ``where`` its filter expression. ``by_parent`` is whether the
+    index by parent is complete; a group from an earlier release may still be filling it.
     """
     base = [
         Condition(field, op, [value])
@@ -60,9 +62,11 @@ def sources(
         )
         if value is not None
     ]
+    # An ordered set.
     chosen: dict[Range | RunId, None] = {}
     for conditions in where.alternatives:
         chosen |= dict.fromkeys(_narrowest(base + conditions, now, sealer, by_parent))
+        # If one alternative needs all runs, or the ranges are too many, one scan of the simple criteria serves all.
         if Range(keyspace.EVERYTHING) in chosen or len(chosen) > FACETS_MAX:
             return [run_filter.range()]
     return [*chosen]
@@ -94,6 +98,8 @@ def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
         if field not in ("started", "age") or not values:
             continue
         times = [now - millis_of(each) for each in values] if field == "age" else values
+        # An age runs the other way: `age < 2h` is a lower bound for the start. A strict bound is treated as an
+        # inclusive one, which only adds candidates.
         if op == "in" or op.startswith("<" if field == "age" else ">"):
             start = max(start, min(times))
         if op == "in" or op.startswith(">" if field == "age" else "<"):
@@ -105,6 +111,7 @@ def _facets(conditions: list[Condition], sealer: Sealer | None, by_parent: bool)
     """Return the facets to scan. Prefers a checkpoint, then a parent, a label, rare statuses, and workflows."""
     if (of_cell := _fewest_cell_facets(conditions, sealer)) is not None:
         return of_cell
+    # Runs with a step that waits for an operator have a facet of their own.
     if Condition("held", "in", [True]) in conditions:
         return [keyspace.facet("held", "")]
     parents = _allowed_values(conditions, "parent")
@@ -115,6 +122,7 @@ def _facets(conditions: list[Condition], sealer: Sealer | None, by_parent: bool)
             return [runs.label_facet(field.removeprefix(LABEL), each) for each in values]
     statuses = _possible_statuses(conditions)
     names = _allowed_values(conditions, "workflow")
+    # Usually most stored runs have completed, so that status narrows less than a workflow does.
     if statuses is not None and (names is None or runs.COMPLETED not in statuses):
         return [keyspace.facet("status", each) for each in sorted(statuses)]
     if names is not None:
@@ -137,6 +145,7 @@ def _possible_statuses(conditions: list[Condition]) -> set[Any] | None:
     """Return the statuses that the conditions allow, also by asking for an error or a step; None for any."""
     statuses = _allowed_values(conditions, "status")
     for field, op, values in conditions:
+        # `step == ""` matches runs without a step, so it rules out no status.
         if field == "error" or (field == "step" and op == "in" and all(values)):
             possible = _WITH_ERROR if field == "error" else _WITH_STEP
             statuses = {*possible} if statuses is None else statuses & possible
@@ -154,8 +163,9 @@ def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[by
         ]
     except RaftoralError, ArithmeticError:
         return None
-    # Runs from before encryption was enabled have unencrypted checkpoints, and a plain one is encrypted if it was
-    # set before it became searchable.
+    # Look for both the plain forms and their digests (`bare`). Runs from before encryption was enabled have plain
+    # checkpoints. And one of `plain_cells`, which are exempt from encryption, is still encrypted if it was set before
+    # it became searchable.
     digests = [] if sealer is None else map(sealer.bare, packed)
     return [search.facet(path, data) for data in (*packed, *digests)]
 
@@ -163,9 +173,8 @@ def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[by
 def _stored_forms(value: Any, *, is_encrypted: bool) -> list[Any]:
     """Return every stored value that equals a literal, because an index compares only bytes.
 
-    Raises `InvalidInput` if they cannot be enumerated.
-
-    ``is_encrypted`` is whether the checkpoint is encrypted.
+    For 5, those are the integer, the float, and the decimals 5, 5.0, 5.00 and so on. Raises `InvalidInput` if they
+    cannot be enumerated. ``is_encrypted`` is whether the checkpoint is encrypted.
     """
     match value:
         case bool():
@@ -173,7 +182,8 @@ def _stored_forms(value: Any, *, is_encrypted: bool) -> list[Any]:
         case str() | datetime():
             if (millis := parse_instant(value)) is None:
                 return [value]
-            if is_encrypted:  # A digest covers microseconds too.
+            # A plain time is indexed in whole milliseconds, but a digest covers the microseconds too.
+            if is_encrypted:
                 raise InvalidInput("this value is not indexed")
             return [value, instant_of(millis)]
         case Money(amount, currency):

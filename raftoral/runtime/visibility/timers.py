@@ -32,7 +32,11 @@ if TYPE_CHECKING:
 
 
 class Timers:
-    """Reads the timers of a node that owns all runs. Times are those of the groups."""
+    """Reads the timers of a node that executes all runs.
+
+    Times are in milliseconds, by the clocks of the runs' Raft groups. Those differ from the timestamps in the log by
+    `group_time.offset`, if an operator has set the time back.
+    """
 
     def __init__(self, routing: Routing, executors: Mapping[GroupId, Executor]) -> None:
         self._routing = routing
@@ -52,7 +56,8 @@ class Timers:
         """Return the timers and the schedules that are due by a time, earliest first."""
         due = []
         for group, run in self._running():
-            # A fast path: the group has recorded that the run only waits until then, so a later time needs no replay.
+            # A fast path. The group may have recorded that nothing happens in the run before `idle_until`. If that is
+            # later than `until`, the run needs no replay.
             if run.idle_until - group_time.offset(self._routing.state(group)) <= until:
                 due += [each for each in await self._of_run(group, run) if each.at <= until]
             await asyncio.sleep(0)
@@ -69,11 +74,13 @@ class Timers:
             state = self._routing.state(group)
             for at, run_id in alarms.by_due(state):
                 run = runs.find(state, run_id)
+                # The same index has entries that only make the group check a run. Those are no timers.
                 if run is not None and at and at in (run.starts_at, run.cancels_at):
                     kind = "start" if run.starts_at else "time limit"
                     yield DueView(at - group_time.offset(state), kind, run_id)
 
     def _running(self) -> Iterator[tuple[GroupId, runs.Run]]:
+        """Yield each running run with its group, whether it is in memory (``cached``) or not (``evicted``)."""
         for group, executor in [*self._executors.items()]:
             for run_id in [*executor.cached, *executor.evicted]:
                 run = runs.find(self._routing.state(group), run_id)
@@ -84,18 +91,22 @@ class Timers:
         """Yield the ids of a run and of its stored ancestors."""
         while run is not None:
             yield run.id
+            # Only a child has a slash in its id.
             if "/" not in run.id or (parent := parent_of(run.parent)) is None:
                 return
+            # The local group that has the parent, if any.
             group = self._routing.locator.holder(parent.id)
             run = None if group is None else runs.find(self._routing.state(group), RunId(parent.id))
 
     async def _of_run(self, group: GroupId, run: runs.Run) -> list[DueView]:
+        """Replay a run if necessary, and return the timers of its pending steps."""
         executor = self._executors[group]
         executor.load_evicted(run.id)
         await executor.wait_until_decrypted(run.id)
         cached = executor.cached.get(run.id)
         if cached is None or cached.core.replay is None:
             return []
+        # A run that started before the group's time was set back still counts by the earlier clock.
         ahead = runs.clock_ahead(self._routing.state(group), run)
         return [
             DueView(at - ahead, kind, run.id, wait.path)
@@ -106,12 +117,17 @@ class Timers:
 
 
 def _times_of(wait: Wait, core: RunOwner) -> Iterator[tuple[str, int | None]]:
-    """Yield the kind of each timer that a wait can have, with its time if it is set."""
+    """Yield the kind of each timer that a pending step can have, with its time if it is set.
+
+    ``core`` is the state machine of the step's run.
+    """
     if isinstance(wait, TimerWait):
         yield "sleep", wait.due
     if isinstance(wait, SignalWait | CallbackWait | ComputeWait):
         yield "timeout", wait.due
+    # `beat` is the longest time that may pass between the callback's heartbeats.
     if isinstance(wait, CallbackWait) and wait.beat:
         yield "heartbeat timeout", core.last_beat(wait.path) + wait.beat
+    # The call of an activity is between two attempts, and `not_before` is the time of the next.
     if isinstance(wait, ComputeWait) and (wait.not_before or 0) > core.now():
         yield "retry", wait.not_before

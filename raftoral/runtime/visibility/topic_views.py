@@ -27,7 +27,7 @@ SUBSCRIBERS_SHOWN_MAX: Final = 5
 
 
 def with_topics(view: RunView, state: Reader, run: Run) -> RunView:
-    """Add the keys of a subscriber to its view, or the totals of a hub."""
+    """Add to a run's view the topics and keys that it subscribes to or, for a hub, its events and subscribers."""
     if run.subscribes:
         hub_ids = islice(subscriptions.of_run(state, run.id), SUBSCRIPTIONS_SHOWN_MAX)
         shown = [
@@ -43,7 +43,11 @@ def with_topics(view: RunView, state: Reader, run: Run) -> RunView:
 
 
 def hidden_workflows(topology: Reader, where: Where | None, name: str | None = None) -> set[str]:
-    """Return the workflows of the topics that a filter does not name, as a workflow or by the id of a hub."""
+    """Return the workflows of the topics that a filter does not name, as a workflow or by the id of a hub.
+
+    The hub ``topic.paid:order-7`` is a run of the workflow ``topic.paid``. ``topology`` reads the cluster's metadata,
+    and ``name`` is the workflow that a list names apart from its filter.
+    """
     asked = {name}
     for condition in chain.from_iterable(where.alternatives) if where else ():
         if condition.field in ("workflow", "id") and condition.op == "in":

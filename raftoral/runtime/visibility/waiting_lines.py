@@ -30,7 +30,10 @@ UNMOVED_S: Final = 20.0
 
 
 class _Line(NamedTuple):
-    """The runs ``waiting`` for a queue or a schedule, those ``ahead`` of them, and the loop's time of the last move."""
+    """The runs ``waiting`` for a queue or a schedule, and those ``ahead`` of them, which have its places.
+
+    ``moved_at`` is when the line last moved, by the loop's clock.
+    """
 
     waiting: list[str]
     ahead: set[str]
@@ -45,6 +48,7 @@ class WaitingLines:
         self._executors = executors
         self._due_at = 0.0
         self._lines: dict[GroupId, dict[tuple[str, str], _Line]] = {}
+        """The lines of each Raft group, under keys such as ``("queue", "imports")``."""
         self._read_at: dict[GroupId, int] = {}
         """The applied index of each group when its lines were last read."""
 
@@ -68,6 +72,7 @@ class WaitingLines:
         ]
 
     def _refresh(self, group: GroupId, now: float) -> None:
+        """Read a group's lines again if it has applied new entries. A line that has not moved keeps its time."""
         applied = self._routing.applied(group)
         if self._read_at.get(group) == applied:
             return
@@ -83,7 +88,8 @@ class WaitingLines:
 
 
 def _waiting_runs(state: Reader) -> Iterator[tuple[tuple[str, str], list[str]]]:
-    """Yield the kind and the name of each limit for which runs wait after a hold, and those runs."""
+    """Yield ``(("queue" or "schedule", name), run ids)`` for each line in which runs wait after a hold."""
+    # A run requests its place in a queue through a *session*. After a hold, the session's name has this prefix.
     for queue, names in queues.waiting_sessions(state, queued_runs.AFTER_HOLD).items():
         sessions = filter(None, (queues.session(state, each) for each in names))
         yield ("queue", queue), [each.run_id for each in sessions]
