@@ -50,7 +50,8 @@ class Line:
 
     def add(self, word: str) -> None:
         """Consume the next word. Unknown words are skipped; the real parser reports them."""
-        if self.pending or self.options_ended or word == "-" or not word.startswith("-"):
+        looks_like_option = word.startswith("-") and word != "-"
+        if self.pending or self.options_ended or not looks_like_option:
             if word in getattr(self.command, "commands", ()) and not self.pending:
                 self.command, self.name = self.command.commands[word], f"{self.name} {word}".strip()
             elif param := self.expected():

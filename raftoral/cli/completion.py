@@ -98,9 +98,9 @@ def complete(shell: str, words: Sequence[str]) -> None:
     For bash, ``words`` is instead the whole line, followed by the part of it that bash will replace.
     """
     if shell == Shell.BASH:
-        (_, *typed), quote = _split(words[0])
+        (_program, *typed), quote = _split(words[0])
         current = typed[-1] if typed else ""
-        replaced = _split(quote + words[1])[0][-1]
+        (*_, replaced), _ = _split(quote + words[1])
         for word in candidates(typed):
             if current.startswith("--") and "=" in current:
                 word = f"{current.partition('=')[0]}={word}"

@@ -40,11 +40,11 @@ def advance_clock(
     if as_json:
         render.json(view)
         return
-    remaining = view.by_ms * dry_run
+    unapplied_ms = view.by_ms if dry_run else 0
     print(
         f"the clock {'would advance' if dry_run else 'advanced'} by {duration_text(view.by_ms)} to "
-        f"{render.timestamp(view.clock.now + remaining)}, "
-        f"{duration_text(view.clock.offset_ms + remaining)} ahead of the real time"
+        f"{render.timestamp(view.clock.now + unapplied_ms)}, "
+        f"{duration_text(view.clock.offset_ms + unapplied_ms)} ahead of the real time"
     )
     if view.due:
         rows = [(render.timestamp(each.at), each.kind, each.id, each.step) for each in view.due]

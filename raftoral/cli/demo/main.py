@@ -194,9 +194,9 @@ class _Demo:
         takeover = Takeover(waiting.owner, orphans, killed_at)
         takeover.observe(waiting, killed_at)
         watch.takeover = takeover
-        settled = sum(view.events for view in views)
+        events = sum(view.events for view in views)
         screen.log(
-            f"after {settled} events, kill -9 of node {victim.name} (process {pid}), which owned "
+            f"after {events} events, kill -9 of node {victim.name} (process {pid}), which owned "
             f"{len(orphans)} of {len(live)} live runs"
         )
         return victim, takeover, before

@@ -152,9 +152,8 @@ def _failure_lines(view: ComparisonView) -> Iterator[str]:
     from raftoral.machines.retry.refused_children import START_REFUSED
 
     for failure_group in view.only_in_canary[:10]:
-        cause = (failure_group.error or "parked") + (
-            f" at `{failure_group.step}`" if failure_group.step else ""
-        )
+        step = f" at `{failure_group.step}`" if failure_group.step else ""
+        cause = (failure_group.error or "parked") + step
         example = f"raftoral repl {quote(failure_group.example)}"
         if failure_group.error == START_REFUSED:  # It has no history on the canary.
             example = f"version {view.baseline.version} accepts their input, as of {failure_group.example}"

@@ -124,7 +124,8 @@ def _from_registry(spec: str) -> list[Candidate]:
     from raftoral.registry.apps import load_code
     from raftoral.registry.definition import python_definition
 
-    workflows = load_code(spec)[1].declared_workflows()
+    _, registry = load_code(spec)
+    workflows = registry.declared_workflows()
     return [Candidate(python_definition(each), each) for each in workflows]
 
 

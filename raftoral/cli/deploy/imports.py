@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 def changed_imports(old: Definition, new: Definition) -> list[str]:
     """Return the imported files that differ between two definitions, in more than their layout."""
-    before, after = (imports.split(Source("", each.source))[1] for each in (old, new))
+    (_, before), (_, after) = (imports.split(Source("", each.source)) for each in (old, new))
     return [
         path
         for path, file in after.items()
@@ -49,7 +49,7 @@ def child_warnings(
     seen = {(each.name, each.version) for each in given}
     for parent in (each for each in given if each.kind == "rwf"):
         unit = load(parent.ir).unit
-        files = imports.split(Source(unit.path, parent.source))[1]
+        _, files = imports.split(Source(unit.path, parent.source))
         children = {(name, version) for name, version, _, _ in unit.children} - seen
         children -= allowed_in(parent.source, CONTRACT_DIFFERS)
         paths = read_bundle(parent.source).imported_workflows if files and children else {}
@@ -58,8 +58,9 @@ def child_warnings(
             path, view = paths[key], deployed.get(key)
             units = compile_import(parent.source, path).units
             child = next((each for each in units if (each.name, each.version) == key), None)
-            target = f"{key[0]}@{key[1]}"
-            calls = f"{parent} starts {key[0]} version {key[1]} of {path}"
+            name, version = key
+            target = f"{name}@{version}"
+            calls = f"{parent} starts {name} version {version} of {path}"
             if view is None or view.state == "removed":
                 what = path if child else "that workflow"
                 yield (
@@ -88,7 +89,7 @@ def queue_warnings(http: Client, given: Sequence[Definition]) -> list[str]:
         return [f"the names of queues are not checked: {error}"]
     declared, found = [each.name for each in queues if each.declared], list[Diagnostic]()
     for code, unit in zip(in_rwf, units, strict=True):
-        main = imports.split(Source("", code.source))[0]
+        main, _ = imports.split(Source("", code.source))
         if undeclared := [*undeclared_queues([unit], declared, main.text)]:
             found += read_bundle(code.source).allows.filter(undeclared)
     return sorted({f"{each.message}; {each.help[0]} [{each.code}]" for each in found})

@@ -102,7 +102,8 @@ def _newest_code(targets: Sequence[str], node: str) -> list[tuple[Code, str]]:
 
 
 def _version(found: tuple[Code, str]) -> int:
-    return found[0].version
+    code, _ = found
+    return code.version
 
 
 def _deployed(target: str, node: str) -> Definition:
@@ -123,7 +124,7 @@ def _preview(code: Code, node: str, folder: Path | None, limit: int, where: str)
     from raftoral.testing.preview import preview
 
     def compare(runs: Iterable[FinishedRun]) -> Preview:
-        return preview(code, render.with_progress(runs, f"previewing {code.name}", None))
+        return preview(code, render.with_progress(runs, f"previewing {code.name}", total=None))
 
     if folder is not None:
         return compare(islice(_exported_runs(folder, code.name), limit))

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raftoral.client.clients import Client
     from raftoral.runtime.definitions.checking.reports import Report
 
-_WITHHELD: Final = "the reason may quote values, and is shown without --verdict"
+_REDACTED: Final = "the reason may quote values, and is shown without --verdict"
 
 
 def check_live_runs(
@@ -50,7 +50,7 @@ def check_live_runs(
         results = {str(each.definition): _shapes(http, each, fixed) for each in fixed}
         reports = [release_check.check_cluster(http, each, arriving) for each in editable.values()]
     for report in reports:
-        report.incompatible = [each._replace(reason=_WITHHELD) for each in report.incompatible]
+        report.incompatible = [each._replace(reason=_REDACTED) for each in report.incompatible]
     return results, reports
 
 
@@ -65,7 +65,7 @@ def _shapes(http: Client, candidate: Candidate, fixed: Sequence[Candidate]) -> l
     samples = (each for each in live_histories(http, name) if each.history.version not in newer)
     assert candidate.code is not None
     shapes = replay_by_shape(samples, candidate.code)
-    return [each._replace(divergence=[_WITHHELD]) if each.divergence else each for each in shapes]
+    return [each._replace(divergence=[_REDACTED]) if each.divergence else each for each in shapes]
 
 
 @contextmanager

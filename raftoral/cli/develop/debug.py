@@ -109,10 +109,8 @@ def repl(
                 session.open_application()
         except RaftoralError as error:
             problem = str(error)
-        if (
-            not (sys.stdin.isatty() and sys.stdout.isatty())
-            or os.environ.get("TERM", "dumb") == "dumb"
-        ):
+        is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
+        if not is_terminal or os.environ.get("TERM", "dumb") == "dumb":
             interact(session, Pipe(session, sys.stdin, echo=not sys.stdin.isatty()), problem)
         elif lines:
             from raftoral_repl.terminal.editor import LineMode
@@ -181,7 +179,11 @@ def _report(script: str, results: list[CommandResult], output: Format) -> None:
             result for result in results if result.code or result.command.startswith("expect")
         ]
         cases = (
-            CaseResult(c.command, "", ((f"{script}:{c.line}", c.wrong),) if c.code else ())
+            CaseResult(
+                title=c.command,
+                place="",
+                failures=((f"{script}:{c.line}", c.wrong),) if c.code else (),
+            )
             for c in checks
         )
         write = test_reports.format_tap if output is Format.TAP else test_reports.format_junit
@@ -193,7 +195,7 @@ def dap(node: Url = DEFAULT_URL) -> None:
     from raftoral_repl.dap import serve
 
     writer = sys.stdout.buffer
-    with _create_session(node, None) as session, redirect_stdout(sys.stderr):
+    with _create_session(node, app=None) as session, redirect_stdout(sys.stderr):
         serve(session, sys.stdin.buffer, writer)
 
 

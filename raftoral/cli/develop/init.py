@@ -81,7 +81,7 @@ def init(
     files = _render(name, language, conditions, values)
     if os.path.lexists(name / "AGENTS.md"):
         del files[name / "AGENTS.md"]
-    if existing := _obstacles(files):
+    if existing := _existing_paths(files):
         advice = _EXISTING_PROJECT if name / "pyproject.toml" in existing else ""
         refuse(f"nothing was written, because these exist: {', '.join(map(str, existing))}{advice}")
     _write(files)
@@ -126,7 +126,7 @@ def _render(
     return files
 
 
-def _obstacles(files: dict[Path, str]) -> list[Path]:
+def _existing_paths(files: dict[Path, str]) -> list[Path]:
     """Return what exists in the place of a file, or of one of its folders."""
     folders = {folder for file in files for folder in file.parents if not os.path.isdir(folder)}  # noqa: PTH112
     return sorted(filter(os.path.lexists, (*files, *folders)))

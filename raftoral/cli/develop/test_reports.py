@@ -44,7 +44,11 @@ def format_junit(files: Sequence[FileResult]) -> str:
     cases = [each for file in files for each in file.cases]
     broken = sum(1 for file in files if file.errors)
     root = _element(
-        None, "testsuites", len(cases) + broken, sum(bool(t.failures) for t in cases), broken
+        None,
+        "testsuites",
+        tests=len(cases) + broken,
+        failed=sum(bool(t.failures) for t in cases),
+        broken=broken,
     )
     for file in files:
         failed = sum(bool(each.failures) for each in file.cases)

@@ -196,7 +196,9 @@ def _test_file(source: Source, injection: Injection) -> FileResult:
 
     compiled = compile_source(source, import_loader(Path(source.path)))
     if compiled.has_errors:
-        return FileResult(source.path, (), render_all(compiled.diagnostics, compiled.source))
+        return FileResult(
+            source.path, cases=(), errors=render_all(compiled.diagnostics, compiled.source)
+        )
     coverage = Coverage(compiled) if injection.coverage else None
     verdicts = (run_trial(trial, compiled, coverage=coverage) for trial in compiled.tests)
     cases = tuple(_test_case(one, compiled, injection, coverage) for one in verdicts)
@@ -231,7 +233,7 @@ def _test_case(
         crashes = list(render.with_progress(runs, sanitize(trial.title), len(verdict.settled)))
     if injection.faults:
         runs = fault_trial(trial, compiled, verdict, coverage)
-        faults = list(render.with_progress(runs, sanitize(trial.title), None))
+        faults = list(render.with_progress(runs, sanitize(trial.title), total=None))
     failures = [(place, failure) for failure in (*crashes, *faults) if failure]
     return CaseResult(trial.title, place, tuple(failures), len(crashes), len(faults))
 

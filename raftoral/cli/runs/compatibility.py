@@ -62,8 +62,15 @@ class Shape(NamedTuple):
         """Return the result as a view."""
         from raftoral.interface.views import CheckView
 
-        head = "live", self.version, self.example, self.runs, self.steps
-        return CheckView(*head, not self.divergence, "".join(self.divergence[:1]))
+        return CheckView(
+            kind="live",
+            version=self.version,
+            example=self.example,
+            runs=self.runs,
+            events=self.steps,
+            fits=not self.divergence,
+            misfit="".join(self.divergence[:1]),
+        )
 
     def line(self) -> str:
         """Return a one-line summary of the runs, and of where the code diverges from their history."""
@@ -138,7 +145,8 @@ def one_of_each_shape(samples: Iterable[Sample]) -> Iterator[HistoryView]:
         calls: list[Hashable] = []
         for event in events:
             if isinstance(event, ActivityEnded):
-                calls.append((str(cast("list[Any]", unpack(event.call))[0]), event.ok))
+                activity = cast("list[Any]", unpack(event.call))[0]
+                calls.append((str(activity), event.ok))
             elif isinstance(event, ChildRequested):
                 calls.append(event.name)
         key = history.version, _steps_of(events), tuple(calls), waiting_for
@@ -238,15 +246,15 @@ def replay_by_shape(
             problem = "" if verdict.position else verdict.reason  # A divergence may name its run.
             key = history.version, steps, not divergence, problem, verdict.crashes
             first = Shape(
-                history.version,
-                history.run_id,
-                0,
-                len(steps),
-                divergence,
-                verdict.is_compensation,
-                bool(history.stored),
-                has_pending_timer(events),
-                verdict.crashes,
+                version=history.version,
+                example=history.run_id,
+                runs=0,
+                steps=len(steps),
+                divergence=divergence,
+                changes_compensation=verdict.is_compensation,
+                encrypted=bool(history.stored),
+                has_timer=has_pending_timer(events),
+                crashes=verdict.crashes,
             )
             shape = by_key.get(key, first)
             by_key[key] = shape._replace(runs=shape.runs + runs)

@@ -137,7 +137,7 @@ def select_families(http: Client, ended: Iterable[RunView], where: str) -> Selec
             kinds.setdefault(kind.strip(), []).append(run.id)
     kept = {name: number for name, number in children.items() if name not in families}
     for name in [name for name, number in kept.items() if _orphans(http, name) == number]:
-        families[name] = Match(name, None)
+        families[name] = Match(name, generation=None)
         kinds.setdefault("descendants of a run that is gone", []).append(name)
         del kept[name]
     notes = []

@@ -125,9 +125,8 @@ def _starts(
         try:
             options = _parse(line)
         except InvalidInput as error:
-            if (
-                position == 0
-            ):  # Probably the file has another format, and every line would be reported.
+            # If the very first line is invalid, the file probably has another format, and all would be reported.
+            if position == 0:
                 refuse(
                     f"line {number}: {error}. Nothing was started; "
                     f"write one object in each line, such as {_EXAMPLE}"

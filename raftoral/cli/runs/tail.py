@@ -45,7 +45,7 @@ def _print_text(items: Iterable[dict[str, Any]]) -> None:
     """Print strings as continuous text and other values as lines of JSON, each source under a heading."""
     from raftoral.convert import to_json
 
-    source, is_in_line = "", False
+    source, is_mid_line = "", False
     try:
         for item in items:
             value, lines = item["value"], []
@@ -58,11 +58,11 @@ def _print_text(items: Iterable[dict[str, Any]]) -> None:
             if not isinstance(value, str):
                 lines.append(to_json(value).decode())
             text = "".join(f"{visible(line)}\n" for line in lines)
-            text = ("\n" if is_in_line and bool(lines) else "") + text
+            text = ("\n" if is_mid_line and bool(lines) else "") + text
             if isinstance(value, str):
                 text += visible(value, keep="\n\t")
-            is_in_line = not text.endswith("\n") if text else is_in_line
+            is_mid_line = not text.endswith("\n") if text else is_mid_line
             print(text, end="", flush=True)
     finally:
-        if is_in_line:
+        if is_mid_line:
             print()

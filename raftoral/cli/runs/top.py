@@ -110,7 +110,7 @@ def _build_screen(http: Client, where: str) -> list[Table]:
             ("severity", "message"),
             [(each.severity, each.text) for each in cluster.warnings[:3]],
         ),
-        *_cause_tables(http.attention(), 8, now),
+        *_cause_tables(http.attention(), limit=8, now=now),
         (
             f"Runs: {totals or 'none'}",
             ("id", "workflow", "node", "pending step"),
@@ -129,7 +129,8 @@ def _build_screen(http: Client, where: str) -> list[Table]:
 
 def _cause_tables(report: AttentionView, limit: int, now: int) -> Iterator[Table]:
     """Yield a table of problems, and one of waits if there are any. Together they have ``limit`` causes at most."""
-    rows: dict[bool, list[tuple[str, ...]]] = {False: [], True: []}
+    problems: list[tuple[str, ...]] = []
+    waits: list[tuple[str, ...]] = []
     for c in report.causes[:limit]:
         age = duration_text(now - c.since)
         row = (
@@ -139,8 +140,8 @@ def _cause_tables(report: AttentionView, limit: int, now: int) -> Iterator[Table
             age,
             cause_line(c),
         )
-        rows[c.kind == "waits"].append(row)
+        (waits if c.kind == "waits" else problems).append(row)
     columns = "runs", "workflow", "first", "since", "cause"
-    yield headline(report), columns, rows[False]
+    yield headline(report), columns, problems
     if title := waiting_line(report):
-        yield title, columns, rows[True]
+        yield title, columns, waits

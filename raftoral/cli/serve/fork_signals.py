@@ -29,9 +29,9 @@ class ForkSignals:
         self._process = os.getpid()
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, partial(self._note_stop, signal.getsignal(number)))
-            signal.siginterrupt(
-                number, False
-            )  # As the loop has set it: C code may not expect EINTR.
+            # `signal.signal` makes the signal interrupt system calls. Undo that, as the loop had: C code may not expect
+            # EINTR.
+            signal.siginterrupt(number, False)
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
         relay = partial(self._relay_wakeups, reader, os.dup(signal.set_wakeup_fd(writer)))

@@ -45,7 +45,7 @@ def _pinned(record: dict[str, Any]) -> str | None:
     vcs = record.get("vcs_info")
     if (f"{vcs['vcs']}+{url.scheme}" if vcs else url.scheme) not in _PORTABLE_SCHEMES:
         return None
-    host = url.netloc.rpartition("@")[2]
+    _credentials, _, host = url.netloc.rpartition("@")
     if url.scheme == "ssh" and url.username:
         host = f"{url.username}@{host}"
     address, fragment = f"{url.scheme}://{host}{url.path}", {}

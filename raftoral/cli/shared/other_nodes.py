@@ -34,6 +34,7 @@ def other_urls(url: str, views: Sequence[NodeView]) -> list[str]:
         peer_host = view.address.rpartition(":")[0]
         is_local = is_loopback(peer_host) or peer_host in own_hosts
         is_wildcard = (ip := ip_of(host)) is not None and ip.is_unspecified
-        if is_local or not (is_loopback(host) or (is_wildcard and url.startswith("unix:"))):
+        is_usable_from_afar = not (is_loopback(host) or (is_wildcard and url.startswith("unix:")))
+        if is_local or is_usable_from_afar:
             urls.append(f"{scheme}://{peer_host if is_wildcard else host}:{port}")
     return urls
