@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 class Line:
     """A scanned command line.
 
-    ``name`` is the full name of ``command``, such as ``versions show``. ``given`` maps each parameter (an
-    option's first flag, or an argument's name) to its values. ``pending`` is the option that still needs a value,
-    if any. ``surplus`` has the arguments that no parameter takes, and ``has_unknown`` says whether an option is
-    unknown.
+    ``command`` and the parameters are Click's objects. ``name`` is the full name of ``command``, such as ``versions
+    show``. ``given`` maps each parameter (an option's first flag, or an argument's name) to its values. ``pending`` is
+    the option that still needs a value, if any. ``surplus`` has the arguments that no parameter takes, and
+    ``has_unknown`` says whether an option is unknown.
     """
 
     def __init__(self, command: Any) -> None:
@@ -26,6 +26,7 @@ class Line:
         self.given: dict[str, list[str]] = {}
         self.pending: Any = None
         self.options_ended = False
+        """Whether ``--`` has been seen, after which no word is an option."""
         self.surplus: list[str] = []
         self.has_unknown = False
 
@@ -40,6 +41,7 @@ class Line:
 
     def expected(self) -> Any:
         """Return the parameter that would receive the next non-option word, or None."""
+        # An argument with a negative `nargs` takes any number of words.
         unfilled = (
             param
             for param in self.command.params
@@ -50,8 +52,10 @@ class Line:
 
     def add(self, word: str) -> None:
         """Consume the next word. Unknown words are skipped; the real parser reports them."""
+        # A lone "-" is a value, which stands for standard input.
         looks_like_option = word.startswith("-") and word != "-"
         if self.pending or self.options_ended or not looks_like_option:
+            # The name of a subcommand, unless an option is waiting for its value.
             if word in getattr(self.command, "commands", ()) and not self.pending:
                 self.command, self.name = self.command.commands[word], f"{self.name} {word}".strip()
             elif param := self.expected():
@@ -71,12 +75,18 @@ class Line:
                     break
 
     def _option(self, flag: str, value: str | None) -> bool:
-        """Consume an option. Return False if it is a known boolean flag, which takes no value."""
+        """Consume an option, with the ``value`` that is attached to it, if any.
+
+        Return whether that uses up the word. That is False for a known boolean flag, since in ``-wi`` another option
+        follows.
+        """
         param = self.options().get(flag)
         if param is None:
             self.has_unknown = True
             return True
         if param.is_flag:
+            # `secondary_opts` has the negative form, such as --no-fair. Record which form was given, so that giving
+            # both counts as two different values.
             self._assign(param, flag if flag in param.secondary_opts else param.opts[0])
         elif value is None:
             self.pending = param

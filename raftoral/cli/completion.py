@@ -93,19 +93,23 @@ def completion(
 
 
 def complete(shell: str, words: Sequence[str]) -> None:
-    """Print the candidates for the last of ``words``.
+    """Print the candidates for the last of ``words``, in the format that the shell's script expects.
 
     For bash, ``words`` is instead the whole line, followed by the part of it that bash will replace.
     """
     if shell == Shell.BASH:
         (_program, *typed), quote = _split(words[0])
         current = typed[-1] if typed else ""
+        # Bash also splits words at `:`, `@` and `=`. For `order@2` it may replace only the end, so each candidate is
+        # printed without the part that stays.
         (*_, replaced), _ = _split(quote + words[1])
         for word in candidates(typed):
             if current.startswith("--") and "=" in current:
                 word = f"{current.partition('=')[0]}={word}"
             print(_escape(word[len(current) - len(replaced) :], quote))
         return
+    # zsh takes lines of WORD:DESCRIPTION, with colons escaped. fish takes WORD<tab>DESCRIPTION, and replaces the whole
+    # word, including an `--option=` before the value.
     flag = re.match(r"(--[^=]+=)?", words[-1])
     for word, text in candidates(words).items():
         if shell == Shell.ZSH:
@@ -116,6 +120,7 @@ def complete(shell: str, words: Sequence[str]) -> None:
 
 def _split(line: str) -> tuple[list[str], str]:
     """Split an incomplete line. Return its words (the last may be empty) and the unclosed quote, if any."""
+    # Try each way of closing the line until it parses. The added "x" keeps an empty last word from vanishing.
     for quote in ("", "'", '"'):
         with suppress(ValueError):
             *words, last = shlex.split(f"{line}x{quote}")
@@ -147,6 +152,7 @@ def candidates(words: Sequence[str]) -> Candidates:
     else:
         commands = getattr(line.command, "commands", {})
         options = {name: each.help or "" for name, each in commands.items()}
+    # Keep the first line of each description. An id with control characters must not reach the terminal.
     return {
         word: " ".join(text.partition("\n")[0].split())
         for word, text in options.items()
@@ -170,7 +176,7 @@ def _complete_value(line: Line, param: Any, current: str) -> Candidates:
 
     node_option = line.given.get("--node", [os.environ.get("RAFTORAL_NODE", "")])[-1]
     url = node_url(node_option or DEFAULT_URL, is_default=not node_option)
-    # Offer no candidates if the node is unreachable or denies access.
+    # Offer no candidates if the node is unreachable or denies access. `patience=0` turns retries off.
     with suppress(RaftoralError), Client(url, timeout=TIMEOUT_S, patience=0) as client:
         return source(client, line, current)
     return {}
@@ -192,8 +198,10 @@ def _static_choices(option: str) -> Sequence[str]:
 def _complete_runs(client: Client, _: Line, current: str) -> Candidates:
     from raftoral.convert import to_json
 
-    # Filtering on the node finds runs that are older than one page. A brace would start an interpolation.
+    # Filtering on the node finds runs that are older than one page. In a filter's string, a brace would start an
+    # interpolation, so the prefix ends before the first one.
     prefix = re.split(r"[{}]", current)[0]
+    # All ids with the prefix sort between it and the prefix followed by one of the highest code points.
     low, high = (to_json(each).decode() for each in (prefix, f"{prefix}\U0010fffd"))
     views = client.list(limit=RUNS_MAX, where=prefix and f"id >= {low} and id < {high}")
     return {view.id: f"{view.name}, {view.status}" for view in views}
@@ -215,6 +223,7 @@ def _complete_versions(client: Client, *_: object) -> Candidates:
 def _complete_messages(client: Client, line: Line, _: str) -> Candidates:
     """Return the signal or update names of the run on the command line."""
     run = client.show(line.given["run_id"][0])
+    # The command's name, `signal` or `update`, selects the schemas of "signals" or "updates".
     return dict.fromkeys(client.describe(run.name, run.version).schemas[f"{line.name}s"], "")
 
 
@@ -244,6 +253,7 @@ _BY_METAVAR: Final[dict[str, Callable[[Client, Line, str], Candidates]]] = {
     "ACTIVITY": _complete_activities,
     "NODE": _complete_nodes,
 }
+"""How to complete a parameter, by the placeholder that the help shows for it."""
 _BY_PARAMETER: Final[dict[tuple[str, str], Callable[[Client, Line, str], Candidates]]] = {
     ("run", "name"): _complete_workflows,
     ("run", "--queue"): _complete_queues,
@@ -261,3 +271,4 @@ _BY_PARAMETER: Final[dict[tuple[str, str], Callable[[Client, Line, str], Candida
     ("update", "--start"): _complete_workflows,
     ("update", "--queue"): _complete_queues,
 }
+"""How to complete particular parameters, by ``(command, parameter)``. This takes precedence."""

@@ -1,8 +1,8 @@
-"""Says which option the advised commands lack.
+"""Tells the user to add ``--node`` to the commands that a command's output advises.
 
 `raftoral show r --node prod` advises `raftoral retry r`, which would go to another node or to none. The advice is not
 edited: a node's message may quote a user's text, which can contain anything, and some advice is about another node.
-A last line on stderr gives the option instead.
+Instead, a last line on stderr gives the option.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from typing import TextIO
 
 _ADVICE: Final = re.compile(r"(?:`|(?<!Usage): )raftoral ([a-z][^`\n]*)")
+"""Matches an advised command, after a backtick or a colon, but not the line ``Usage: raftoral ...``."""
 
 _COMMANDS_MAX: Final = 100
 """How many different commands are remembered, since `tail` prints without end."""
@@ -63,6 +64,7 @@ def watching(words: Sequence[str]) -> Iterator[None]:
 
 
 def _scanned(words: Sequence[str]) -> Any:
+    """Match the words of a command line to its command and parameters, without running it."""
     from typer.main import get_command
 
     from raftoral.cli.root import app_for
@@ -71,7 +73,10 @@ def _scanned(words: Sequence[str]) -> Any:
 
 
 def _chosen_node(words: Sequence[str]) -> str:
-    """Return the value of --node, unless a command without it finds the same node or a program reads the output."""
+    """Return the value of --node, or "" if the hint is needless.
+
+    It is needless if a command without the option finds the same node, and for --json and --help.
+    """
     from raftoral.cli.shared.options import DEFAULT_URL, node_url
 
     given = _scanned(words).given
@@ -84,5 +89,6 @@ def _chosen_node(words: Sequence[str]) -> str:
 
 
 def _lacks_node(command: str) -> bool:
+    """Return whether an advised command takes --node, but does not have it."""
     line = _scanned(command.split())
     return "--node" in line.options() and "--node" not in line.given

@@ -1,5 +1,8 @@
 """``python -m raftoral.cli.vendor`` puts a wheel of this Raftoral into ``vendor/``."""
 
+# A project from `raftoral init` must install the same Raftoral in CI and in its image. If this one came from a clone or
+# a local file, no requirement could name it there, so the project commits a wheel. The docstring above is the help.
+
 from __future__ import annotations
 
 import argparse
@@ -20,13 +23,17 @@ _CONTENTS: Final = (
     *("raftoral/", "raftoral_repl/"),
     *(f"{_INFO}/METADATA", f"{_INFO}/entry_points.txt", f"{_INFO}/licenses/"),
 )
+"""The prefixes of the installed files that go into the wheel. ``WHEEL`` and ``RECORD`` are written anew."""
 _WHEEL: Final = (
     f"Wheel-Version: 1.0\nGenerator: raftoral\nRoot-Is-Purelib: true\nTag: {origin.PURE_TAG}\n"
 )
 
 
 def write_wheel(wheel: Path) -> None:
-    """Pack the installed files, since their source may have changed or gone. Only a clone is built."""
+    """Write the wheel from the installed files, since their source may have changed or gone.
+
+    If this code runs from a clone, there are no such files, and pip builds the wheel.
+    """
     wheel.parent.mkdir(exist_ok=True)
     distribution = origin.installed_distribution()
     if distribution is None or not distribution.files:

@@ -86,6 +86,7 @@ def issue(
     from raftoral.errors import UsageError
     from raftoral.security.certificates import hosts_of, inspect, issue
 
+    # The hosts of the node's present certificate. A renewal without --host keeps them.
     former = hosts_of(folder, name)
     try:
         node_folder = issue(
@@ -149,6 +150,7 @@ def revoke(
         serial = which
     else:
         certificate = inspect(which)
+        # A certificate that also names a node is that node's own, and can be revoked.
         if certificate.is_authority and certificate.node is None:
             refuse(f"{which} {AUTHORITY_NOT_REVOCABLE}")
         serial = certificate.serial

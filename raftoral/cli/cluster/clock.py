@@ -40,6 +40,7 @@ def advance_clock(
     if as_json:
         render.json(view)
         return
+    # After a dry run the node's clock has not moved, so add the advance to what it reports.
     unapplied_ms = view.by_ms if dry_run else 0
     print(
         f"the clock {'would advance' if dry_run else 'advanced'} by {duration_text(view.by_ms)} to "

@@ -1,4 +1,7 @@
-"""The `keys` commands: manage the key file for encrypting values."""
+"""The `keys` commands: manage the key file for encrypting values.
+
+The file holds a *ring*: all keys that the cluster has had, since stored values may need any of them.
+"""
 
 from __future__ import annotations
 

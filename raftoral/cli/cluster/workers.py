@@ -1,4 +1,8 @@
-"""The `workers` commands: list the workers and their activities, and forget an activity."""
+"""The `workers` commands: list the workers and their activities, and forget an activity.
+
+A *worker* runs activities for a cluster without being a member. A *taker* is a worker, or a node that runs steps for
+other nodes. Each has a fixed number of *slots*, one for each step that it runs at a time.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,9 @@ def forget(
     Given an outbox's name, as a node's log prints it, timers no longer wait for that outbox.
     """
     with client(node) as http:
-        is_outbox = activity.startswith("outbox:")  # The node checks that name.
+        # Workers can also deliver an *outbox*, a table of signals in the application's database. The node itself checks
+        # such a name.
+        is_outbox = activity.startswith("outbox:")
         offered = {each.name for each in http.workers().activities if each.offered}
         if not is_outbox and activity not in offered:
             print_error(

@@ -48,6 +48,7 @@ def run_agent_demo(*, keep: bool = False) -> int:
 
 def _run_demo(folder: Path) -> int:
     with _Services() as services:
+        # The node processes inherit this variable, which tells the agent's code where the mock services are.
         os.environ["DESK_SERVICES"] = services.url
         with node_processes(folder, asset("workflows") / "agent.py", folder / "journal") as nodes:
             _kill_during_search(nodes, services)

@@ -3,7 +3,8 @@
 The sources are independent: steps are counted in each node's own history, attempts in a journal that the
 activities write, and results in the responses to clients.
 
-A step is *settled* when its result is recorded in the history, which must happen exactly once.
+A step is *settled* when its result is recorded in the history, which must happen exactly once. It may be attempted
+more often, since its node may be killed before it records the result.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ class Evidence:
     """The runs that were started, the responses that clients saw, and the histories on each node.
 
     ``check_result`` takes a run id and its result, and returns a description of the problem or None. ``histories`` is
-    keyed by node, then by run. ``attempts`` counts the idempotency keys in the journal.
+    keyed by node, then by run. ``attempts`` counts the idempotency keys in the journal. Such a key is
+    ``RUN/GENERATION/STEP``, where the *generation* numbers the histories of one run id.
 
     ``final`` holds the final views, by node and then by run. ``acknowledged`` holds the JSON result that clients
     saw for each run, and ``contradictions`` the runs for which they saw two different results.
@@ -92,6 +94,7 @@ def _check_results(evidence: Evidence, verdict: Verdict) -> None:
 
 
 def _run_problem(run: str, view: RunView | None, evidence: Evidence) -> str | None:
+    """Return what is wrong with one node's final view of a run, or None."""
     if view is None:
         return "it was acknowledged as started but is missing"
     if view.status != "completed":

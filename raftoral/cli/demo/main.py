@@ -119,6 +119,8 @@ class _Demo:
             self.starters = [
                 pool.submit(self._start_runs, nodes, n, watch) for n in range(len(nodes))
             ]
+            # The kill comes halfway through. Shortly before, start to poll faster, since that limits how precisely the
+            # takeover is measured.
             self._wait_until(
                 nodes, watch, screen, lambda views: _estimate_progress(views, self.count) >= 0.4
             )
@@ -126,6 +128,7 @@ class _Demo:
             self._wait_until(
                 nodes, watch, screen, lambda views: _estimate_progress(views, self.count) >= 0.5
             )
+            # One large order waits for an approval, so it is certainly live when its owner is killed.
             self._wait_until(nodes, watch, screen, lambda views: any(map(_awaits_approval, views)))
             victim, takeover, before = self._kill_an_owner(nodes, watch, screen)
             survivor = next(node for node in nodes if node is not victim)
@@ -192,6 +195,7 @@ class _Demo:
         killed_at = time.monotonic()
         victim.kill()
         takeover = Takeover(waiting.owner, orphans, killed_at)
+        # Record the length of that run's history at the kill. Its next event under a new owner ends the takeover.
         takeover.observe(waiting, killed_at)
         watch.takeover = takeover
         events = sum(view.events for view in views)
@@ -269,6 +273,7 @@ def _set_on_exit(event: threading.Event) -> Iterator[None]:
 
 # ------------------------------------------------------------------ helpers
 def _awaits_approval(view: RunView) -> bool:
+    """Return whether this is the large order, and one of its pending steps (``standing``) waits for a signal."""
     return view.id == orders.LARGE_ORDER and any(step.kind == "signal" for step in view.standing)
 
 
@@ -293,6 +298,7 @@ def _local_histories(client: Client, runs: Sequence[str]) -> Iterator[tuple[str,
             timed_out = time.monotonic() > deadline
             try:
                 view = client.history(run, local=True)
+            # This node's replica may not have the run yet.
             except UnknownRun:
                 view = None
             if view is not None and (timed_out or isinstance(decode(view.events[-1]), RunEnded)):

@@ -35,6 +35,7 @@ def check_result(run_id: str, result: object) -> str | None:
     if not isinstance(result, dict):
         return f"its result is {result!r:.60}, not a receipt"
     number = int(run_id.removeprefix(RUN_ID_PREFIX))
+    # The total of the two items in `make_order`.
     amount = _quantity(number) * Decimal("4.50") + Decimal(f"{number % 90 + 1}.{number % 100:02}")
     expected = {"order": run_id, "amount": f"{amount}EUR"}
     for name, value in expected.items():

@@ -49,6 +49,7 @@ class Takeover:
         if self.seconds is not None:
             return
         baseline = self._baseline.get(view.id)
+        # The run is still with the victim, or this is the first sight of it since the kill. Both set the baseline.
         if view.owner == self.victim or (baseline is None and view.id in self.runs):
             self._baseline[view.id] = max(view.events, baseline or 0)
         elif baseline is not None and view.events > baseline:
@@ -117,6 +118,7 @@ class Watch:
             if self.takeover is not None:
                 self.takeover.observe(view, now)
             seen = self._seen.get(view.id)
+            # Another node may return an older state, which must not replace a newer one.
             if seen is None or (view.epoch, view.events) >= (seen.epoch, seen.events):
                 self._seen[view.id] = view
             if view.status == "completed":
@@ -130,6 +132,7 @@ class Watch:
                 started = time.monotonic()
                 if not node.killed:
                     self._poll_once(client)
+                # Pause briefly even if the poll has taken longer than the interval.
                 self._stop.wait(max(0.002, started + self.interval - time.monotonic()))
 
     def _poll_once(self, client: Client) -> None:

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from raftoral import Client
     from raftoral.interface.canary_views import ComparisonView, VersionRuns
 
-# The exit code for each verdict of a comparison; any other verdict exits with 0.
+# The exit code for each outcome (`verdict`) of a comparison: 1 above the failure limit, and 5 if there are too few runs
+# to judge. Any other outcome exits with 0.
 EXIT_CODES: Final = {"beyond": 1, "outage": 1, "too_early": 5}
 
 
@@ -96,6 +97,7 @@ def compare(
     name, version = parse_name_and_version(name) if "@" in name else (name, None)
     with client(node) as http:
         view = http.compare_versions(name, version, max_failed=max_failed, min_runs=min_runs)
+        # Warnings about runs that bypass the shares: callers that name a version, and delayed starts.
         callers = [*pinned_callers(http.definitions(), name), *delayed_on_retired(http, name)]
     if as_json:
         render.json(view)
@@ -125,6 +127,11 @@ def delayed_on_retired(http: Client, name: str = "") -> list[str]:
 
 
 def _row(name: str, runs: VersionRuns) -> tuple[str, ...]:
+    """Return the table's row for one version.
+
+    A *held* run has a step that waits for an operator, and a *parked* run is blocked. ``runs.failed`` includes the held
+    runs, which get a column of their own here.
+    """
     median, failed = runs.median_ms, runs.failed - runs.held
     if median is None:
         median_text = ""
@@ -155,7 +162,8 @@ def _failure_lines(view: ComparisonView) -> Iterator[str]:
         step = f" at `{failure_group.step}`" if failure_group.step else ""
         cause = (failure_group.error or "parked") + step
         example = f"raftoral repl {quote(failure_group.example)}"
-        if failure_group.error == START_REFUSED:  # It has no history on the canary.
+        # The canary has refused the input of these runs, so there is no history to debug.
+        if failure_group.error == START_REFUSED:
             example = f"version {view.baseline.version} accepts their input, as of {failure_group.example}"
         yield f"only in {view.name}@{view.canary.version}: {cause}, {plural(failure_group.runs, 'run')}: {example}"
 

@@ -1,4 +1,8 @@
-"""Load the workflow versions to deploy from `.rwf` files, Python registries and bundles."""
+"""Load the workflow versions to deploy, the *candidates*, from the files that a command names.
+
+There are three sources: `.rwf` files, in our workflow language; Python registries; and *bundles*, the files of
+definitions that `raftoral versions export` writes.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ class Candidate(NamedTuple):
 
     @property
     def is_function(self) -> bool:
-        """Whether it is a Python function, which is edited in place."""
+        """Whether it is a Python function. Unlike `.rwf` code, that can be edited without a new version."""
         return self.definition.kind == "python" and self.code is not None
 
 
@@ -64,6 +68,7 @@ def load_candidates(files: Sequence[str], *, is_deploy: bool = True) -> list[Can
             )
         else:
             compiled = _from_rwf(Path(file))
+            # Go on, so that the errors of all files are printed.
             failed = failed or compiled is None
             candidates += compiled or ()
     if failed:
@@ -72,12 +77,18 @@ def load_candidates(files: Sequence[str], *, is_deploy: bool = True) -> list[Can
         raise typer.Exit(1)
     if is_deploy and not candidates:
         refuse(f"there is no workflow in {', '.join(files)}, so there is nothing to deploy")
+    # A Python definition has the source of the functions that it uses, only for diffs. Drop that if the deploy would be
+    # too large.
     trimmed = trim_helpers([each.definition for each in candidates])
     return [each._replace(definition=one) for each, one in zip(candidates, trimmed, strict=True)]
 
 
 def as_first_deployed(http: Client, candidate: Candidate) -> Candidate:
-    """Return a candidate in its `Definition.earlier_form`, if its version was deployed in that form."""
+    """Return a candidate in the form in which its version was deployed.
+
+    An earlier release of Raftoral may have computed another definition from the same files (`Definition.earlier_form`).
+    Unchanged code would then look changed.
+    """
     from raftoral.errors import UnknownDefinition
 
     local = candidate.definition
@@ -91,7 +102,7 @@ def as_first_deployed(http: Client, candidate: Candidate) -> Candidate:
 
 
 def functions_in(candidates: Sequence[Candidate]) -> dict[str, list[Workflow[Any, Any]]]:
-    """Return the functions of each Python workflow, by name."""
+    """Return the functions of each Python workflow, by name. A workflow may have several, for different versions."""
     from raftoral.registry.accepted import functions_by_name
     from raftoral.replay.effects import Workflow
 

@@ -1,9 +1,9 @@
 """What `deploy` says about the files that a `.rwf` workflow imports, and the queues that it names.
 
-``order.rwf`` imports ``payment.rwf``, and starts its workflow as a child. Deploying ``order.rwf`` stores a copy of the
-imported text, but does not deploy `payment`. If the cluster lacks that version, the step fails; if it has other code
-for it, the child does not do what the imported file says. So both get a warning, and so does a queue for which the
-cluster has no limits.
+`.rwf` is our workflow language. ``order.rwf`` imports ``payment.rwf``, and starts its workflow as a child. Deploying
+``order.rwf`` stores a copy of the imported text, but does not deploy `payment`. If the cluster lacks that version, the
+step fails; if it has other code for it, the child does not do what the imported file says. So both get a warning, and
+so does a queue for which the cluster has no limits.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 def changed_imports(old: Definition, new: Definition) -> list[str]:
     """Return the imported files that differ between two definitions, in more than their layout."""
+    # A stored source has the main file followed by its imports. `split` returns (main, {path: file}).
     (_, before), (_, after) = (imports.split(Source("", each.source)) for each in (old, new))
     return [
         path
@@ -46,12 +47,16 @@ def child_warnings(
     http: Client, deployed: Mapping[tuple[str, int], DefinitionView], given: Sequence[Definition]
 ) -> Iterator[tuple[str, str]]:
     """Yield each imported child that the cluster lacks, or has with other code, as ``NAME@VERSION`` with a warning."""
+    # The workflows that are being deployed need no warning, and each other child gets at most one.
     seen = {(each.name, each.version) for each in given}
     for parent in (each for each in given if each.kind == "rwf"):
+        # A *unit* is one compiled workflow, and `ir` its stored form.
         unit = load(parent.ir).unit
         _, files = imports.split(Source(unit.path, parent.source))
         children = {(name, version) for name, version, _, _ in unit.children} - seen
+        # A comment in the source can silence the warning with this code.
         children -= allowed_in(parent.source, CONTRACT_DIFFERS)
+        # For each imported workflow, by (name, version), the file that has it.
         paths = read_bundle(parent.source).imported_workflows if files and children else {}
         for key in sorted(children & paths.keys()):
             seen.add(key)
@@ -67,6 +72,7 @@ def child_warnings(
                     target,
                     f"{calls}, which is not deployed, so that step fails; deploy {what} too [{CONTRACT_DIFFERS}]",
                 )
+            # `meaning_hash` identifies a version's code. If the hashes differ, compare the programs before warning.
             elif (
                 child is not None
                 and child.meaning_hash != view.meaning_hash
@@ -91,5 +97,6 @@ def queue_warnings(http: Client, given: Sequence[Definition]) -> list[str]:
     for code, unit in zip(in_rwf, units, strict=True):
         main, _ = imports.split(Source("", code.source))
         if undeclared := [*undeclared_queues([unit], declared, main.text)]:
+            # Leave out the warnings that a comment in the source silences.
             found += read_bundle(code.source).allows.filter(undeclared)
     return sorted({f"{each.message}; {each.help[0]} [{each.code}]" for each in found})

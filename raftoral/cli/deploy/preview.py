@@ -88,6 +88,7 @@ def _newest_code(targets: Sequence[str], node: str) -> list[tuple[Code, str]]:
 
     found: list[tuple[Code, str]] = []
     for target in expand_folders(targets or required_application().targets):
+        # NAME@VERSION, unless a file has that name.
         if "@" in target and not Path(target.partition(":")[0]).exists():
             deployed = _deployed(target, node)
             found.append((deployed, f"v{deployed.version}"))
@@ -95,9 +96,11 @@ def _newest_code(targets: Sequence[str], node: str) -> list[tuple[Code, str]]:
         for definition, code in load_candidates([target], is_deploy=False):
             if code is None:
                 refuse(f"a bundle has no Python code; give the registry that has {definition}")
+            # No `repl` command is advised for a bundle, a file of exported definitions.
             found.append((code, "" if target.endswith(SUFFIX) else target))
     if not found:
         refuse("these files have no workflow")
+    # Sorted by version, so the newest of each name wins.
     return [*{code.name: (code, on) for code, on in sorted(found, key=_version)}.values()]
 
 
@@ -144,6 +147,7 @@ def _exported_runs(folder: Path, name: str) -> Iterator[FinishedRun]:
             view = load(path)
         except UsageError as error:
             refuse(str(error))
+        # The last event of a history of this workflow. Anything else is false, and matches no case.
         match view.name == name and view.events and decode(view.events[-1]):
             case RunEnded("completed" | "failed") | ContinuedAsNew():
                 yield FinishedRun(view.run_id, [view])

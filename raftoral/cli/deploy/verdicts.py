@@ -39,6 +39,7 @@ def check_live_runs(
     http: Client, candidates: Sequence[Candidate]
 ) -> tuple[dict[str, list[Shape]], list[Report]]:
     """Return the results of the fixed versions and of the Python functions, without their reasons."""
+    # `editable` has the Python functions of each workflow, and `arriving` all definitions in the given files.
     editable, arriving = functions_in(candidates), [each.definition for each in candidates]
     fixed = [each for each in candidates if each.definition.name not in editable]
     for each in fixed:
@@ -70,13 +71,18 @@ def _shapes(http: Client, candidate: Candidate, fixed: Sequence[Candidate]) -> l
 
 @contextmanager
 def _silenced() -> Iterator[None]:
-    """Discard what workflow code prints or logs. A handler may have kept a stream, or write to a service."""
+    """Discard what workflow code prints or logs.
+
+    Replacing `sys.stdout` is not enough. Code may have kept the old stream, so the file descriptors are redirected too.
+    And a log handler may write to a service, so logging is disabled.
+    """
     with ExitStack() as stack:
         nowhere = stack.enter_context(Path(os.devnull).open("w", errors="replace"))
         stack.callback(logging.disable, logging.root.manager.disable)
         logging.disable()
         for descriptor, stream in (1, sys.stdout), (2, sys.stderr):
             stream.flush()
+            # The callbacks run in reverse: flush, restore the descriptor, and close its copy.
             stack.callback(os.close, saved := os.dup(descriptor))
             stack.callback(os.dup2, saved, descriptor)
             stack.callback(stream.flush)

@@ -48,6 +48,7 @@ class Format(Enum):
 
 @contextmanager
 def _create_session(node: str, app: str | None) -> Iterator[Session]:
+    """Yield a debugger session that knows the project's code, and can read runs from ``node``."""
     from raftoral.errors import UsageError
     from raftoral.registry.pyproject import find_application
     from raftoral_repl.opening import Cluster, Sources
@@ -58,6 +59,7 @@ def _create_session(node: str, app: str | None) -> Iterator[Session]:
         if application := find_application():
             session.sources.app = app or application.app or None
             session.sources.workflows = application.workflows
+    # A broken pyproject.toml need not keep the user from debugging a file or a run.
     except UsageError as error:
         print_error(f"warning: {error}")
     try:
@@ -97,6 +99,7 @@ def repl(
 
     if demo and target:
         refuse("--demo opens a sample run, so it cannot be combined with a file or run")
+    # Open the whole project only if the user has named nothing else.
     application = None if target or demo or app or on else find_application()
     with _create_session(node, app) as session:
         problem, session.may_deploy = "", True
@@ -108,6 +111,7 @@ def repl(
             elif application:
                 session.open_application()
         except RaftoralError as error:
+            # Start the prompt anyway, which shows the problem.
             problem = str(error)
         is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
         if not is_terminal or os.environ.get("TERM", "dumb") == "dumb":
@@ -122,6 +126,8 @@ def repl(
 
             with capture_output() as capture, FullScreen(session, capture) as screen:
                 interact(session, screen, problem)
+    # The *draft* is the source file that the user is editing. The problem no longer counts if something is open by now,
+    # or if the draft has been corrected.
     draft = session.sources.draft
     raise typer.Exit(1 if problem and not session.opened and (not draft or draft.problem) else 0)
 
@@ -161,7 +167,10 @@ def debug(
 
 
 def _report(script: str, results: list[CommandResult], output: Format) -> None:
-    """Print a script's results. TAP and JUnit include only `expect` commands and failures."""
+    """Print a script's results. TAP and JUnit include only `expect` commands and failures.
+
+    A result's ``code`` is its exit code, 0 for success, and ``wrong`` says what has failed.
+    """
     from raftoral.cli.develop import test_reports
     from raftoral.cli.develop.testing import CaseResult, FileResult
     from raftoral.cli.shared import render
@@ -194,6 +203,7 @@ def dap(node: Url = DEFAULT_URL) -> None:
     """Run the debug adapter on standard input and output."""
     from raftoral_repl.dap import serve
 
+    # The protocol uses the real stdout, so whatever workflow code prints goes to stderr.
     writer = sys.stdout.buffer
     with _create_session(node, app=None) as session, redirect_stdout(sys.stderr):
         serve(session, sys.stdin.buffer, writer)

@@ -25,6 +25,7 @@ def explain(
     from raftoral.lang.pages import pages
     from raftoral.lint.codes import explanations
 
+    # The pages for the codes of our workflow language `.rwf`, and for those of the linter of Python workflows.
     rwf, python = pages(), explanations()
     if code is None:
         titles = {page.code: page.title for page in rwf.values()}

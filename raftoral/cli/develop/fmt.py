@@ -1,4 +1,4 @@
-"""The `fmt` command: format `.rwf` files."""
+"""The `fmt` command: format `.rwf` files, the sources of our workflow language."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ def fmt(
         diagnostics = Diagnostics()
         clean = source.clean()
         text = format_source(clean, diagnostics)
-        # An incomplete line may parse together with the next line. Formatting would join them and hide the error.
+        # `text` is None if the file does not parse. An incomplete line may parse together with the next line, and
+        # formatting would join them and hide the error. So a file that would change gets a stricter check first.
         reports = (
             diagnostics.all() if text in (None, source.text) else diagnose_syntax(clean).reports
         )

@@ -1,4 +1,4 @@
-"""The `graph` command: draw a workflow as a diagram."""
+"""The `graph` command: draw a workflow of a `.rwf` file, our workflow language, as a diagram."""
 
 from __future__ import annotations
 
@@ -79,6 +79,7 @@ def _parse_workflows(source: Source) -> list[ast.WorkflowDef]:
     if tree is None:
         print(render_all(diagnostics.all(), source), file=sys.stderr, end="")
         raise typer.Exit(1)
+    # One without a body (`block`) only declares a workflow that is defined elsewhere.
     return [one for one in tree.items if isinstance(one, ast.WorkflowDef) and one.block]
 
 

@@ -17,7 +17,13 @@ from raftoral.cli.shared.options import fail, refuse
 
 _TEMPLATES: Final = Path(__file__).parents[1] / "templates"
 _CONDITIONS: Final = frozenset({"python", "rwf", "vendored", "remote", "index", "url"})
-"""A template's line that starts with ``{{rwf}}`` is only for that language, and likewise for Raftoral's origin."""
+"""The markers of conditional lines.
+
+A template's line that starts with ``{{rwf}}`` is only for that language.
+
+The last four say how the project installs Raftoral: from a wheel that it commits (``vendored``), or from a ``remote``
+source, which is an ``index`` or a ``url``.
+"""
 
 _RESERVED: Final = frozenset(
     {
@@ -58,6 +64,7 @@ def init(
     from raftoral.cli.shared.origin import FROM_INDEX, VENDORED_WHEEL, portable_requirement
     from raftoral.system.platforms import join_words
 
+    # None if no other machine could install this Raftoral, as when it runs from a clone.
     requirement = portable_requirement()
     conditions = {language.value}
     vendor = join_words([sys.executable, "-m", "raftoral.cli.vendor"])
@@ -73,7 +80,8 @@ def init(
     values = {
         "package": _package_name(name),
         "requirement": json.dumps(requirement or FROM_INDEX, ensure_ascii=False),
-        # The storage engine depends on it, and a developer must be able to open production's data.
+        # The project pins this Python. A node's storage engine depends on the version, and a developer must be able to
+        # open production's data.
         "python_version": f"{sys.version_info.major}.{sys.version_info.minor}",
         "wheel": VENDORED_WHEEL,
         "install": commands[-1],
@@ -88,7 +96,8 @@ def init(
     print(f"created {len(files)} files in {name}; README.md describes them. Next:\n")
     for command in (join_words(["cd", str(name)]), *commands, "raftoral dev"):
         print(f"  {command}")
-    if requirement == FROM_INDEX:  # The installer's record does not show whether that was an index.
+    # An installation from --find-links leaves the same record as one from an index.
+    if requirement == FROM_INDEX:
         print(
             "\nIf Raftoral came from --find-links and your index lacks it, run "
             f"`{vendor}` in the project, and add {VENDORED_WHEEL} to each `pip install`."
@@ -96,6 +105,7 @@ def init(
 
 
 def _package_name(folder: Path) -> str:
+    """Return the package's name for a folder: ``my_shop`` for ``My-Shop``. Exits with 2 if it is unusable."""
     name = Path(os.path.abspath(folder)).name  # noqa: PTH100 - a link keeps its own name
     package = re.sub(r"[-_. ]+", "_", name).lower()
     if not re.fullmatch(r"[a-z]([a-z0-9_]{0,38}[a-z0-9])?", package):
@@ -111,7 +121,9 @@ def _package_name(folder: Path) -> str:
 def _render(
     folder: Path, language: Language, conditions: set[str], values: dict[str, str]
 ) -> dict[Path, str]:
-    """Return the text of each file."""
+    """Return the text of each file, with each ``{{name}}`` replaced by its value."""
+    # Lines that start with the marker of another condition, such as "{{rwf}}", are dropped. The markers of the true
+    # conditions are replaced by nothing.
     others = tuple(f"{{{{{each}}}}}" for each in _CONDITIONS - conditions)
     values = values | dict.fromkeys(conditions, "")
     package = values["package"]
@@ -121,6 +133,7 @@ def _render(
             path = template.relative_to(group).with_suffix("").as_posix()
             lines = template.read_text("utf-8").splitlines(keepends=True)
             text = "".join(line for line in lines if not line.startswith(others))
+            # A template `dot-gitignore.tmpl` becomes `.gitignore`.
             target = folder / path.replace("dot-", ".").replace("package/", f"{package}/")
             files[target] = re.sub(r"\{\{(\w+)\}\}", lambda match: values[match[1]], text)
     return files

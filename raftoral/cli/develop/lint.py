@@ -44,6 +44,7 @@ def lint(
     from raftoral.lint.check import Checked
 
     results = [_lint_target(target) for target in targets or _default_targets()]
+    # Targets may overlap, so keep one report for each file.
     reports = {report.source.path: report for one in results for report in one.reports}
     checked = Checked(
         tuple(name for one in results for name in one.workflows),
@@ -71,6 +72,7 @@ def _default_targets() -> list[str]:
         return ["."]
     file = python_file(application.app)
     root = application.root
+    # Linting the folder covers the application, unless that is an installed package.
     is_covered = file and file.resolve().is_relative_to(root) and "site-packages" not in file.parts
     return [str(root)] if is_covered or not application.app else [str(root), application.app]
 
@@ -123,6 +125,7 @@ def _print_text(checked: Checked) -> None:
     count = len(checked.workflows)
     if not count:
         print("no workflow was found: nothing is decorated with @durable", file=sys.stderr)
+    # The activities that say nothing about whether they may be attempted again.
     if checked.unretried:
         print(
             f"note: these activities are never retried after an error: {', '.join(checked.unretried)}. If that "

@@ -13,6 +13,7 @@ def lsp() -> None:
     try:
         from raftoral.lsp.server import make
     except ModuleNotFoundError as error:
+        # Only the lack of the optional dependency gets the advice. Any other missing module is a real error.
         if (error.name or "").split(".")[0] not in ("pygls", "lsprotocol"):
             raise
         fail("the language server needs pygls: pip install 'raftoral[lsp]'")

@@ -71,6 +71,7 @@ def format_junit(files: Sequence[FileResult]) -> str:
 def _element(
     parent: Xml.Element | None, name: str, tests: int, failed: int, broken: int
 ) -> Xml.Element:
+    """Create a ``testsuites`` or ``testsuite`` element with its counts."""
     counts = {"tests": str(tests), "failures": str(failed), "errors": str(broken)}
     return Xml.Element(name, counts) if parent is None else Xml.SubElement(parent, name, counts)
 
@@ -95,6 +96,7 @@ def coverage_line(covered: Covered) -> str:
     if covered.branches:
         summary += f"; {covered.taken} of {covered.branches} branches taken"
     if covered.skipped:
+        # `skipped` has the line and the kind of each branch that no test has taken.
         places = ", ".join(
             f"{line} ({describe_branch_briefly(word)})" for line, word in covered.skipped
         )
@@ -108,6 +110,7 @@ def _lines_of(numbers: str, count: int) -> str:
 
 def _format_ranges(lines: Sequence[int]) -> str:
     """Format sorted numbers as ranges, such as `3, 5-7`."""
+    # Each range is [line] or [first, last].
     ranges: list[list[int]] = []
     for line in lines:
         if ranges and line == ranges[-1][-1] + 1:

@@ -1,6 +1,7 @@
 """The `test` command: run the test blocks of `.rwf` files, optionally with injected crashes and faults.
 
-A *trial* is a compiled test block, and a `Verdict` is the result of running it once.
+`.rwf` is our workflow language, whose files can contain tests. A *trial* is a compiled test block. A `Verdict` is the
+result of running it once, and its ``wrong`` lists the failed expectations.
 """
 
 from __future__ import annotations
@@ -148,6 +149,7 @@ def _default_paths() -> list[str]:
         return ["."]
     nearby = (file for file in rwf_files(Path()) if "site-packages" not in file.parts)
     named = map(Path, expand_folders(application.workflows))
+    # A file that is both named and nearby is tested once.
     files = {file.resolve(): str(file) for file in (*named, *nearby)}
     if not files:
         print("the project has no .rwf file; run `pytest` for Python workflows", file=sys.stderr)
@@ -167,6 +169,7 @@ def failure_messages(compiled: Compiled) -> Iterator[str]:
             library = compile_source(source, loader_for(path, compiled.imported))
             if library.has_errors:
                 yield f"the tests of {path} cannot run\n{render_all(library.diagnostics, source)}"
+            # A test that names no workflow tests functions. Only those are run for an imported file.
             yield from _failures(library, [each for each in library.tests if not each.workflow])
 
 
@@ -226,9 +229,11 @@ def _test_case(
         )
         return CaseResult(trial.title, place, tuple(failures), debug=debug)
     for note in verdict.notes:
+        # The notes name the lines of the test that had no effect.
         print(sanitize(f"note: {place.removesuffix(' {')}: {note}"), file=sys.stderr)
     crashes, faults = [], []
     if injection.crashes:
+        # There is one repetition for each event of the first run (`settled`). Each yields a failure's text, if any.
         runs = crash_trial(trial, compiled, verdict)
         crashes = list(render.with_progress(runs, sanitize(trial.title), len(verdict.settled)))
     if injection.faults:

@@ -1,4 +1,7 @@
-"""`raftoral approvals` and `raftoral decide`."""
+"""`raftoral approvals` and `raftoral decide`.
+
+An *approval* is a step that waits for a person's decision. Its *request* is what the workflow shows that person.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +42,7 @@ def approvals(
 
     with client(node) as http:
         found = http.approvals(workflow=workflow, name=name, limit=limit, after=after)
+        # A page does not say whether more follow, so ask for one more.
         has_more = bool(
             found and http.approvals(workflow=workflow, name=name, limit=1, after=found[-1].cursor)
         )

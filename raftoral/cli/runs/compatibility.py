@@ -1,6 +1,7 @@
 """Check whether runs are compatible with new code by replaying their histories on it.
 
-Runs with the same sequence of steps and the same outcome are reported together. The cluster is not modified.
+Before a deploy, 5,000 live orders are replayed on the new code, and a line for each would be unreadable. So runs with
+the same sequence of steps and the same outcome are reported together, as one *shape*. The cluster is not modified.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 LIVE_STATUSES: Final[tuple[Status, ...]] = ("running", "paused", "parked")
 REPORT_AFTER_S: Final = 5.0
+"""A replay of the live runs that takes longer than this reports its duration."""
 WATCHDOG_TIMEOUT_S: Final = 5.0
 """How long workflow code may compute between two steps before the watchdog interrupts it."""
 TIMERS_NOTE: Final = (
@@ -140,7 +142,8 @@ def one_of_each_shape(samples: Iterable[Sample]) -> Iterator[HistoryView]:
     seen: set[Hashable] = set()
     for history, _, run in samples:
         events = [*map(decode, history.events)]
-        # The rest has the arguments of an activity, or the id of a child or of another run.
+        # Keep only the start of the description. The rest has the arguments of an activity, or the id of a child or of
+        # another run, which differ from run to run.
         waiting_for = run.waiting_for.partition(" = ")[0].partition(" run ")[0] if run else ""
         calls: list[Hashable] = []
         for event in events:
@@ -176,6 +179,7 @@ def has_pending_timer(events: Iterable[Event]) -> bool:
                 | history.CallbackEnded(path)
             ):
                 pending.discard(path)
+            # The end of parallel branches also ends the timers inside them, whose paths start with the group's.
             case history.BranchesClosed(path):
                 pending = {
                     each for each in pending if not each.startswith((f"{path}/", f"{path}["))
@@ -188,7 +192,8 @@ def has_pending_timer(events: Iterable[Event]) -> bool:
 def _changed_unread_signal(http: Client, history: HistoryView, code: Code) -> str:
     """Describe an unread signal of a `.rwf` run whose type ``code`` changes, or return "".
 
-    Only the run's node has the payload, so a migration can still accept such a run.
+    `.rwf` is our workflow language. This command does not see the signal's payload, so it can only warn. A migration
+    runs on a node, which does, and may still accept the run.
     """
     from raftoral.errors import ResultExpired, UnknownRun
     from raftoral.registry.definition import Definition
@@ -197,6 +202,7 @@ def _changed_unread_signal(http: Client, history: HistoryView, code: Code) -> st
         return ""
     for name in _changed_signals(history.ir, code.ir):
         with suppress(ResultExpired, UnknownRun):
+            # `unread` has texts such as "signal approve (ID)".
             if any(
                 each.startswith(f"signal {name} (") for each in http.show(history.run_id).unread
             ):
@@ -206,6 +212,7 @@ def _changed_unread_signal(http: Client, history: HistoryView, code: Code) -> st
 
 @lru_cache(maxsize=16)
 def _changed_signals(old: bytes, new: bytes) -> list[str]:
+    """Return the signals whose types differ between two compiled workflows, and that the new one still has."""
     from raftoral.lang.compile import declares_mail
     from raftoral.lang.differences import changed_messages
     from raftoral.lang.verify import decode
@@ -237,13 +244,15 @@ def replay_by_shape(
             verdict = check_history(history, code, run, watchdog)
             divergence = [] if verdict.is_compensation and other_undo else render_verdict(verdict)
             if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
+                # Report the signal as the divergence, without the flags of the replay's own result.
                 divergence, verdict = [unread], FITS
             if http is not None and run is not None and not divergence:
                 for warning in verdict.warnings:
                     print_error(f"warning: if run {run.id} moves to the new code: {warning}")
             events = [*map(decode, history.events)]
             steps = _steps_of(events)
-            problem = "" if verdict.position else verdict.reason  # A divergence may name its run.
+            # With a `position`, the reason describes a divergence. That may name its run, and would split the shape.
+            problem = "" if verdict.position else verdict.reason
             key = history.version, steps, not divergence, problem, verdict.crashes
             first = Shape(
                 version=history.version,

@@ -1,4 +1,8 @@
-"""The commands that delete runs and free their disk space: `delete`, `bulk delete` and `compact`."""
+"""The commands that delete runs and free their disk space: `delete`, `bulk delete` and `compact`.
+
+A top-level run is deleted together with all its descendants, its *family*. A child's id starts with that run's id and a
+slash. A *generation* is one history of a run id; a retry starts the next.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,8 @@ def delete(
     with client(node) as http:
         generation = None
         if dry_run or not yes:
-            # The confirmation must not apply to a later generation. A deletion itself needs no scope `read`.
+            # Pin the generation, so that the confirmation does not apply to a later one. That is optional: a token may
+            # be allowed to delete but not to read, and the run may be gone while its descendants remain.
             with suppress(Forbidden, ResultExpired, UnknownRun):
                 generation = http.show(run_id).generation
             runs = http.delete(run_id, generation=generation, dry_run=True)
@@ -126,7 +131,8 @@ def select_families(http: Client, ended: Iterable[RunView], where: str) -> Selec
     kinds: dict[str, list[str]] = {}
     children: Counter[str] = Counter()
     workflows: set[str] = set()
-    for run in ended:  # Views hold results, which together may be as large as the disk.
+    # Keep only ids and not the views, whose results together may be as large as the disk.
+    for run in ended:
         workflows.add(run.name)
         top_level, is_child, _ = run.id.partition("/")
         if is_child:
@@ -135,6 +141,8 @@ def select_families(http: Client, ended: Iterable[RunView], where: str) -> Selec
             families[run.id] = Match(run.id, run.generation)
             kind = f"{run.name}@{run.version} {run.status} {run.error.name if run.error else ''}"
             kinds.setdefault(kind.strip(), []).append(run.id)
+    # Matching children whose top-level run does not match, counted by that run. They are deleted only if that run is
+    # gone, and they are all that is left of its family.
     kept = {name: number for name, number in children.items() if name not in families}
     for name in [name for name, number in kept.items() if _orphans(http, name) == number]:
         families[name] = Match(name, generation=None)
@@ -149,6 +157,7 @@ def select_families(http: Client, ended: Iterable[RunView], where: str) -> Selec
     counts = http.count("status", where=where)
     if live := sum(each.runs for each in counts if each.status in LIVE_STATUSES):
         notes.append(f"kept: {plural(live, 'matching live run')}; `bulk cancel` ends them")
+    # A version with a failure limit is rolled back if too many of its runs fail, and a deletion changes that rate.
     notes += [
         f"{each.name}@{each.version} has a failure limit, which counts only the runs that remain"
         for each in http.definitions()
@@ -165,6 +174,7 @@ def _orphans(http: Client, run_id: str) -> int:
         http.show(run_id)
     except ResultExpired, UnknownRun:
         try:
+            # A dry run counts the descendants, and raises `RunConflict` if one is live.
             return http.delete(run_id, dry_run=True)
         except RunConflict, UnknownRun:
             pass

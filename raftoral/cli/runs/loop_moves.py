@@ -37,6 +37,7 @@ class LoopMoves:
         from raftoral.cli.shared import render
         from raftoral.errors import RunConflict, RunEnded
 
+        # This stays if the call raises another error than `RunEnded`.
         self.outcomes[run_id] = "refused"
         try:
             view = http.migrate(run_id, self.version, as_new=True, dry_run=self.dry_run)
@@ -57,4 +58,5 @@ class LoopMoves:
         if view.when == "next" and self.dry_run:
             render.line(f"{run_id}: it would move {later}")
         elif view.when == "next":
+            # The run is marked, but has not moved yet. Raising makes the command list it.
             raise RunConflict(f"it moves {later}")

@@ -30,6 +30,8 @@ _REPEAT: Final = "some runs may have started; repeat the command, which starts n
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class _Line(NewRun):
+    """A start, with the ``number`` of the line that it comes from."""
+
     number: int
 
 
@@ -99,6 +101,7 @@ def _opened(file: str) -> Iterator[TextIO]:
 
 def _lines(stream: TextIO) -> Iterator[tuple[int, str]]:
     """Yield the lines that are not blank, with their numbers."""
+    # Read at most one character too many, so that a file without line breaks does not fill the memory.
     for number, line in enumerate(iter(partial(stream.readline, BYTES_MAX + 1), ""), 1):
         if len(line) > BYTES_MAX:
             refuse(
@@ -137,6 +140,7 @@ def _starts(
 
 
 def _parse(line: str) -> dict[str, Any]:
+    """Return the options of the start in one line. Raises `InvalidInput`."""
     try:
         options = from_json(line.rstrip("\n"), unique_keys=True)
     except InvalidInput as error:  # The parser counts this line as the first.

@@ -31,8 +31,11 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
     if has_subcommand(context):
         return
     with client(node) as http:
+        # Say if Django's tasks still wait in the application's database, and so are in no queue yet.
         note_backlog(http, "they are not counted as waiting")
         views = http.queues()
+        # An attempt that has timed out keeps its place in the queue while its code still runs. It counts as running,
+        # although no run shows it. The cluster's warning "permit_held" explains that.
         notes = http.status().warnings if any(view.running for view in views) else ()
     from raftoral.cli.shared import render
     from raftoral.replay.display.text import visible
@@ -148,6 +151,7 @@ def set_(
 
 
 def _parse_limit(option: str, text: str) -> int | None:
+    """Return the value of a limit's option; None for no limit. Exits with 2 unless it has at most nine digits."""
     if text == NONE:
         return None
     if not (text.isascii() and text.isdecimal()) or len(text) > 9:

@@ -1,4 +1,4 @@
-"""The command `tail`, which prints the stream of a run."""
+"""The command `tail`, which prints the *stream* of a run: the items that its activities emit while they work."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ def tail(
     with client(node) as http:
         try:
             op = ReadStream(run_id, after)
+            # Read the items as the plain maps that the API sends, which --json prints unchanged.
             items = iter_blocking(HttpTransport(http.node.http).bodies_of(op, exact=False))
             if as_json:
                 for item in items:
@@ -42,7 +43,11 @@ def tail(
 
 
 def _print_text(items: Iterable[dict[str, Any]]) -> None:
-    """Print strings as continuous text and other values as lines of JSON, each source under a heading."""
+    """Print strings as continuous text and other values as lines of JSON, each source under a heading.
+
+    An item's ``source`` names the step that has emitted it. ``first`` means that this source starts, or starts again in
+    a new ``attempt``. ``missed`` counts the items that were dropped just before it.
+    """
     from raftoral.convert import to_json
 
     source, is_mid_line = "", False
@@ -58,6 +63,7 @@ def _print_text(items: Iterable[dict[str, Any]]) -> None:
             if not isinstance(value, str):
                 lines.append(to_json(value).decode())
             text = "".join(f"{visible(line)}\n" for line in lines)
+            # Headings and JSON need lines of their own, so end the running text first.
             text = ("\n" if is_mid_line and bool(lines) else "") + text
             if isinstance(value, str):
                 text += visible(value, keep="\n\t")

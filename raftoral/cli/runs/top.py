@@ -1,4 +1,8 @@
-"""The `attention` and `top` commands: the console's overview page, in a terminal."""
+"""The `attention` and `top` commands: the console's overview page, in a terminal.
+
+A *cause* is a reason that many runs share, such as one error at one step. `attention` prints the causes once, and `top`
+keeps refreshing them, together with the cluster's warnings and the newest runs.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +65,7 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     if report.damaged:
         rows = [(each.id, loss_line(each)) for each in report.damaged]
         render.table(("damaged run", "loss"), rows)
+    # The versions that the cluster has rolled back, because too many of their runs failed.
     for view in report.rollbacks:
         print(f"{rollback_line(view)}. See `raftoral versions compare {shlex.quote(view.name)}`")
     for warning in report.warnings:
@@ -102,6 +107,7 @@ def _poll_screens(http: Client, where: str, every: float) -> Iterator[list[Table
 def _build_screen(http: Client, where: str) -> list[Table]:
     """Fetch the tables of one screen: cluster warnings, causes of problems, and runs that match ``where``."""
     cluster, runs = http.status(), http.list(limit=50, where=where)
+    # A notation formats values in the language of a run's workflow.
     notations, now = notations_for(http, runs), now_of(http)
     totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
     return [
@@ -128,7 +134,7 @@ def _build_screen(http: Client, where: str) -> list[Table]:
 
 
 def _cause_tables(report: AttentionView, limit: int, now: int) -> Iterator[Table]:
-    """Yield a table of problems, and one of waits if there are any. Together they have ``limit`` causes at most."""
+    """Yield a table of problems, and one of the runs that wait for a signal, with ``limit`` causes in all."""
     problems: list[tuple[str, ...]] = []
     waits: list[tuple[str, ...]] = []
     for c in report.causes[:limit]:

@@ -35,6 +35,7 @@ def dev(
     from raftoral.registry.pyproject import find_application
     from raftoral.registry.targets import is_python, split_target
 
+    # Only to check the option.
     parse_host_port(http, "--http")
     if not files and (application := find_application()):
         files = application.targets
@@ -42,6 +43,7 @@ def dev(
     apps = [file for file in files or () if is_python(file)]
     if len(apps) > 1:
         refuse(f"give only one Python application, not {' and '.join(apps)}")
+    # The application's file, unless it is given as MODULE:NAME.
     scripts = [file for file, _ in map(split_target, apps) if file.endswith(".py")]
     for path in (*expand_folders(rwf_paths), *scripts):
         if not Path(path).is_file():

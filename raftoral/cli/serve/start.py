@@ -53,10 +53,12 @@ def _apply_project_settings(settings: list[ResolvedSetting]) -> list[ResolvedSet
 
 
 def _is_overridden(found: ResolvedSetting, project_settings: Mapping[str, Any]) -> bool:
+    """Return whether the Django project's value replaces a setting. It never replaces a command-line argument."""
     name = found.setting.name
     if found.source == "argument" or name not in project_settings:
         return False
-    # The source of `backups` decides whether an empty start is refused, even if the values are equal.
+    # An equal value keeps its source, except for `backups`. Where that setting comes from decides whether the node
+    # refuses to start with an empty data folder.
     return name == "backups" or project_settings[name] != found.value
 
 
@@ -82,6 +84,7 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
     file = typer.Option(
         f"--{FILE}", metavar="FILE", help=f"A TOML file with settings; or {PREFIX}{FILE.upper()}."
     )
+    # (name, annotation, default): the command's own options, one for each setting, and --config.
     options: list[tuple[str, Any, Any]] = [
         *((each.name, each.annotation, each.default) for each in parameters.values()),
         *((each.name, _option_annotation(each), None) for each in SETTINGS),
@@ -114,6 +117,7 @@ def _option_annotation(setting: Setting) -> Any:
     )
     if is_flag:
         return Annotated[bool | None, option]
+    # A setting that is a list becomes a repeatable option. All others arrive as text, which `find` parses.
     return Annotated[list[str] | None if setting.kind.read is TEXTS.read else str | None, option]
 
 
@@ -170,6 +174,7 @@ def config(found: list[ResolvedSetting], as_json: AsJson = False) -> None:
     for warning in unknown_variables():
         print(f"warning: {warning}", file=sys.stderr)
     try:
+        # Creating a node checks the settings, and starts nothing.
         Node(**arguments(found))
     except UsageError as error:
         refuse(str(error))
@@ -196,6 +201,7 @@ def _run(settings: list[ResolvedSetting], *, storage_only: bool = False) -> None
     logs.set_up("info")
     app = next(each.value for each in settings if each.setting.name == "app")
     try:
+        # In a Django project, another process may already be the node. This one then stands by (`shared`).
         run_until_signal(
             app, arguments(settings), shared=project.get() is not None, storage_only=storage_only
         )

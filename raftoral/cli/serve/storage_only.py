@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.settings import ResolvedSetting
 
 _REQUIRED: Final = {"data": "FOLDER", "join": "HOST:PORT"}
+"""The settings that such a node needs, each with its placeholder in the corrected command."""
 _REFUSED: Final = {
     "runs no application": "app dev activity_processes activity_process_max_calls allow_incompatible_runs deploy_key",
     "needs no key": "encryption plain_cells",
@@ -28,6 +29,7 @@ _REFUSED: Final = {
 
 def check_settings(found: list[ResolvedSetting], *, bootstrap: bool) -> None:
     """Exit with the right command if a storage-only node lacks a setting, or has one of an application node."""
+    # The settings that the user has given. An empty value counts as none, and so does data that is kept in memory.
     stated = {
         each.setting.name: each
         for each in found
@@ -36,6 +38,8 @@ def check_settings(found: list[ResolvedSetting], *, bootstrap: bool) -> None:
     problems = ["joins a running cluster, so remove --bootstrap"] if bootstrap else []
     for reason, names in _REFUSED.items():
         for name in names.split():
+            # Taking it out of `stated` also keeps it out of the corrected command. A flag that is turned off is
+            # harmless.
             if (setting := stated.pop(name, None)) and setting.value is not False:
                 source = "" if setting.source == "argument" else f" (from {setting.source})"
                 problems.append(f"{reason}, so remove {setting.setting.option}{source}")
@@ -54,6 +58,7 @@ def check_settings(found: list[ResolvedSetting], *, bootstrap: bool) -> None:
 
 
 def _arguments(found: ResolvedSetting) -> list[str]:
+    """Return the words that give a setting on the command line, such as ``["--data", "/var/node"]``."""
     option = found.setting.option
     if found.setting.kind is FLAG:
         return [option if found.value else option.replace("--", "--no-")]

@@ -15,6 +15,7 @@ _LOADERS: Final = ("raftoral.registry.apps", "raftoral_repl", "django.conf")
 
 def disable() -> None:
     """Disable the collector, which would take a tenth of the time of a command for `.rwf` files."""
+    # The last module is imported by any code that defines a Python workflow.
     if sys.modules.keys().isdisjoint((*_LOADERS, "raftoral.replay.effects.definitions")):
         gc.disable()
 

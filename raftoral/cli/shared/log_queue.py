@@ -1,9 +1,10 @@
 """Passes the records of Raftoral and of workflows to the application's handlers through a queue.
 
 A handler that sends mail or writes to a database would stall the node's event loop, and Django refuses queries there.
-So each record goes to a *stand-in* for its logger, which has a `_Deferred` in the place of each handler.
-Levels and filters apply at once, since they may redact by what is true only now. The listener's thread
-does the writing. A filter that raises at once, as Django's database cache does on a loop, runs again on that thread.
+So Raftoral's loggers (`OwnLogger`) pass each record to a `_Deferred` in the place of each handler. That applies the
+handler's level and filters at once, since a filter may redact by what is true only now. Unless the handler only writes
+to a file or a console, the record is then queued, and a listener thread calls the handler. If a filter raises, as one
+that uses Django's database cache does on an event loop, it runs again on that thread.
 
 The application's loggers and handlers are not changed, except by `LogQueue.abandon` at the exit.
 """
@@ -45,9 +46,13 @@ STUCK_S: Final = 0.25
 POLL_INTERVAL_S: Final = 0.001
 
 LAG_S: Final = 0.5
-"""While the listener lags by more, an exception waits as text, since its frames hold the application's objects."""
+"""If the listener lags by more, a queued exception is replaced by its text.
+
+Otherwise its frames would keep the application's objects alive.
+"""
 
 EXIT_S: Final = 5.0
+"""How long `LogQueue.stop` waits for the remaining records."""
 
 _CONSTANTS: Final = (
     str,
@@ -62,6 +67,7 @@ _CONSTANTS: Final = (
     datetime,
     timedelta,
 )
+"""The types whose values cannot change while a record waits."""
 
 
 class TracebackText(Exception):
@@ -70,7 +76,10 @@ class TracebackText(Exception):
 
 @dataclass(slots=True)
 class _Delivery:
-    """A record for one handler. It is None once it is delivered, since the listener keeps its last item."""
+    """A record for one handler, with the ``context`` in which to call that.
+
+    ``record`` is set to None at the delivery, since the listener keeps its last item, and would keep the record alive.
+    """
 
     handler: logging.Handler
     record: logging.LogRecord | None
@@ -81,9 +90,10 @@ class _Delivery:
 
 
 class _Listener(QueueListener):
-    """Calls the handler of each `_Delivery`. It sets an event that is in the queue when it gets there."""
+    """Calls the handler of each `_Delivery`. An `Event` in the queue is set once all before it is delivered."""
 
     current: _Delivery | None = None
+    """The delivery whose handler is being called."""
     is_abandoned = False
 
     def handle(self, item: Any) -> None:
@@ -96,10 +106,11 @@ class _Listener(QueueListener):
             if not self.is_abandoned:
                 item.context.run(_write, item.handler, record, item.filters)
         except Exception as error:
-            # A call that outlasts `abandon` releases a lock that it does not hold.
+            # `abandon` replaces the handler's lock, so a call that outlasts it fails when it releases the lock.
             if not self.is_abandoned:
                 report_failure(error, f"{record.levelname} {record.name}")
         self.current = None
+        # The listener keeps its last item, so drop the context's values too.
         item.context = Context()
 
 
@@ -112,6 +123,7 @@ class LogQueue(QueueHandler):
         super().__init__(SimpleQueue())  # It is reentrant: a signal handler or a finalizer may log.
         self._listener = _Listener(self.queue)
         self._is_stuck = False
+        """Whether a wait for room has timed out since the queue was last empty."""
         self._is_stopped = False
         self._dropped = 0
         self._process = os.getpid()
@@ -120,6 +132,7 @@ class LogQueue(QueueHandler):
         atexit.register(self.abandon)
 
     def _find_handlers(self, logger: logging.Logger) -> list[logging.Handler]:
+        """Return a `_Deferred` for each handler that a logger's records reach."""
         handlers = [*logger.handlers]
         while logger.propagate and logger.parent is not None:
             logger = logger.parent
@@ -170,7 +183,7 @@ class LogQueue(QueueHandler):
         if is_drained.wait(EXIT_S):
             self._listener.stop()
             atexit.unregister(self.abandon)
-        # The event counts for the record that is in a call.
+        # If the wait has timed out, the queue still has the event. That makes up for the record in the handler's call.
         if count := self._dropped + self.queue.qsize():
             print(f"raftoral: a slow log handler has held back {count} records", file=sys.stderr)
         self._listener.enqueue_sentinel()
@@ -180,7 +193,7 @@ class LogQueue(QueueHandler):
         self.stop()
         self._listener.is_abandoned = True
         if current := self._listener.current:
-            # `logging.shutdown` would wait for the lock that this call holds.
+            # The stuck call holds the handler's lock, and `logging.shutdown` would wait for that. So replace the lock.
             current.handler.createLock()
 
 
@@ -202,6 +215,7 @@ class _Deferred:
             try:
                 passed = _filtered(record, each)
             except Exception:
+                # Let the listener's thread try this filter again, and apply the remaining ones.
                 self._queue.put(handler, record, filters[at:])
                 return
             if passed is None:
@@ -241,7 +255,7 @@ def _has_standard_steps(handler: logging.Handler) -> bool:
 def _write(
     handler: logging.Handler, record: logging.LogRecord, filters: Sequence[Any] = ()
 ) -> None:
-    """Do what `_Deferred.handle` has left of the handler's `handle`."""
+    """Apply the remaining ``filters``, and emit a record, as the rest of the handler's `handle` would."""
     for each in filters:
         if (passed := _filtered(record, each)) is None:
             return
@@ -269,12 +283,15 @@ def _copy_plain(value: Any, others: list[object]) -> Any:
 
 
 def _freeze_message(record: logging.LogRecord, handler: logging.Handler) -> None:
-    """Keep a message from changing while it waits. Unless it is plain data, it becomes its formatted text.
+    """Keep a queued record's message from changing if the application changes the arguments later.
 
-    A formatter may redact arguments, so `getMessage` is not enough. One that sets no ``message`` reads the objects.
+    Plain data is copied. With other objects, the message is replaced by its text. That comes from the handler's
+    formatter and not from `getMessage`, because a formatter may redact arguments. If the formatter sets no ``message``,
+    it reads the objects itself, so they stay.
     """
     others: list[object] = []
-    with suppress(RecursionError):  # A container has itself, which its text can show.
+    # A container that contains itself cannot be copied, but can be formatted.
+    with suppress(RecursionError):
         record.msg, record.args = _copy_plain((record.msg, record.args), others)
         if isinstance(record.msg, dict) or not others:
             return  # The handler's `emit` may read or redact the fields.

@@ -1,4 +1,8 @@
-"""Where this Raftoral was installed from, by the installer's record (PEP 610)."""
+"""Where this Raftoral was installed from, by the installer's record (PEP 610).
+
+`raftoral init` writes a project that must install the same Raftoral in CI and in its image. It can name an index or a
+URL. For a clone or a local file, the project has to commit a wheel instead (`VENDORED_WHEEL`).
+"""
 
 from __future__ import annotations
 
@@ -31,20 +35,24 @@ def portable_requirement() -> str | None:
         return None
     try:
         record = distribution.read_text("direct_url.json")
+        # Installers write this record only for an installation from a URL or a path.
         return FROM_INDEX if record is None else _pinned(json.loads(record))
     except ValueError, LookupError, TypeError, AttributeError:
         return None  # A damaged record names no source.
 
 
 def _pinned(record: dict[str, Any]) -> str | None:
+    """Return a requirement for the exact commit or archive in a ``direct_url.json``; None if it is not portable."""
     url = urlsplit(record["url"])
     is_platform_wheel = url.path.endswith(".whl") and not url.path.endswith(f"{PURE_TAG}.whl")
-    # A query may hold a token, and the URL may not work without it.
+    # Other machines cannot use a local path, and may not fit a wheel for one platform. A query may hold a token, and
+    # the URL may not work without it.
     if not url.hostname or url.query or is_platform_wheel:
         return None
     vcs = record.get("vcs_info")
     if (f"{vcs['vcs']}+{url.scheme}" if vcs else url.scheme) not in _PORTABLE_SCHEMES:
         return None
+    # The requirement is committed, so drop the credentials. SSH needs its user name, such as "git".
     _credentials, _, host = url.netloc.rpartition("@")
     if url.scheme == "ssh" and url.username:
         host = f"{url.username}@{host}"

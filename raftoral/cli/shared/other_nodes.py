@@ -20,20 +20,22 @@ if TYPE_CHECKING:
 def other_urls(url: str, views: Sequence[NodeView]) -> list[str]:
     """Return the URLs of the live nodes other than the one at ``url``, which reported ``views``.
 
-    A wildcard stands for the host at which peers reach the node. The loopback address of another machine is omitted.
-    So is its wildcard if ``url`` is a socket, which does not say whether a token may be sent without TLS.
-    A node that advertises a URL is omitted, because only its proxy may be able to reach it.
+    A view's ``http`` is where the node's API listens, and ``address`` where its peers reach it. A wildcard such as
+    ``0.0.0.0`` is replaced by the peers' host.
     """
     scheme = "https" if url.startswith("https:") else "http"
     own_hosts = [each.address.rpartition(":")[0] for each in views if each.this]
     urls = []
     for view in views:
+        # If a node advertises a URL to its peers, only its proxy may be able to reach it.
         if view.this or not view.alive or not view.http or is_url(view.address):
             continue
         host, _, port = view.http.rpartition(":")
         peer_host = view.address.rpartition(":")[0]
         is_local = is_loopback(peer_host) or peer_host in own_hosts
         is_wildcard = (ip := ip_of(host)) is not None and ip.is_unspecified
+        # The loopback address of another machine is useless. Its wildcard is omitted if `url` is a Unix socket, since
+        # that does not say whether a token may be sent without TLS.
         is_usable_from_afar = not (is_loopback(host) or (is_wildcard and url.startswith("unix:")))
         if is_local or is_usable_from_afar:
             urls.append(f"{scheme}://{peer_host if is_wildcard else host}:{port}")

@@ -93,6 +93,7 @@ def diagnostics(text: str) -> None:
     from rich.text import Text
 
     styled = Text(text)
+    # In order: the two severities, the message, the gutter, the two kinds of underline, and the label of the help.
     styled.highlight_regex(r"(?m)^error\[\w+\]", "bold red")
     styled.highlight_regex(r"(?m)^warning\[\w+\]", "bold yellow")
     styled.highlight_regex(r"(?m)(?<=\]): .*$", "bold")
@@ -149,7 +150,10 @@ def fields(lines: Sequence[tuple[str, str]]) -> None:
 
 
 def watch(screens: Iterable[Sequence[tuple[str, Sequence[str], Sequence[Sequence[str]]]]]) -> None:
-    """Display each screen of titled tables in place of the previous one. In a pipe, print only the first."""
+    """Display each screen in place of the previous one. In a pipe, print only the first.
+
+    A screen is a list of tables, each ``(title, column names, rows)``.
+    """
     if not sys.stdout.isatty():
         for title, columns, rows in next(iter(screens)):
             line(title)
@@ -165,6 +169,7 @@ def watch(screens: Iterable[Sequence[tuple[str, Sequence[str], Sequence[Sequence
         for screen in screens:
             parts: list[RenderableType] = []
             for title, columns, rows in screen:
+                # The last column takes the remaining width.
                 headers = [Column(name, no_wrap=True, max_width=24) for name in columns[:-1]]
                 headers += [Column(name, no_wrap=True, ratio=1) for name in columns[-1:]]
                 grid = Table(*headers, box=None, expand=True, header_style="dim")
