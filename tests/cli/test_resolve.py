@@ -104,7 +104,7 @@ def test_bulk_resolves_all_steps_of_a_run(node):
     with pytest.raises(RunHeld):
         node.run(many, 30, id="many")
     reset()
-    assert main(["bulk", "resolve", "--again", "--where", 'id == "many"', "--yes"]) == 0
+    assert main(["bulk", "resolve", "--again", "--where", 'id == "many" # only', "--yes"]) == 0
     assert node.wait("many", 60).status == "completed"
 
 
