@@ -20,7 +20,7 @@ from raftoral.lint.declared_errors import Declarations, is_failure_class, projec
 from raftoral.lint.kinds import Names, innermost_call
 from raftoral.lint.modules import Class, Function, Variable, own_nodes
 from raftoral.lint.names import Builtin, External
-from raftoral.lint.uses import role_decorator
+from raftoral.lint.uses import decorated_as, role_decorator
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -120,7 +120,7 @@ def handled_around(names: Names, node: ast.AST) -> list[Target]:
     ]
 
 
-def _parts(names: Names, node: ast.AST, use: _Use) -> list[tuple[ast.AST, _Use]]:
+def _children_with_uses(names: Names, node: ast.AST, use: _Use) -> list[tuple[ast.AST, _Use]]:
     """Return the children of a node that is no effect, each with its use."""
     parts, yielded = [*ast.iter_child_nodes(node)], list[ast.AST]()
     match node, use:
@@ -200,9 +200,11 @@ class Arrivals:
                 own = use if use is _Use.YIELDED else _Use.POSSIBLE
                 pending += [(each, own) for each in self._read_effect(names, node, effect, own)]
                 continue
-            parts = _parts(names, node, use)
+            parts = _children_with_uses(names, node, use)
             if any(self._is_caught_by(names, each) for each in handled_by(names, node)):
-                parts = [each for each in parts if each[0] not in getattr(node, "body", ())]
+                parts = [
+                    (it, its_use) for it, its_use in parts if it not in getattr(node, "body", ())
+                ]
             elif isinstance(node, ast.Raise) and node.exc and use is not _Use.POSSIBLE:
                 raised = names.target(getattr(node.exc, "func", node.exc))
                 if isinstance(raised, Class) and is_failure_class(names, raised):
@@ -270,8 +272,7 @@ class Arrivals:
         )
         if not isinstance(child, Function) or child in self._parents:
             return
-        role = role_decorator(child, names)
-        if role is None or role[0] != "workflow":
+        if decorated_as(child, names) != "workflow":
             return
         own = Names.of(names.project, child)
         inner = Arrivals(own, child.node.body, self._caught, self._parents | {child})
@@ -280,12 +281,12 @@ class Arrivals:
         is_declared = declared.declares(names, self._caught)
         has_subclass = any(each not in declared.errors for each in inner.subclasses)
         is_bare = len(child.node.decorator_list) == 1  # Another decorator may handle the error.
-        if is_declared or (is_bare and (inner.is_certain or inner.children or has_subclass)):
+        passes_error_on = inner.is_certain or inner.children or has_subclass
+        if is_declared or (is_bare and passes_error_on):
             function = child.node.name
-            remedies = [f"pass the function `{function}` instead of its name"] * is_named
-            remedies += [f"declare it on `{function}`: `@durable(raises=({{0}},))`"] * (
-                not is_declared
-            )
+            remedies = [f"pass the function `{function}` instead of its name"] if is_named else []
+            if not is_declared:
+                remedies.append(f"declare it on `{function}`: `@durable(raises=({{0}},))`")
             self.children.append(Missed(f"the child `{function}`", ", and ".join(remedies)))
 
 

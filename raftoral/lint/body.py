@@ -82,9 +82,7 @@ class Body(Uses, ast.NodeVisitor):
             case Builtin(name), _ if name in _ORDERED:
                 for argument in node.args:
                     self.check_order(argument, argument)
-            case Builtin(
-                "print"
-            ), _:  # The order changes only the output. An allow comment counts as used.
+            case Builtin("print"), _:
                 for argument in node.args:
                     if self._names.kind(argument) == "set":
                         is_allowed_at(self._names.function, "RPY18", argument.lineno)
@@ -190,8 +188,10 @@ class Body(Uses, ast.NodeVisitor):
             isinstance(part, ast.Name) and self._names.target(part) == Builtin("BaseException")
             for part in ast.walk(node.type)
         )
-        raises = any(isinstance(part, ast.Raise) and part.exc is None for part in node.body[-1:])
-        if catches_all and not raises:
+        raises_again = any(
+            isinstance(part, ast.Raise) and part.exc is None for part in node.body[-1:]
+        )
+        if catches_all and not raises_again:
             head = "except:" if node.type is None else f"except {self._text(node.type)}"
             self._visitor.report(
                 "RPY21",

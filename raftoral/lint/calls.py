@@ -28,7 +28,8 @@ def check_calls(names: Names, visitor: Visitor) -> None:
     for node in own_nodes(names.function.node):
         if not isinstance(node, ast.Call) or (effect := names.effect(node)) is None:
             continue
-        if isinstance(node.func, ast.Attribute) and node.func.attr == "compensate":
+        is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
+        if is_compensation:
             parts = node.args
         elif effect == "Compute" and isinstance(names.target(node.func), External):
             parts = node.args[1:]
@@ -39,23 +40,24 @@ def check_calls(names: Names, visitor: Visitor) -> None:
         # With `*` or `**`, the source does not show the arguments.
         if not parts or has_stars or len(keywords) < len(node.keywords):
             continue
-        activity = names.target(parts[0])
+        callee, *arguments = parts
+        activity = names.target(callee)
         # Another decorator may change the arguments.
         if not (isinstance(activity, Function) and _is_plain_activity(activity, names)):
             continue
         try:
-            _signature(activity.node.args).bind(*parts[1:], **dict.fromkeys(keywords))
+            _signature(activity.node.args).bind(*arguments, **dict.fromkeys(keywords))
         except ValueError:
             continue  # Its parameters are invalid, which Python reports.
         except TypeError as error:
-            name = source_text(names.function.module, parts[0])
+            name = source_text(names.function.module, callee)
             advice = "pass the arguments of its function"
-            if parts is node.args:
+            if is_compensation:
                 advice += "; `RESULT` stands for the result of the step"
             visitor.report(
                 "RPY39",
                 f"the activity `{name}` does not take the arguments of this call: {error}",
-                parts[0],
+                callee,
                 "on a node, this parks the run",
                 help=(advice,),
             )

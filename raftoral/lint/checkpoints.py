@@ -120,7 +120,8 @@ def _cells_in(function: Function, use: ast.AST, cells: frozenset[str]) -> frozen
     inner = set() if function.outer is None else set(cells.difference(function.names))
     if isinstance(use, ast.Call):
         parameters = [*function.node.args.posonlyargs, *function.node.args.args]
-        positional = [each.arg for each in parameters[function.owner is not None :]]
+        is_method = function.owner is not None
+        positional = [each.arg for each in (parameters[1:] if is_method else parameters)]
         given = dict(zip(positional, use.args, strict=False))
         given |= {each.arg: each.value for each in use.keywords if each.arg}
         inner |= {name for name, value in given.items() if getattr(value, "id", "") in cells}

@@ -235,15 +235,20 @@ def _causes(
 
 def _causes_in(names: Names, function: Function) -> Iterator[tuple[str, str]]:
     for each in _with_callees(names, function):
-        for found in findings_of(names.project, each, False).diagnostics:
+        for found in _findings_of_plain(names.project, each).diagnostics:
             if found.code in _DIFFERENT_RESULTS and found.severity == "error":
                 yield found.code, found.message
+
+
+def _findings_of_plain(project: Project, function: Function) -> Findings:
+    is_known_to_yield_effects = False
+    return findings_of(project, function, is_known_to_yield_effects)
 
 
 def _with_callees(names: Names, function: Function) -> list[Function]:
     reached, seen = [function], {function}
     for each in reached:  # The list grows during iteration.
-        callees = findings_of(names.project, each, False).callees
+        callees = _findings_of_plain(names.project, each).callees
         reached += [callee for callee in callees if callee not in seen]
         seen.update(callees)
     return reached

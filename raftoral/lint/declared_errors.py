@@ -69,8 +69,9 @@ class Declarations:
         if (role := role_decorator(target, names)) is None:
             self.errors += [None] if target.node.decorator_list else []
         else:
-            self.children += [target.node.name] if role[0] == "workflow" else []
-            keywords = getattr(role[1], "keywords", ())
+            noun, decorator = role
+            self.children += [target.node.name] if noun == "workflow" else []
+            keywords = getattr(decorator, "keywords", ())
             self.options.update(each.arg for each in keywords if each.arg)
             given = (each.value for each in keywords if each.arg in ("raises", None))
             self._add(Names.of(names.project, target), given)
@@ -193,7 +194,8 @@ def leaves_doubt(caught: Target) -> bool:
         return False
     name = _name_of(caught)
     is_lost = classify_by_name(type(name, (), {})) == UNKNOWN
-    return is_lost or is_timeout(caught) or outcome_unknown([name, "", {}])
+    message, details = "", dict[str, str]()
+    return is_lost or is_timeout(caught) or outcome_unknown([name, message, details])
 
 
 def _name_of(target: Target | type) -> str:

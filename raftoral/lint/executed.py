@@ -37,9 +37,8 @@ def project_module(home: Path, name: str, file: Path) -> Module | None:
         return None
     if file == home:
         return importer
-    found = _project.find(name, importer)
-    # `found` is a module and the rest of the dotted name inside it, which must be empty.
-    return found[0] if found and not found[1] else None
+    module, name_inside = _project.find(name, importer) or (None, "")
+    return None if name_inside else module
 
 
 @by_callable
@@ -72,6 +71,7 @@ def _lambda_of_code(module: Module, code: CodeType) -> Function | None:
         return None
     node = ast.parse("def function(): ...").body[0]
     assert isinstance(node, ast.FunctionDef)
-    node.body = [ast.copy_location(ast.Return(lambdas[-1]), lambdas[-1])]
+    innermost = lambdas[-1]
+    node.body = [ast.copy_location(ast.Return(innermost), innermost)]
     outer = next((each for each in reversed(module.functions) if contains_code(each.node)), None)
-    return Function(module, ast.copy_location(node, lambdas[-1]), code.co_qualname, outer, None)
+    return Function(module, ast.copy_location(node, innermost), code.co_qualname, outer, owner=None)

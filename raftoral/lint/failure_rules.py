@@ -54,7 +54,7 @@ def _check(names: Names, visitor: Visitor) -> None:
                 _report_unreachable(visitor, node, "`tolerate`")
             elif method == "enough" or (effect == "Race" and innermost_call(node) is node):
                 for branch in _branches(node, effect):
-                    _check_rival(names, branch, visitor)
+                    _check_racing_branch(names, branch, visitor)
 
 
 def _branches(group: ast.Call, effect: str) -> list[ast.expr]:
@@ -98,7 +98,7 @@ def _yielded(statements: Iterable[ast.AST]) -> Iterator[ast.expr | None]:
                 yield node.value
 
 
-def _check_rival(names: Names, branch: ast.expr, visitor: Visitor) -> None:
+def _check_racing_branch(names: Names, branch: ast.expr, visitor: Visitor) -> None:
     """Report a racing step or child that declares neither a compensation nor `best_effort`.
 
     It is the branch itself, or the branch's function yields or returns it unconditionally.
@@ -139,14 +139,13 @@ def _is_unreachable(names: Names, body: list[ast.stmt], caught: ast.expr) -> boo
     is_failure = isinstance(target, External) and target.dotted.endswith(".WorkflowFailed")
     if not (is_failure or target == Builtin("Exception")):
         return False
-    is_quiet = TryBody(names, body).raises_nothing(or_builtins=is_failure)
-    return is_quiet and _steps_cannot_fail(names, _yielded(body))
+    only_steps_raise = TryBody(names, body).raises_nothing(or_builtins=is_failure)
+    return only_steps_raise and _steps_cannot_fail(names, _yielded(body))
 
 
 def _cannot_fail(names: Names, branches: list[ast.expr]) -> bool:
-    return TryBody(names, branches).raises_nothing(or_builtins=True) and _steps_cannot_fail(
-        names, branches
-    )
+    only_steps_raise = TryBody(names, branches).raises_nothing(or_builtins=True)
+    return only_steps_raise and _steps_cannot_fail(names, branches)
 
 
 def _steps_cannot_fail(names: Names, steps: Iterable[ast.expr | None]) -> bool:
@@ -178,9 +177,9 @@ def _declares_nothing(names: Names, step: ast.Call) -> bool:
             role = role_decorator(target, names)
             if role is None:
                 return not target.node.decorator_list
-            return all(
-                each.arg not in ("raises", None) for each in getattr(role[1], "keywords", ())
-            )
+            _, decorator = role
+            options = getattr(decorator, "keywords", ())
+            return all(each.arg not in ("raises", None) for each in options)
         case _:
             return False
 

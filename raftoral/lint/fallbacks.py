@@ -66,9 +66,8 @@ def falls_back(
 ) -> bool:
     """Return whether a bug after a step in the body of ``guard`` can pass through ``handler`` to another step."""
     code = _Code(names.project, names.function)
-    return _may_raise_after_work(code, guard.body, frozenset()) and _reaches_work(
-        code, guard, handler, frozenset()
-    )
+    may_raise = _may_raise_after_work(code, guard.body, seen=frozenset())
+    return may_raise and _reaches_work(code, guard, handler, seen=frozenset())
 
 
 def _may_raise_after_work(code: _Code, body: Sequence[ast.stmt], seen: _Seen) -> bool:

@@ -69,12 +69,12 @@ def _find(names: Names, inside: Sequence[ast.AST]) -> ast.AST | None:
 
 # ------------------------------------------------------------------ accepted updates
 def _track_updates(
-    names: Names, visitor: Visitor, block: Sequence[ast.stmt], held: set[str]
+    names: Names, visitor: Visitor, block: Sequence[ast.stmt], unanswered: set[str]
 ) -> set[str]:
-    """Return the variables that may hold an open update after a block, given those ``held`` before it."""
+    """Return the variables that may hold an open update after a block, given those before it."""
 
     def after(*blocks: Sequence[ast.stmt]) -> set[str]:
-        return set().union(*(_track_updates(names, visitor, each, held) for each in blocks))
+        return set().union(*(_track_updates(names, visitor, each, unanswered) for each in blocks))
 
     for statement in block:
         match statement:
@@ -83,34 +83,34 @@ def _track_updates(
                 | ast.While(test, body, orelse)
                 | ast.For(_, test, body, orelse)
             ):
-                held = held - _handled(test)
-                held = after(body, orelse)
+                unanswered = unanswered - _handled(test)
+                unanswered = after(body, orelse)
             case ast.Match(_, cases):
-                held = after(*(each.body for each in cases))
+                unanswered = after(*(each.body for each in cases))
             case ast.With(_, body):
-                held = after(body)
+                unanswered = after(body)
             case ast.Try(body, handlers, orelse, finalbody):
-                held = after(body + orelse, *(each.body for each in handlers))
-                held = after(finalbody)
+                unanswered = after(body + orelse, *(each.body for each in handlers))
+                unanswered = after(finalbody)
             case ast.Assign([ast.Name(name)], value) if names.kind(value) == "accepted":
-                held = held - _handled(value) | {name}
+                unanswered = unanswered - _handled(value) | {name}
             case ast.Expr(ast.Call(ast.Attribute(ast.Name(name), "append"), [value])) if (
                 names.kind(value) == "accepted"
             ):
-                held = held - _handled(value) | {name}
+                unanswered = unanswered - _handled(value) | {name}
             case _:
-                held = held - _handled(statement)
-                if held and (node := _find(names, [statement])) is not None:
+                unanswered = unanswered - _handled(statement)
+                if unanswered and (node := _find(names, [statement])) is not None:
                     visitor.report(
                         "RPY29",
-                        f"`ContinueAsNew` may leave an update in `{min(held)}` without a response",
+                        f"`ContinueAsNew` may leave an update in `{min(unanswered)}` without a response",
                         node,
                         "its sender gets `Unanswered`",
                         help=("respond or refuse first; only unread updates carry over",),
                     )
                 if isinstance(statement, ast.Return | ast.Raise | ast.Continue):
                     return set()
-    return held
+    return unanswered
 
 
 def _handled(node: ast.AST) -> set[str]:

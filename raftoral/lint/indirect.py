@@ -204,7 +204,8 @@ class Reach:
     def _result(self, step: Target | None) -> None:
         """Record the classes that an activity or another workflow returns. Its code is not included."""
         if isinstance(step, Variable) and (role := assigned_as(step, self._top)):
-            step = self._top.top(step.module, role[1])
+            _, function = role
+            step = self._top.top(step.module, function)
         if isinstance(step, Function):
             self._annotation(step.node.returns, step.module)
 

@@ -79,8 +79,9 @@ class Mail:
         function = self.entry = names.function
         if flow:
             # Another decorator, or an override in a subclass, could yield other effects.
-            known = decorated_as(function, names) == "workflow"
-            self.complete &= len(function.node.decorator_list) == known and function.owner is None
+            own_decorators = 1 if decorated_as(function, names) == "workflow" else 0
+            has_other_decorator = len(function.node.decorator_list) != own_decorators
+            self.complete &= not has_other_decorator and function.owner is None
         for node in _nodes(function):
             if isinstance(node, ast.Call) and innermost_call(node) is node:
                 self._add_effect(node, names)
@@ -106,7 +107,8 @@ class Mail:
             self.complete &= len(node.args) > 2 and _is_analysed(node.args[2], names)
         elif effect in GROUPS or effect == "Saga":
             # The first argument of a group is its key. A saga has none.
-            branches = [*node.args[effect != "Saga" :], *named.values()]
+            positional = node.args if effect == "Saga" else node.args[1:]
+            branches = [*positional, *named.values()]
             self.complete &= all(_is_analysed(argument, names) for argument in branches)
 
 

@@ -110,7 +110,8 @@ class Model:
         for owner, field in self._fields().values():
             options = filter(_is_field_call, ast.walk(field.annotation))
             for value in (field.value, *options):
-                if factory := _default(value)[1]:
+                _, factory = _default(value)
+                if factory:
                     yield owner, field, factory
 
     def class_of(self, name: str) -> Class | None:
@@ -342,8 +343,8 @@ def _default(value: ast.AST | None) -> tuple[ast.AST | None, ast.expr | None]:
         value = named.get("default", next(iter(value.args), None))
     if isinstance(value, ast.Call) and _last_name(value) == "Factory" and value.args:
         return None, value.args[0]
-    is_none = isinstance(value, ast.Constant) and value.value is Ellipsis
-    return (None if is_none else value), None
+    is_required = isinstance(value, ast.Constant) and value.value is Ellipsis
+    return (None if is_required else value), None
 
 
 def _significant_parts(value: ast.expr | None) -> list[ast.AST | None]:

@@ -34,14 +34,10 @@ def free_names(call: ast.Call, names: Names) -> Iterator[ast.AST]:
         case ast.Attribute(_, "raises"):
             for error in call.args:
                 yield from _free_in(error, names, is_filter=True)
-        case ast.Attribute(effect, option) if option in UNCOMPARED_OPTIONS and _is_effect(
-            effect, names
-        ):
-            # The code gets the `default` of a signal's timeout.
-            for argument in (
-                *call.args,
-                *(each for each in call.keywords if each.arg != "default"),
-            ):
+        case ast.Attribute(step, name) if name in UNCOMPARED_OPTIONS and _is_effect(step, names):
+            # The `default` of a signal's timeout is not free: it becomes the result that the workflow sees.
+            keywords = [each for each in call.keywords if each.arg != "default"]
+            for argument in (*call.args, *keywords):
                 yield from _free_in(argument, names, is_filter=False)
         case _:
             pass

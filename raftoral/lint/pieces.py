@@ -184,12 +184,8 @@ def _source_of_piece(_project: Project, piece: Piece) -> str:
 
 def _decorators(names: Names) -> list[ast.expr]:
     """Return a function's decorators, except the one that declares it a workflow."""
-    role = role_decorator(names.function, names)
-    return [
-        decorator
-        for decorator in names.function.node.decorator_list
-        if role is None or decorator is not role[1]
-    ]
+    _, declaring = role_decorator(names.function, names) or ("", None)
+    return [each for each in names.function.node.decorator_list if each is not declaring]
 
 
 def _referenced_pieces(
@@ -222,21 +218,15 @@ def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterat
     The class is a piece if the workflow passes the instance itself, as in ``Compute("total", Order.total, order)``.
     """
     for position, argument in enumerate(call.args, 1):
-        if isinstance(argument, ast.Attribute) and isinstance(
-            target := resolve(argument), Function
-        ):
-            parameters = [
-                parameter.arg
-                for parameter in (*target.node.args.posonlyargs, *target.node.args.args)
-            ]
-            passes_instance = isinstance(resolve(argument.value), Class) and len(
-                call.args
-            ) - position >= len(parameters)
-            if (
-                parameters[:1] in (["self"], ["cls"])
-                and not passes_instance
-                and role_decorator(target, names)
-            ):
+        if not isinstance(argument, ast.Attribute):
+            continue
+        if isinstance(target := resolve(argument), Function):
+            declared = target.node.args
+            parameters = [each.arg for each in (*declared.posonlyargs, *declared.args)]
+            is_method = parameters[:1] in (["self"], ["cls"])
+            fills_every_parameter = len(call.args) - position >= len(parameters)
+            passes_instance = isinstance(resolve(argument.value), Class) and fills_every_parameter
+            if is_method and not passes_instance and role_decorator(target, names):
                 yield argument
 
 

@@ -77,8 +77,9 @@ class Alias:
 def in_function(project: Project, function: Function) -> References:
     """Return the references of a function, with its decorators and annotations."""
     found, names = References(), Names.of(project, function)
-    node, role = function.node, role_decorator(function, names)
-    decorators = [each for each in node.decorator_list if role is None or each is not role[1]]
+    node = function.node
+    _, declaring = role_decorator(function, names) or ("", None)
+    decorators = [each for each in node.decorator_list if each is not declaring]
     for part in (*decorators, node.args, *node.body):
         found.read_code(part, names)
     found.read_annotation(node.returns, names)
@@ -127,7 +128,9 @@ class References:
         match node:
             case ast.arg(annotation=annotation) | ast.AnnAssign(annotation=annotation):
                 self.read_annotation(annotation, names)
-                children = [child for child in children if child[0] is not annotation]
+                children = [
+                    (child, instantiated) for child, _ in children if child is not annotation
+                ]
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 inner = names.function.names.get(node.name)
                 if isinstance(inner, Function) and inner.node is node:
@@ -247,9 +250,12 @@ def _aliased(
     elif place and isinstance(node, ast.Attribute):
         module = names.target(node.value)
         place = (module, node.attr) if isinstance(module, Module) else None
-    for statement in place[0].tree.body if place else ():
-        if place and isinstance(statement, ast.TypeAlias) and statement.name.id == place[1]:
-            yield place[0], statement.value
+    if place is None:
+        return
+    home, name = place
+    for statement in home.tree.body:
+        if isinstance(statement, ast.TypeAlias) and statement.name.id == name:
+            yield home, statement.value
 
 
 @per_project

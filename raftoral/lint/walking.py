@@ -34,8 +34,8 @@ def walk(names: Names, nodes: Iterable[ast.AST]) -> Iterator[Reached]:
     """
     pending = [(names.function, tuple(nodes), False)]
     seen: set[tuple[Function, bool]] = set()
-    for code in pending:  # The list grows during iteration.
-        steps, helpers = _own_steps(names.project, *code)
+    for function, code, is_nested in pending:  # The list grows during iteration.
+        steps, helpers = _own_steps(names.project, function, code, is_nested)
         yield from steps
         for helper, nested in helpers:
             if (helper, nested) not in seen:

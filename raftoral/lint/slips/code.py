@@ -38,12 +38,18 @@ class DeepNames(Names):
         if function.node.decorator_list and kind == "generator":
             is_workflow = decorated_as(function, self) == "workflow"
             return "flow" if is_workflow else kind
-        return kind if kind not in (None, "generator") else self._inferred(function)[0] or kind
+        if kind not in (None, "generator"):
+            return kind
+        kind_of_call, _ = self._inferred(function)
+        return kind_of_call or kind
 
     def _declared_result_kind(self, node: ast.expr | None) -> Kind | None:
         kind = super()._declared_result_kind(node)
         helper = self.target(node.func) if isinstance(node, ast.Call) else None
-        return kind or (self._inferred(helper)[1] if isinstance(helper, Function) else None)
+        if kind or not isinstance(helper, Function):
+            return kind
+        _, kind_returned = self._inferred(helper)
+        return kind_returned
 
     def _inferred(self, function: Function) -> tuple[str | None, str | None]:
         """Return the kind of a call of a function, and of what its `return` statements return."""
@@ -56,15 +62,11 @@ class DeepNames(Names):
             result = "set" if "set" in returns else None
             if function.is_generator:
                 # A plain generator rarely delegates to `.set(...)` or uses the result of `yield from`.
-                takes_steps = bool(yields & {"flow", "effect"}) or any(
-                    map(_looks_like_a_step, nodes)
-                )
+                takes_steps = yields & {"flow", "effect"} or any(map(_looks_like_a_step, nodes))
                 known[function] = "flow" if takes_steps else None, result
             else:
-                known[function] = (
-                    "flow" if returns and returns <= {"flow", "effect"} else result,
-                    None,
-                )
+                returns_only_steps = returns and returns <= {"flow", "effect"}
+                known[function] = "flow" if returns_only_steps else result, None
         return known[function]
 
 

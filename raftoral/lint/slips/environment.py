@@ -53,9 +53,9 @@ def check(code: Code) -> Found:
                         names = DeepNames(project, helper)
                         names.set_kind(name, "set")
                         # Does RPY18 find more in the helper once it knows that this parameter is a set?
-                        if len(_ordered_sets(names)) > len(
-                            _ordered_sets(Names.of(project, helper))
-                        ):
+                        knowing_it = _ordered_sets(names)
+                        without_it = _ordered_sets(Names.of(project, helper))
+                        if len(knowing_it) > len(without_it):
                             yield (
                                 value,
                                 f"`{helper.node.name}` uses the order of this set, which differs between processes",
@@ -71,9 +71,8 @@ def _ordered_sets(names: Names) -> list[ast.AST]:
 
     class Collector:
         def report(self, code: str, message: str, node: ast.AST, *_: Any, **__: Any) -> None:
-            if code == "RPY18" and not is_allowed_at(
-                names.function, code, getattr(node, "lineno", 0)
-            ):
+            line = getattr(node, "lineno", 0)
+            if code == "RPY18" and not is_allowed_at(names.function, code, line):
                 found.append(node)
 
         def follow(self, *_: Any, **__: Any) -> None:

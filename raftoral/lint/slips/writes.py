@@ -65,9 +65,8 @@ def check(code: Code) -> Found:
                     yield from _check_capture(code, node, callee)
             case _:
                 pass
-        if isinstance(changed := _changed_object(node), ast.Attribute) and _is_shared(
-            code, changed
-        ):
+        changed = _changed_object(node)
+        if isinstance(changed, ast.Attribute) and _is_shared(code, changed):
             yield changed, f"all runs share the class's `{changed.attr}`", "create it in `__init__`"
 
 
@@ -232,9 +231,8 @@ def _variable_of(node: ast.expr | None) -> str:
 
 def _changed_in(function: ast.AST) -> set[str]:
     """Return the variables whose objects a function visibly changes, except those that it assigns."""
-    return {_variable_of(_changed_object(each)) for each in ast.walk(function)} - _assigned(
-        function
-    )
+    changed = {_variable_of(_changed_object(each)) for each in ast.walk(function)}
+    return changed - _assigned(function)
 
 
 def _changed_by_call(
@@ -244,16 +242,14 @@ def _changed_by_call(
     target = code.names.target(callee)
     if not isinstance(target, Function):
         return {_variable_of(callee)} if getattr(callee, "attr", "") in _MUTATORS else set()
-    passed, changed = (
-        {"self": callee} | bound_arguments(target, args, keywords),
-        _changed_in(target.node),
-    )
+    passed = {"self": callee} | bound_arguments(target, args, keywords)
+    changed = _changed_in(target.node)
     return {_variable_of(value) for name, value in passed.items() if name in changed}
 
 
 def _changed_by_step(code: Code, function: ast.expr) -> set[str]:
     """Return the workflow's variables that a step visibly changes."""
-    changed = _changed_by_call(code, function, [], [])
+    changed = _changed_by_call(code, function, args=[], keywords=[])
     if (closure := _closure(code, function)) is not None:
         inside = _changed_in(closure) | (_nonlocals(closure) & _assigned(closure))
         for call in ast.walk(closure):
@@ -276,19 +272,19 @@ def _check_capture(
     if (closure := _closure(code, function)) is None:
         return
     node: ast.AST = step
-    holders: set[str] = set()
+    stored_in: set[str] = set()
     while (parent := code.parents.get(node)) is not None:
         node = parent
         if isinstance(node, ast.Yield | ast.YieldFrom | ast.Return) and not is_deferred:
             return
         if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Expr):
-            holders = _assigned(node) | _changed_in(node) - {""}
+            stored_in = _assigned(node) | _changed_in(node) - {""}
         elif isinstance(node, _LOOPS) and closure in ast.walk(node):
             yields = (
                 each for each in ast.walk(node) if isinstance(each, ast.Yield | ast.YieldFrom)
             )
             if not is_deferred and any(
-                getattr(part, "id", "") in holders for each in yields for part in ast.walk(each)
+                getattr(part, "id", "") in stored_in for each in yields for part in ast.walk(each)
             ):
                 return
             for name in sorted(_assigned(node) & _free_variables(closure)):
