@@ -30,6 +30,7 @@ class Allows:
     """The allow comments of one file. ``malformed`` holds the span and problem of each invalid one."""
 
     by_line: dict[int, Allow] = field(default_factory=dict)
+    """Each comment, under the line of code that it covers. That may be a later line than its own."""
     malformed: list[tuple[Span, str]] = field(default_factory=list)
 
     def covers(self, code: str, first: int, last: int) -> bool:
@@ -47,6 +48,7 @@ def allows_of(source: Source) -> Allows:
     from raftoral.lang.source import Span
 
     allows = Allows()
+    # `target` is the line of code that the comment covers. `problem` is empty, or such as "gives no reason".
     for token, target, codes, problem in comments_in(source.text):
         line, column = token.start
         start = source.starts[line - 1] + column

@@ -29,6 +29,7 @@ def is_allowed_at(function: Function, code: str, line: int) -> bool:
     enclosing: Function | None = function
     while enclosing is not None:
         head = first_line(enclosing)
+        # A function's header runs from its first decorator to the line before its body.
         if allows.covers(code, head, max(head, enclosing.node.body[0].lineno - 1)):
             return True
         enclosing = enclosing.outer
@@ -65,6 +66,7 @@ class AllowedLines:
     def __init__(self) -> None:
         self._project = Project()
         self._modules: dict[Path, Module | None] = {}
+        """None for a file that cannot be read or parsed. Such a file allows nothing."""
 
     def has(self, path: Path, line: int, code: str, dotted: str) -> bool:
         """Return whether a comment allows the lint ``code`` for a name such as ``time.time`` on this line."""
@@ -74,6 +76,8 @@ class AllowedLines:
         enclosing = [item for item in module.functions if _contains_line(item, line)]
         if any(is_allowed_at(item, code, line) for item in enclosing):
             return True
+        # Otherwise a comment on an import may allow it. One on `import time` covers `time.time`; the added dots keep it
+        # from covering `timeit`.
         names = [
             *module.names.values(),
             *(name for item in enclosing for name in item.names.values()),

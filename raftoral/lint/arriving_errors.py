@@ -1,13 +1,24 @@
 """Follow the errors of one class from each step to a handler for that class (RPY28).
 
-A `try` has a step that declares `Declined`, and a child that passes a `Declined` on without declaring it. The handler
-runs for the step, so it does not look wrong, but it misses the child's error. `raftoral.lint.declared_errors` asks
-whether any step can reach a handler. This module looks at each step, and counts only what the source shows for certain.
+A step's error matches ``except Declined`` only if the step *declares* that class, by listing it in ``raises``. A child
+workflow must declare it too:
+
+    try:
+        yield from Compute("pay", charge).raises(Declined)
+        yield from CallWorkflow("tip", tip)    # fails with `Declined`, but `tip` does not declare it
+    except Declined: ...
+
+The handler runs for the first step, so it does not look wrong, but it misses the child's error.
+`raftoral.lint.declared_errors` asks whether any step can reach a handler. This module looks at each step, and counts
+only what the source shows for certain. `Arrivals` does that; the functions above it read handlers.
 
 Code *handles* an error if it has an `except` or a `suppress` for it that does more than raise it again.
 
 A step counts where it is yielded. In `yield from guarded(Compute(...))`, the helper may handle its error, so the step
-is only *possible* there. That can make a workflow need the newest rules, but never refuses it.
+is only *possible* there. No diagnostic is reported for a possible step. It can still set `Arrivals.is_declared`.
+
+`Names` resolves a name in the source to a `Target`: a `Class`, `Function` or `Variable` of the project, a `Builtin`, or
+something `External`.
 """
 
 from __future__ import annotations
@@ -28,14 +39,16 @@ if TYPE_CHECKING:
     from raftoral.lint.names import Target
 
 _DEPTH_MAX: Final = 20
+"""Ends a cycle of constants, such as ``A = B`` and ``B = A``."""
 _EVERY_ERROR: Final = (Builtin("Exception"), Builtin("BaseException"))
 _DECISIONS: Final = (ast.If, ast.Match, ast.Return, ast.Break, ast.Continue)
 _DEFERRED: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.GeneratorExp)
+"""The syntax whose body runs later, and not where it is written."""
 _COLLECTIONS: Final = (ast.List, ast.Tuple, ast.Dict, ast.Starred, ast.keyword)
 
 
 class _Use(Enum):
-    """What the source shows about a node."""
+    """What the source shows about where a syntax node runs."""
 
     POSSIBLE = auto()
     """It may run elsewhere, or under a handler that cannot be read."""
@@ -49,18 +62,22 @@ class Missed(NamedTuple):
     """A step whose error passes a handler that names its class: which one, and what to write."""
 
     source: str
+    """Such as "the child `tip`"."""
     remedy: str
+    """A format string, in which ``{0}`` stands for the class."""
 
 
 def classes_in(names: Names, expression: ast.expr | None, depth: int = 0) -> Iterator[Target]:
     """Yield the classes that an `except` or an `isinstance` names, also through tuples and constants."""
     match expression, None if expression is None else names.target(expression):
         case None, _:
+            # A bare `except:`.
             yield Builtin("BaseException")
         case ast.Tuple(items), _:
             for each in items:
                 yield from classes_in(names, each, depth)
         case ast.BinOp(left, _, right), _:
+            # `A | B` in an `isinstance`, or the sum of two tuples.
             yield from classes_in(names, ast.Tuple([left, right]), depth)
         case ast.Starred(value), _:
             yield from classes_in(names, value, depth)
@@ -102,6 +119,7 @@ def handled_by(names: Names, node: ast.AST) -> list[Target]:
 
 
 def _always_raises_again(handler: ast.ExceptHandler) -> bool:
+    """Return whether a handler ends by raising its error again, and has no branch or jump before that."""
     match handler.body[-1]:
         case ast.Raise(None | ast.Name(handler.name)):
             return not any(isinstance(each, _DECISIONS) for each in ast.walk(handler))
@@ -121,7 +139,11 @@ def handled_around(names: Names, node: ast.AST) -> list[Target]:
 
 
 def _children_with_uses(names: Names, node: ast.AST, use: _Use) -> list[tuple[ast.AST, _Use]]:
-    """Return the children of a node that is no effect, each with its use."""
+    """Return the children of a node that is no effect, each with its use.
+
+    If the node is yielded, so are the parts that make up its value: the items of a list, the body of a lambda, both
+    sides of a conditional expression, and the value of a variable. Other children are just evaluated.
+    """
     parts, yielded = [*ast.iter_child_nodes(node)], list[ast.AST]()
     match node, use:
         case _, _Use.POSSIBLE:
@@ -147,6 +169,7 @@ def _children_with_uses(names: Names, node: ast.AST, use: _Use) -> list[tuple[as
 def _only_value(names: Names, name: str) -> list[ast.AST]:
     """Return the value of a local variable that is assigned once and used once."""
     function = names.function.node
+    # The name must occur twice: in its assignment, and in the use that is being read.
     if sum(isinstance(it, ast.Name) and it.id == name for it in ast.walk(function)) != 2:
         return []
     return [
@@ -160,7 +183,7 @@ def _only_value(names: Names, name: str) -> list[ast.AST]:
 
 
 def _may_swallow(names: Names, node: ast.AST) -> bool:
-    """Return whether a node is a `with` whose context manager may be the application's own."""
+    """Return whether a node is a `with` whose context manager may be the application's own, and so hide an error."""
     return isinstance(node, ast.With) and not all(
         isinstance(names.target(getattr(each.context_expr, "func", each.context_expr)), External)
         for each in node.items
@@ -177,9 +200,10 @@ class Arrivals:
         caught: Target,
         parents: frozenset[Function] = frozenset(),
     ) -> None:
-        """``parents`` are the workflows that are being read already, if the statements are a child's."""
+        """If the statements are a child's, ``parents`` are the workflows being read already. That ends recursion."""
         self._caught, self._parents = caught, parents
         self._seen = {(names.function, use) for use in _Use}
+        """The functions that need no further reading for a use."""
         self.is_declared = False
         """Whether a step or a child declares the class, so that the handler gets its error."""
         self.is_certain = False
@@ -191,17 +215,20 @@ class Arrivals:
         self._read(names, [(each, _Use.EVALUATED) for each in statements])
 
     def _read(self, names: Names, pending: list[tuple[ast.AST, _Use]]) -> None:
+        """Walk the ``pending`` nodes of one function and their children, and record the errors that leave them."""
         seen = set()
         for node, use in pending:  # The list grows during iteration.
             if (node, use) in seen:
                 continue
             seen.add((node, use))
             if isinstance(node, ast.Call) and (effect := names.effect(node)) is not None:
+                # An effect that is created here but not yielded here may be yielded under any handler.
                 own = use if use is _Use.YIELDED else _Use.POSSIBLE
                 pending += [(each, own) for each in self._read_effect(names, node, effect, own)]
                 continue
             parts = _children_with_uses(names, node, use)
             if any(self._is_caught_by(names, each) for each in handled_by(names, node)):
+                # An inner `try` or `with` handles the error, so none leaves its body.
                 parts = [
                     (it, its_use) for it, its_use in parts if it not in getattr(node, "body", ())
                 ]
@@ -212,11 +239,13 @@ class Arrivals:
             elif isinstance(node, ast.Call):
                 self._read_helper(names, names.target(node.func), use)
             elif isinstance(node, ast.Name | ast.Attribute):
+                # A function that is only named, and neither called nor yielded, may run anywhere.
                 own = use if use is _Use.YIELDED else _Use.POSSIBLE
                 self._read_helper(names, names.target(node), own)
             pending += parts
 
     def _is_caught_by(self, names: Names, target: Target) -> bool:
+        """Return whether a handler for the class ``target`` would take the errors that are being followed."""
         own = (self._caught, *project_classes(names, self._caught))
         return catches_steps(target) or target in own
 
@@ -225,26 +254,32 @@ class Arrivals:
         if not isinstance(target, Function) or (target, use) in self._seen:
             return
         self._seen.add((target, use))
+        # An activity or a workflow is no helper: its code does not run in this workflow.
         if role_decorator(target, names) is not None:
             return
         is_generator = any(isinstance(each, ast.YieldFrom) for each in own_nodes(target.node))
+        # A decorator may handle the error. And a generator that is created without being yielded runs elsewhere.
         if target.node.decorator_list or (is_generator and use is _Use.EVALUATED):
             use = _Use.POSSIBLE
         body = target.node.body
         pending: list[tuple[ast.AST, _Use]] = [
             (each, use if use is _Use.POSSIBLE else _Use.EVALUATED) for each in body
         ]
+        # In `yield from payment()`, a plain function returns the step that the caller yields.
         if not is_generator:
             pending += [(it.value, use) for it in body if isinstance(it, ast.Return) and it.value]
         self._read(Names.of(names.project, target), pending)
 
     def _read_effect(self, names: Names, call: ast.Call, effect: str, use: _Use) -> list[ast.AST]:
         """Read an effect with its chain of options, and return the parts that may have further steps."""
+        # For `Compute(...).raises(A).retry(3)`: the calls of `retry`, of `raises`, and last of `Compute`.
         chain = [call]
         while isinstance(inner := getattr(chain[-1].func, "value", None), ast.Call):
             chain.append(inner)
+        # A group with `tolerate` collects the errors of its branches as results.
         if any(getattr(each.func, "attr", "") == "tolerate" for each in chain):
             return []
+        # Other effects declare nothing, but their arguments may be steps, such as the branches of a `Parallel`.
         if effect not in ("Compute", "CallWorkflow"):
             return [chain[-1].func, *(it for each in chain for it in (*each.args, *each.keywords))]
         declared = Declarations()
@@ -258,6 +293,7 @@ class Arrivals:
             and not declared.may_declare(names, self._caught)
             and innermost_call(call) is chain[-1]
         ):
+            # The step certainly does not declare the class. See whether the handler was meant for it all the same.
             below = (each for each in declared.errors if isinstance(each, Class))
             self.subclasses += [it for it in below if self._caught in project_classes(names, it)]
             if effect == "CallWorkflow" and len(chain[-1].args) > 1:
@@ -265,6 +301,10 @@ class Arrivals:
         return [each.func for each in chain[-1:] if isinstance(names.target(each.func), Function)]
 
     def _read_child(self, names: Names, given: ast.expr) -> None:
+        """Add a child to `children` if it fails with the class, but the handler does not match its error.
+
+        ``given`` is the argument of `CallWorkflow`: the child's function, or its name as a string.
+        """
         name = given.value if isinstance(given, ast.Constant) else None
         is_named = isinstance(name, str)
         child = (
@@ -282,6 +322,7 @@ class Arrivals:
         has_subclass = any(each not in declared.errors for each in inner.subclasses)
         is_bare = len(child.node.decorator_list) == 1  # Another decorator may handle the error.
         passes_error_on = inner.is_certain or inner.children or has_subclass
+        # If the child does declare the class, the call hides that by giving the child's name instead of its function.
         if is_declared or (is_bare and passes_error_on):
             function = child.node.name
             remedies = [f"pass the function `{function}` instead of its name"] if is_named else []

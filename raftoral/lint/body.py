@@ -2,6 +2,11 @@
 
 Reports set iteration order, formatted floats, shared variables, catch-all handlers and mutable defaults (RPY17,
 RPY18, RPY20 to RPY22). `raftoral.lint.uses` checks the names that the function references.
+
+A workflow's code runs again in each *replay*, also in other processes, and must then take the same steps. But
+``for tag in {"a", "b"}`` has another order in each process, since Python salts the hashes of strings.
+
+The *kind* of a value is the coarse type that the source shows, such as "set" or "float".
 """
 
 from __future__ import annotations
@@ -24,8 +29,11 @@ _PERCENT_FLOAT: Final = re.compile(r"%[-+ #0]*[\d*]*(?:\.[\d*]+)?[eEfFgG]")
 _ORDERED: Final = frozenset(
     {"list", "tuple", "enumerate", "iter", "zip", "map", "filter", "str", "repr", "dict"}
 )
+"""The builtins whose result depends on the order of their argument."""
 _UNORDERED: Final = frozenset({"sorted", "sum", "any", "all", "set", "frozenset", "len"})
+"""The builtins whose result does not, so that ``sorted(f(x) for x in a_set)`` is accepted."""
 _EXACT: Final = frozenset({"Decimal", "int", "str", "bool"})
+"""The kinds that are not reported even with a float's format, such as ``.2f``."""
 
 
 class Body(Uses, ast.NodeVisitor):
@@ -82,6 +90,8 @@ class Body(Uses, ast.NodeVisitor):
             case Builtin(name), _ if name in _ORDERED:
                 for argument in node.args:
                     self.check_order(argument, argument)
+            # The order changes only the output, so nothing is reported. `is_allowed_at` is called for its side effect:
+            # it marks an allow comment here as used, which would otherwise be reported as needless.
             case Builtin("print"), _:
                 for argument in node.args:
                     if self._names.kind(argument) == "set":
@@ -92,6 +102,7 @@ class Body(Uses, ast.NodeVisitor):
                         self._order_irrelevant += [
                             generator.iter for generator in argument.generators
                         ]
+            # `a_set.pop()` returns whichever item comes first.
             case None, ast.Attribute(owner, "pop") if not node.args:
                 self.check_order(owner, node)
             case _, ast.Attribute(_, "join" | "extend"):
@@ -188,6 +199,7 @@ class Body(Uses, ast.NodeVisitor):
             isinstance(part, ast.Name) and self._names.target(part) == Builtin("BaseException")
             for part in ast.walk(node.type)
         )
+        # A handler that ends with a bare `raise` swallows nothing.
         raises_again = any(
             isinstance(part, ast.Raise) and part.exc is None for part in node.body[-1:]
         )
@@ -208,6 +220,7 @@ class Body(Uses, ast.NodeVisitor):
         self.visit(node.body)
 
     def _check_defaults(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) -> None:
+        """Report each default that is a list, a dict or a set. Python creates it once, so all runs share it."""
         defaults = [
             *node.args.defaults,
             *(value for value in node.args.kw_defaults if value is not None),

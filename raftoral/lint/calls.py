@@ -28,9 +28,11 @@ def check_calls(names: Names, visitor: Visitor) -> None:
     for node in own_nodes(names.function.node):
         if not isinstance(node, ast.Call) or (effect := names.effect(node)) is None:
             continue
+        # `parts` are the activity and its positional arguments. The first argument of `Compute` is the step's key.
         is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
         if is_compensation:
             parts = node.args
+        # `effect` is also "Compute" for an option, as in `Compute(...).retry(3)`. `External` means the class itself.
         elif effect == "Compute" and isinstance(names.target(node.func), External):
             parts = node.args[1:]
         else:
@@ -70,6 +72,7 @@ def _is_plain_activity(function: Function, names: Names) -> bool:
     (decorator,) = function.node.decorator_list
     name = decorator.func if isinstance(decorator, ast.Call) else decorator
     if isinstance(name, ast.Attribute) and name.attr == "activity":
+        # `@registry.activity`: each value of that variable must come from `Registry(...)` or `Registry.of(...)`.
         owner = names.top(function.module, name.value)
         if isinstance(owner, Variable):
             made = [getattr(each, "func", None) for each in owner.values]
@@ -80,6 +83,7 @@ def _is_plain_activity(function: Function, names: Names) -> bool:
 
 
 def _is_ours(target: object, ending: str) -> bool:
+    """Return whether a resolved name is in `raftoral` and ends in ``ending``. `Registry.of` counts as `Registry`."""
     dotted = target.dotted.removesuffix(".of") if isinstance(target, External) else ""
     return dotted.startswith("raftoral.") and dotted.endswith(ending)
 

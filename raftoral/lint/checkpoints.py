@@ -8,6 +8,9 @@ only by yielding the effect. So an update's handler cannot:
 
 ``@durable(search=("status",))`` indexes the checkpoint whose whole path is ``status``. One that is created inside
 ``with scope("kitchen")`` has the path ``kitchen/status``, so no filter would find the run by it (RPY31).
+
+A *group* is a `Parallel`, a `Race` or a `ForEach`; its concurrent *branches* cannot set an outer checkpoint either.
+`Names` resolves the names in one function, and its ``kinds`` are the inferred types of the local variables.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
 
     from raftoral.lint.uses import Visitor
 
+# The parts of a diagnostic: the place, what happens at run time, and the help. To *park* a run is to block it until its
+# code is fixed.
 _IN_HANDLER: Final = (
     "an update's handler",
     "the update is refused with `ImpureHandler`",
@@ -43,10 +48,13 @@ def check_checkpoints(names: Names, visitor: Visitor) -> None:
     cells = _visible_cells(names)
     for node in own_nodes(names.function.node) if cells else ():
         match node:
+            # Check `Race(...)` once, and not again for each option that is chained to it.
             case ast.Call() if innermost_call(node) is node:
                 _check_effect(node, names, cells, visitor)
+            # `street.set(...)` without `yield from`, on a checkpoint of an enclosing function. For one of this
+            # function's own, RPY01 reports it.
             case ast.Expr(ast.Call(ast.Attribute(ast.Name(name), "set" | "update")) as call) if (
-                name in cells and name not in names.kinds  # Otherwise RPY01 reports it.
+                name in cells and name not in names.kinds
             ):
                 visitor.report(
                     "RPY30",
@@ -66,6 +74,7 @@ def _visible_cells(names: Names) -> frozenset[str]:
     own = frozenset(name for name, kind in names.kinds.items() if kind == "cell")
     if function.outer is None:
         return own
+    # A local variable hides an outer one of the same name.
     return own | _visible_cells(Names.of(names.project, function.outer)).difference(function.names)
 
 
@@ -79,6 +88,7 @@ def _check_effect(node: ast.Call, names: Names, cells: frozenset[str], visitor: 
         visitor.report(
             "RPY30",
             f"{place} cannot set the checkpoint `{ast.unparse(setter.value)}`",
+            # A diagnostic must point into the file of the function that is being checked.
             setter if function.module is names.function.module else node,
             label,
             help=(help_,),
@@ -91,7 +101,11 @@ def _setters(
     cells: frozenset[str],
     seen: set[tuple[Function, frozenset[str]]],
 ) -> Iterator[tuple[Function, ast.Attribute]]:
-    """Yield each ``set`` or ``update`` of one of the variables ``cells``, through closures and arguments."""
+    """Yield each ``set`` or ``update`` of one of the variables ``cells``, through closures and arguments.
+
+    ``seen`` has the functions that were read already, each with its names for the checkpoints.
+    """
+    # After `handler = lambda new: ...`, the lambda is read where `handler` is used.
     values = lazy_values(names.function)
     pending = [*nodes]
     for node in pending:  # The list grows during iteration.
@@ -117,6 +131,7 @@ def _setters(
 
 def _cells_in(function: Function, use: ast.AST, cells: frozenset[str]) -> frozenset[str]:
     """Return the names that ``cells`` have inside a function, which ``use`` calls or mentions."""
+    # An inner function sees the outer variables that it does not hide. Any function sees those that it is passed.
     inner = set() if function.outer is None else set(cells.difference(function.names))
     if isinstance(use, ast.Call):
         parameters = [*function.node.args.posonlyargs, *function.node.args.args]
@@ -147,6 +162,7 @@ def _check_search(names: Names, visitor: Visitor) -> None:
         return  # A key that is computed may be any of them.
     for node, name in searched:
         # Inside a branch or a scope, a checkpoint has a longer path and is not indexed.
+        # A name that was found nowhere is reported only if the lint has seen all of the workflow's checkpoints.
         if name not in top and (name in nested or is_complete):
             reason = "is inside a branch or a scope" if name in nested else "is never created"
             visitor.report(
@@ -169,12 +185,14 @@ def _checkpoint_keys(names: Names) -> tuple[set[str | None], set[str | None], bo
     function = names.function
     top: set[str | None] = set()
     nested: set[str | None] = set()
+    # The one decorator is `@durable`.
     is_complete = len(function.node.decorator_list) == 1
     for where, node, is_nested in walk(names, function.node.body):
         if isinstance(node, ast.Call) and effect_of(node, where) == "Checkpoint":
             keys = [*node.args[:1], *(each.value for each in node.keywords if each.arg == "key")]
             (nested if is_nested else top).update(_constant(each, where) for each in keys)
         elif isinstance(node, ast.Yield | ast.YieldFrom) and not is_nested:
+            # The walk can see into an effect, and into a helper that yields effects (a "flow").
             is_complete &= where.kind(node.value) in ("effect", "flow")
     return top, nested, is_complete
 

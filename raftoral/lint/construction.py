@@ -12,7 +12,10 @@ A *model* is a class with declared fields. Its validators and serializers are ch
 and in ``ticket.model_dump()``.
 
 `raftoral.lint.uses` reads only a class's own named factories, and the hashes of versions depend on that. This module
-reads the rest, and changes no hash.
+reads the rest: lambdas, inherited and nested factories, validators and serializers. It changes no such hash.
+
+A *cause* is a pair such as ("RPY11", "`uuid4` returns a different id each time"). `Names` resolves a name in the source
+to a `Class` or `Function` of the project, or to something `External`.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ def findings(project: Project, function: Function) -> tuple[list[Diagnostic], li
         _report_defaults(certain if is_exact else possible, names, model, owner, call, node)
         for hook in model.hooks():
             for code, cause in _causes_in(names, hook):
+                # Whether a validator reaches that line depends on the data, so the difference is not certain.
                 possible.report(
                     code,
                     f"`{owner.node.name}.{hook.node.name}` runs in each replay: {cause}",
@@ -73,13 +77,16 @@ def findings(project: Project, function: Function) -> tuple[list[Diagnostic], li
 def _report_defaults(
     found: Findings, names: Names, model: Model, owner: Class, call: ast.Call, node: ast.expr
 ) -> None:
-    """Report each field that a call leaves to a factory whose results differ."""
+    """Report each field that a call leaves to a factory whose results differ.
+
+    ``call`` shows the fields that are passed, and ``node`` is the call in the source; see `_constructions`.
+    """
     for base, field, factory in model.factories():
         if model.is_passed(field, call):
             continue
         is_named = isinstance(names.top(base.module, factory), Function)
         if is_named and base is owner and call is node:
-            continue  # The function itself is reported.
+            continue  # `raftoral.lint.uses` follows such a factory, and reports the line in it.
         for code, cause in _causes(names, base.module, factory, owner):
             found.report(
                 code,
@@ -92,7 +99,7 @@ def _report_defaults(
 def _causes_of_dump(
     project: Project, names: Names, owner: Class, call: ast.Call
 ) -> Iterator[tuple[bool, str, str]]:
-    """Yield the code and the cause of each way in which a dump may differ, after whether it certainly does."""
+    """Yield (whether it certainly does, code, message) for each way in which a dump may differ between replays."""
     for outer in _serializers(project, owner):
         for serializer, code, cause in _dump_causes(names, outer, owner):
             runs = _is_run(serializer, outer.field, call)
@@ -109,13 +116,18 @@ def validators_digest(read: Sequence[Names]) -> str:
 
 @per_project
 def _validators(project: Project, owner: Class) -> list[str]:
+    """Return the source of a model's validators and post-init methods, and of the functions that they call."""
     names = Names.at_top(project, owner.module)
     hooks = filter(None, [*Model(owner, names).hooks(), names.method(owner, "__post_init__")])
     return [ast.unparse(each.node) for hook in hooks for each in _with_callees(names, hook)]
 
 
 def _constructions(names: Names) -> Iterator[tuple[Class, ast.Call, ast.Call]]:
-    """Yield each class that a function builds, a call that shows the given fields, and the call in the source."""
+    """Yield each class that a function builds, a call that shows the given fields, and the call in the source.
+
+    For ``Ticket(id=1)`` the two calls are the same. For ``Ticket.model_validate({"id": 1})``, the first is made up
+    here, as if the source said ``Ticket(id=1)``.
+    """
     for node in own_nodes(names.function.node):
         if not isinstance(node, ast.Call):
             continue
@@ -192,6 +204,7 @@ def _is_run(serializer: Serializer, field: str, dump: ast.Call) -> bool | None:
         return None
     declared = ast.unparse(serializer.node)
     is_json = options.get("mode") == "json" or ast.unparse(dump.func).endswith("_json")
+    # Pydantic skips such a serializer unless it dumps JSON.
     if "when_used='json" in declared and not is_json:
         return False
     if "computed_field" in declared and (
@@ -199,8 +212,10 @@ def _is_run(serializer: Serializer, field: str, dump: ast.Call) -> bool | None:
     ):
         return False
     included, excluded = options.get("include") or {field}, options.get("exclude") or set()
+    # These options may also be nested dicts, which are not interpreted here.
     if not (isinstance(included, set) and isinstance(excluded, set)):
         return None
+    # An empty `field` stands for a serializer of the whole model.
     return not field or field in included - excluded
 
 
@@ -215,6 +230,7 @@ def _causes(
             continue
         seen.add(factory)
         calls = (each for each in ast.walk(factory) if isinstance(each, ast.Call))
+        # The library calls the factory itself, without arguments. If it is a lambda, the calls in its body run too.
         for call in (ast.Call(factory, [], []), *calls):
             match names.top(module, call.func):
                 case External("functools.partial") if call.args:
@@ -234,6 +250,7 @@ def _causes(
 
 
 def _causes_in(names: Names, function: Function) -> Iterator[tuple[str, str]]:
+    """Yield the lint's errors for the clock, randomness and I/O in a function and in those that it calls."""
     for each in _with_callees(names, function):
         for found in _findings_of_plain(names.project, each).diagnostics:
             if found.code in _DIFFERENT_RESULTS and found.severity == "error":
@@ -246,6 +263,7 @@ def _findings_of_plain(project: Project, function: Function) -> Findings:
 
 
 def _with_callees(names: Names, function: Function) -> list[Function]:
+    """Return a function, and the project's functions that it uses at any depth."""
     reached, seen = [function], {function}
     for each in reached:  # The list grows during iteration.
         callees = _findings_of_plain(names.project, each).callees

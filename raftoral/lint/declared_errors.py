@@ -3,7 +3,9 @@
 With ``raises=(CardDeclined,)``, ``except CardDeclined`` runs. Without it the step is held, and ``except ValueError``
 does not run even if that is the base of `CardDeclined`; see `raftoral.replay.declared_errors`.
 
-A step is *held* when it waits for an operator instead of raising, and is *in doubt* if its work may have been done.
+A step is *held* when it waits for an operator instead of raising. An error *leaves doubt* if the step's work may have
+been done, as after a timeout. Such an error holds the step even if it is declared, unless the step is ``best_effort``.
+
 `raftoral.lint.traps` reports the handlers that can never run, from the `Declarations` that are collected here. A
 `Target` is what a name in the source resolves to: a `Class` of the project, a `Builtin`, or something `External`.
 """
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from raftoral.lint.names import Target
 
 _DEPTH_MAX: Final = 20
+"""Ends a cycle of constants or of base classes."""
 _ROOTS: Final = ("Exception", "BaseException", Builtin("Exception"), Builtin("BaseException"))
 
 
@@ -41,21 +44,25 @@ class Declarations:
         self.errors: list[Target | str | None] = []
         """The classes and names. None stands for any that the source does not show."""
         self.options: set[str] = set()
+        """The names of the steps' options and of their decorators' keywords, such as "timeout" or "best_effort"."""
         self.has_activities = False
         self.children: list[str] = []
         """The functions of the Python children."""
 
     def read(self, names: Names, call: ast.Call, effect: str) -> None:
-        """Add what one call in the chain of an effect declares."""
+        """Add what one call declares. ``Compute(...).raises(A)`` is two calls, and each is passed here by itself."""
         if effect not in ("Compute", "CallWorkflow"):
             return
+        # An option such as `.raises(...)`, and not the call of `Compute` or `CallWorkflow` itself.
         if innermost_call(call) is not call or isinstance(names.target(call.func), Function | None):
             self.options.add(method := getattr(call.func, "attr", ""))
             if method == "raises":
                 self._add(names, call.args)
             return
         self.has_activities |= effect == "Compute"
+        # The first argument is the step's key.
         function = call.args[1] if len(call.args) > 1 else None
+        # A name in a string, or a lambda, brings no decorator with `raises`.
         if isinstance(function, ast.Constant | ast.JoinedStr | ast.Lambda):
             return
         target = function and names.target(function)
@@ -67,16 +74,20 @@ class Declarations:
     def read_function(self, names: Names, target: Function) -> None:
         """Add what the decorator of an activity or a child declares."""
         if (role := role_decorator(target, names)) is None:
+            # It is neither an activity nor a workflow. But an unknown decorator may make it one, which declares
+            # anything.
             self.errors += [None] if target.node.decorator_list else []
         else:
             noun, decorator = role
             self.children += [target.node.name] if noun == "workflow" else []
             keywords = getattr(decorator, "keywords", ())
             self.options.update(each.arg for each in keywords if each.arg)
+            # A keyword without a name is `**options`, which may contain `raises`.
             given = (each.value for each in keywords if each.arg in ("raises", None))
             self._add(Names.of(names.project, target), given)
 
     def _add(self, names: Names, expressions: Iterable[ast.expr], depth: int = 0) -> None:
+        """Add the classes and names in the value of a ``raises``, also through collections and module constants."""
         for each in expressions:
             match each, names.target(each):
                 case ast.Tuple(items) | ast.List(items) | ast.Set(items), _:
@@ -101,6 +112,7 @@ class Declarations:
 
     def may_declare(self, names: Names, caught: Target) -> bool:
         """Return whether ``caught`` may be a declared class, or a subclass of one."""
+        # Python does not let a step's failure be an instance of every class.
         if (kind := loaded_class(caught)) is not None and not can_catch(kind):
             return False
         lineage = _lineage(names, caught)
@@ -108,6 +120,8 @@ class Declarations:
         for error in self.errors:
             if error in _ROOTS:
                 continue  # Declaring one of these gives a failure no class.
+            # A name may match any base of `caught`, also one that the source does not show. A class of the project must
+            # be among the known bases. For a library's class, whatever is unknown on either side counts as a match.
             if isinstance(error, str):
                 is_match = error in known or None in lineage
             elif isinstance(error, Class):
@@ -131,6 +145,7 @@ class Declarations:
             return False
         if is_timeout(caught) and self.options & {"timeout", "deadline"}:
             return False  # The limit of a step raises no class.
+        # Without `best_effort`, an error that leaves doubt holds the step.
         return "best_effort" in self.options or not leaves_doubt(caught)
 
     def advice(self, caught: Target, text: str) -> tuple[str, ...]:
@@ -193,6 +208,8 @@ def leaves_doubt(caught: Target) -> bool:
     if isinstance(caught, Class):
         return False
     name = _name_of(caught)
+    # Only the name is known here. So the run time's two classifiers get a stand-in class and a stand-in stored failure
+    # with that name. `UNKNOWN` means that the response was lost or late.
     is_lost = classify_by_name(type(name, (), {})) == UNKNOWN
     message, details = "", dict[str, str]()
     return is_lost or is_timeout(caught) or outcome_unknown([name, message, details])

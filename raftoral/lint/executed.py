@@ -1,8 +1,8 @@
 """Find the source of the code that a test has executed, and lint it if registration has not.
 
 When a workflow is registered, the lint follows the functions that its source names. It cannot follow
-``RULES[kind](order)``, so a rule that reads the clock would go unnoticed. A strict test sees which functions workflow
-code really calls (`raftoral.testing.executed`), and passes their code objects here.
+``RULES[kind](order)``, so a rule that reads the clock would go unnoticed. The test harness can see which functions
+workflow code really calls (`raftoral.testing.executed`), and passes their code objects here.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Workflow
 
 _IDIOMS: Final = {("__hash__", "RPY19"), ("__deepcopy__", "RPY19")}
-"""Python's protocols expect `hash` and `id` in these methods."""
+"""The (method, lint code) pairs that are accepted. RPY19 refuses `hash` and `id`, which Python expects here."""
 
 _project: Final = Project()
+"""Caches the parsed files for all tests of the process."""
 
 
 def project_module(home: Path, name: str, file: Path) -> Module | None:
@@ -37,6 +38,7 @@ def project_module(home: Path, name: str, file: Path) -> Module | None:
         return None
     if file == home:
         return importer
+    # If a part of the name is left over, it names something in a module, and not a module.
     module, name_inside = _project.find(name, importer) or (None, "")
     return None if name_inside else module
 
@@ -50,17 +52,20 @@ def missed_diagnostics(
     function = _lambda_of_code(module, code) if is_lambda else function_of_code(module, code)
     if function is None:
         return []
+    # `False`: the function is not known to yield effects.
     found = [
         each
         for each in findings_of(_project, function, False).diagnostics
         if each.severity == "error" and (code.co_name, each.code) not in _IDIOMS
     ]
     reached = [each.function for each in check_workflow(workflow, _project).read] if found else []
+    # Registration has already reported what the lint reached. It checks a lambda as a part of the function around it.
     return [] if (function.outer if is_lambda else function) in reached else found
 
 
 def _lambda_of_code(module: Module, code: CodeType) -> Function | None:
     """Return a function whose only statement is the lambda that a code object was compiled from."""
+    # A line may have several lambdas. The last position of the code's instructions lies inside the right one.
     end = max((line or 0, column or 0) for _, line, _, column in code.co_positions())
 
     def contains_code(node: ast.expr | ast.stmt) -> bool:
@@ -71,6 +76,7 @@ def _lambda_of_code(module: Module, code: CodeType) -> Function | None:
         return None
     node = ast.parse("def function(): ...").body[0]
     assert isinstance(node, ast.FunctionDef)
+    # `ast.walk` goes from the outside in.
     innermost = lambdas[-1]
     node.body = [ast.copy_location(ast.Return(innermost), innermost)]
     outer = next((each for each in reversed(module.functions) if contains_code(each.node)), None)

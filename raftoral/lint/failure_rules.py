@@ -11,6 +11,9 @@ an operator decides. So this handler never runs:
         yield from Compute("mail", "mail.send", order.id)
     except WorkflowFailed:    # RPY34
         yield from Log("no mail")
+
+A *group* is a `Race`, a `Parallel` or a `ForEach`, which runs *branches* concurrently. `Names` resolves the names in
+one function, and ``names.effect(call)`` is the name of the effect that a call creates, such as "Compute".
 """
 
 from __future__ import annotations
@@ -50,8 +53,11 @@ def _check(names: Names, visitor: Visitor) -> None:
                     _report_unreachable(visitor, handler.type, "handler")
         elif isinstance(node, ast.Call) and (effect := names.effect(node)):
             method = getattr(node.func, "attr", "")
+            # `tolerate` catches the errors of a group's branches, so it can be in vain like a handler.
             if method == "tolerate" and _cannot_fail(names, _branches(node, effect)):
                 _report_unreachable(visitor, node, "`tolerate`")
+            # `enough(n)` cancels the other branches after n successes, so those race too. A `Race` is checked at its
+            # own call, and not again at each option that is chained to it.
             elif method == "enough" or (effect == "Race" and innermost_call(node) is node):
                 for branch in _branches(node, effect):
                     _check_racing_branch(names, branch, visitor)
@@ -61,6 +67,7 @@ def _branches(group: ast.Call, effect: str) -> list[ast.expr]:
     """Return the expressions that give a group its branches."""
     call = innermost_call(group)
     assert call is not None
+    # `ForEach(key, items, body)`, or else `Race(key, *branches, **named_branches)`.
     given = (
         call.args[2:]
         if effect == "ForEach"
@@ -105,6 +112,7 @@ def _check_racing_branch(names: Names, branch: ast.expr, visitor: Visitor) -> No
     """
     steps: list[ast.expr | None] = [branch]
     if (helper := _helper(names, branch)) is not None:
+        # A statement with a body, such as an `if` or a `try`, may not run its steps.
         simple = (each for each in helper.function.node.body if not hasattr(each, "body"))
         names, steps = helper, [*_yielded(simple)]
     elif isinstance(target := names.target(getattr(branch, "func", branch)), Function):
@@ -135,15 +143,19 @@ def _check_racing_branch(names: Names, branch: ast.expr, visitor: Visitor) -> No
 
 
 def _is_unreachable(names: Names, body: list[ast.stmt], caught: ast.expr) -> bool:
+    """Return whether no error of ``body`` can reach a handler for ``caught``, if that is one for all failures."""
     target = names.target(caught)
     is_failure = isinstance(target, External) and target.dotted.endswith(".WorkflowFailed")
     if not (is_failure or target == Builtin("Exception")):
         return False
+    # The workflow's own code must not raise either. A `KeyError` there would reach `except Exception`, but not `except
+    # WorkflowFailed`, so builtin errors are ignored for the latter.
     only_steps_raise = TryBody(names, body).raises_nothing(or_builtins=is_failure)
     return only_steps_raise and _steps_cannot_fail(names, _yielded(body))
 
 
 def _cannot_fail(names: Names, branches: list[ast.expr]) -> bool:
+    """Return whether no branch of a group can end with an error that `tolerate` would catch."""
     only_steps_raise = TryBody(names, branches).raises_nothing(or_builtins=True)
     return only_steps_raise and _steps_cannot_fail(names, branches)
 
@@ -160,6 +172,7 @@ def _steps_cannot_fail(names: Names, steps: Iterable[ast.expr | None]) -> bool:
         elif effect == "Compute" and isinstance(step, ast.Call) and _declares_nothing(scope, step):
             has_activity = True
         elif effect == "Saga" and step and (saga := innermost_call(step)) and saga.args:
+            # A saga fails as its body does.
             pending.append((scope, saga.args[0]))
         elif effect not in _NEVER_FAILING:
             return False
@@ -167,18 +180,22 @@ def _steps_cannot_fail(names: Names, steps: Iterable[ast.expr | None]) -> bool:
 
 
 def _declares_nothing(names: Names, step: ast.Call) -> bool:
+    """Return whether it is certain that neither a `Compute` nor its activity lets an error reach the workflow."""
     methods, call = _methods(names, step), innermost_call(step)
     if methods is None or methods & {"raises", "best_effort", "deadline"} or call is None:
         return False
+    # The arguments are the key and the activity. An activity that is named by a string brings no `raises` with it.
     match call.args:
         case [_, ast.Constant(), *_]:
             return True
         case [_, function, *_] if isinstance(target := names.target(function), Function):
             role = role_decorator(target, names)
             if role is None:
+                # It is a plain function, unless an unknown decorator makes it an activity.
                 return not target.node.decorator_list
             _, decorator = role
             options = getattr(decorator, "keywords", ())
+            # A keyword without a name is `**options`, which may contain `raises`.
             return all(each.arg not in ("raises", None) for each in options)
         case _:
             return False

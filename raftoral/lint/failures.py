@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 _ERRORS: Final = ("WorkflowFailed", "UpdateRefused")
 _SENTENCE_WORDS: Final = 3
+"""A literal with at least this many words counts as a sentence."""
 
 
 def check_error_names(names: Targets, visitor: Visitor) -> None:
@@ -41,6 +42,7 @@ def check_error_names(names: Targets, visitor: Visitor) -> None:
 
 def _is_error(node: ast.expr, names: Targets) -> bool:
     """Return whether an expression names one of Raftoral's `_ERRORS`."""
+    # Rule out `x.other` without resolving it. A bare name must be resolved, since an import may have renamed the class.
     if getattr(node, "attr", None) not in (None, *_ERRORS):
         return False
     found = names.target(node)
@@ -54,9 +56,11 @@ def _is_message(node: ast.expr, names: Targets) -> bool:
         case ast.Constant(str(text)):
             return len(text.split()) >= _SENTENCE_WORDS
         case ast.JoinedStr() | ast.BinOp() | ast.Call(ast.Attribute(_, "format")):
+            # `f"Card{kind}"` may be a name. A space in the fixed text makes it a sentence.
             texts = (each.value for each in ast.walk(node) if isinstance(each, ast.Constant))
             return any(isinstance(text, str) and " " in text for text in texts)
         case ast.Call(func, [ast.Name(name)]):
+            # These include each `error` of an `except ... as error`.
             caught = (getattr(each, "name", None) for each in own_nodes(names.function.node))
             return names.target(func) in (Builtin("str"), Builtin("repr")) and name in caught
         case _:

@@ -11,7 +11,9 @@
 If the receipt has no "id", the `KeyError` comes after the payment, and the loop charges the next card too. Without the
 handler, that bug would park (block) the run until the code is fixed. `raftoral.lint.traps` reports the handler if both
 hold: the block may raise after a step that does *work* outside the run, and another such step can follow the handler,
-also in a caller of the same module.
+also in a caller of the same module. `falls_back` tests both, with `_may_raise_after_work` and `_reaches_work`.
+
+A *helper* is a function of the project that the workflow calls. `Names` resolves the names in one function.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ WITHOUT_WORK: Final = frozenset(
 """The effects that do nothing outside their run. The branches of a race are judged by themselves."""
 _LOOPS: Final = (ast.For, ast.While)
 _Seen = frozenset[Function]
+"""The functions that are being read already. That ends recursion."""
 
 
 class _Code:
@@ -64,13 +67,17 @@ def takes_steps(
 def falls_back(
     names: Names, guard: ast.Try | ast.TryStar | ast.With, handler: Sequence[ast.stmt]
 ) -> bool:
-    """Return whether a bug after a step in the body of ``guard`` can pass through ``handler`` to another step."""
+    """Return whether a bug after a step in the body of ``guard`` can pass through ``handler`` to another step.
+
+    ``guard`` is a `try`, or a ``with suppress(...)``, whose ``handler`` is empty.
+    """
     code = _Code(names.project, names.function)
     may_raise = _may_raise_after_work(code, guard.body, seen=frozenset())
     return may_raise and _reaches_work(code, guard, handler, seen=frozenset())
 
 
 def _may_raise_after_work(code: _Code, body: Sequence[ast.stmt], seen: _Seen) -> bool:
+    """Return whether some code may raise after the first step that does work, in ``body`` or in a helper of it."""
     nodes = [each for statement in body for each in _unless_raised(statement)]
     steps = [
         each
@@ -79,6 +86,7 @@ def _may_raise_after_work(code: _Code, body: Sequence[ast.stmt], seen: _Seen) ->
     ]
     if not steps:
         return False
+    # "After" goes by the position in the source. The code inside the step, such as its arguments, runs before the work.
     first = min(steps, key=_end)
     inside = {*ast.walk(first)}
     later = [each for each in nodes if each not in inside and _end(each) >= _end(first)]
@@ -108,13 +116,19 @@ def _end(node: ast.AST) -> tuple[int, int]:
 
 
 def _may_raise(code: _Code, node: ast.AST, assigned: set[str]) -> bool:
-    """Return whether a node may raise for an unexpected value. Keeping, counting or logging a result does not."""
+    """Return whether a node may raise for an unexpected value. Keeping, counting or logging a result does not.
+
+    ``assigned`` are the variables that the block sets. They may hold a step's result, whose shape the source does not
+    show.
+    """
     match node:
         case ast.Subscript(ctx=ast.Load()) | ast.BinOp() | ast.Assert():
             return True
         case ast.Assign([ast.Tuple() | ast.List()], value):
+            # Unpacking, as in `a, b = result`.
             return not isinstance(value, ast.Tuple)
         case ast.AugAssign(value=value):
+            # `total += result`, but not `count += 1`.
             return not isinstance(value, ast.Constant)
         case ast.Attribute(owner):
             return isinstance(owner, ast.Yield | ast.YieldFrom) or (
@@ -132,7 +146,11 @@ def _may_raise(code: _Code, node: ast.AST, assigned: set[str]) -> bool:
 
 
 def _reaches_work(code: _Code, node: ast.AST, ahead: Sequence[ast.AST], seen: _Seen) -> bool:
-    """Return whether a step can follow if the statements ``ahead`` run, and then what is after ``node``."""
+    """Return whether a step can follow if the statements ``ahead`` run, and then what is after ``node``.
+
+    This climbs from ``node`` to the top of its function, and looks at the rest of each enclosing block. ``jump`` is the
+    `raise`, `return`, `break` or `continue` that control has met, which skips those statements.
+    """
     jump = _jump_in(ahead)
     while jump not in (ast.Raise, ast.Return) and node is not code.function.node:
         parent = code.parents[node]
@@ -143,6 +161,7 @@ def _reaches_work(code: _Code, node: ast.AST, ahead: Sequence[ast.AST], seen: _S
             and node in parent.body
             and jump not in (ast.Raise, ast.Return)
         ):
+            # Unless the jump is a `break`, the loop's body runs again. Either way, the jump ends at this loop.
             rest += [] if jump is ast.Break else [*parent.body, *parent.orelse]
             jump = None
         if takes_steps(code.names, rest):
@@ -155,7 +174,8 @@ def _rest_of_block(parent: ast.AST, node: ast.AST) -> list[ast.AST]:
     """Return the statements after ``node`` in its block, or the branches that it decides between."""
     if isinstance(parent, ast.If | ast.While) and node is parent.test:
         branches = (*parent.body, *parent.orelse)
-        return [ast.If(ast.Constant(value=True), [*branches], [])]  # A jump in one is not certain.
+        # The wrapper hides their jumps from `_jump_in`, since it is not certain which branch runs.
+        return [ast.If(ast.Constant(value=True), [*branches], [])]
     for name in ("body", "orelse", "finalbody"):
         if isinstance(block := getattr(parent, name, None), list) and node in block:
             return block[block.index(node) + 1 :]
@@ -170,6 +190,7 @@ def _jump_in(statements: Sequence[ast.AST]) -> type | None:
 
 def _caller_reaches_work(helper: _Code, seen: _Seen) -> bool:
     """Return whether a function of a helper's module can take a step after that helper has returned."""
+    # The return of a workflow ends its run.
     if is_activity_or_workflow(helper.function, helper.names):
         return False
     for function in helper.function.module.functions:

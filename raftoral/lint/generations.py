@@ -9,7 +9,9 @@ does not unwind, so here the lock is never freed:
         yield from Compute("unlock", "locks.free", name)
 
 An enclosing saga loses its compensations in the same way. And if the code has *accepted* an update, in order to respond
-later, its sender gets `Unanswered`.
+later, its sender gets `Unanswered`. An *update* is a message to a run whose sender waits for a response.
+
+`Names` resolves the names in one function. It gives an accepted update the inferred type, or *kind*, "accepted".
 """
 
 from __future__ import annotations
@@ -43,7 +45,10 @@ def check_generations(names: Names, visitor: Visitor) -> None:
 def _check(
     names: Names, visitor: Visitor, inside: Sequence[ast.AST], loss: str, enclosing: str
 ) -> None:
-    """Report the first of the nodes ``inside`` that continues as new, itself or in a helper."""
+    """Report the first of the nodes ``inside`` that continues as new, itself or in a helper.
+
+    ``loss`` and ``enclosing`` go into the text: what is lost, and what the nodes are inside.
+    """
     if (node := _find(names, inside)) is not None:
         visitor.report(
             "RPY29",
@@ -71,7 +76,10 @@ def _find(names: Names, inside: Sequence[ast.AST]) -> ast.AST | None:
 def _track_updates(
     names: Names, visitor: Visitor, block: Sequence[ast.stmt], unanswered: set[str]
 ) -> set[str]:
-    """Return the variables that may hold an open update after a block, given those before it."""
+    """Report each `ContinueAsNew` in a block that may leave an update without a response.
+
+    ``unanswered`` are the variables that may hold such an update before the block. Returns those that may after it.
+    """
 
     def after(*blocks: Sequence[ast.stmt]) -> set[str]:
         return set().union(*(_track_updates(names, visitor, each, unanswered) for each in blocks))
@@ -84,6 +92,7 @@ def _track_updates(
                 | ast.For(_, test, body, orelse)
             ):
                 unanswered = unanswered - _handled(test)
+                # An update stays open if it does in either branch.
                 unanswered = after(body, orelse)
             case ast.Match(_, cases):
                 unanswered = after(*(each.body for each in cases))
@@ -109,6 +118,7 @@ def _track_updates(
                         help=("respond or refuse first; only unread updates carry over",),
                     )
                 if isinstance(statement, ast.Return | ast.Raise | ast.Continue):
+                    # Control does not reach the end of this block.
                     return set()
     return unanswered
 

@@ -11,6 +11,9 @@ until a fixed point. The result depends only on the source, and produces no diag
 
 The code found is hashed to detect changes to a deployed workflow. A *piece* is one hashed unit: a function, class
 or module variable. A *table* is a module variable that other statements fill, such as a dict of handlers.
+
+`Names` resolves a name in the source to a `Function`, `Class`, `Variable` or `Module` of the project, or to something
+`External`. `raftoral.lint.references` lists what one function or statement refers to.
 """
 
 from __future__ import annotations
@@ -73,16 +76,23 @@ class Reach:
         self.lines: dict[tuple[str, str], None] = {}
         self.specials: dict[Class, list[str]] = {}
         self._pending: deque[Piece] = deque(self.pieces)
+        """The pieces whose code is not read yet."""
         self._classes: deque[Class] = deque()
+        """The classes whose members and field types are not read yet."""
         self._deferred: dict[str, list[tuple[Class, Class, ast.stmt]]] = {}
         """Members not yet reachable, by name: (class, class that defines the member, definition)."""
         self._seen: set[object] = set()
+        """Whatever has been visited, of any type; see `_first_visit`."""
         self._modules: dict[Module, None] = {}
+        """The modules of the reachable code, whose statements may fill tables. Such dicts serve as ordered sets."""
         self._open_modules: dict[Module, None] = {}
         """Modules that are passed as values or searched by name. Their members are treated like a class's."""
         self._attributes: set[str] = set()
+        """The attribute names that reachable code uses, such as "total" for ``order.total()``."""
         self._patterns: set[str] = set()
+        """Regular expressions for computed attribute names, such as "on_.*" for ``getattr(self, f"on_{kind}")``."""
         self._strings: set[str] = set()
+        """The string literals in reachable code."""
         self._any_string = False
         """Whether an attribute is looked up by a computed name, which could be any string in the code."""
         while self._advance():
@@ -164,6 +174,7 @@ class Reach:
                     self._reference(use.target, instantiated=use.instantiated)
                 case references.Inner():
                     self._function(use.function)
+                # An activity or a child runs elsewhere, but its result comes back into the workflow.
                 case references.Step():
                     self._result(use.target)
                 case references.Lookup():
@@ -175,7 +186,7 @@ class Reach:
                     assert_never(use)
 
     def _search(self, owner: Target | None, pattern: str) -> None:
-        """Record the names that a dynamic lookup can match."""
+        """Record the names that ``getattr(owner, name)`` or the like can match, given a ``pattern`` for the name."""
         if isinstance(owner, Module):
             for name in [*owner.names]:
                 if re.fullmatch(pattern, name) and self._first_visit((owner, name)):
@@ -183,6 +194,7 @@ class Reach:
         elif pattern.replace(".*", ""):
             self._patterns.add(pattern)
         else:
+            # The name has no fixed part. Rather than every member, take those whose names occur as strings in the code.
             self._any_string = True
 
     def _reference(self, found: Target | None, *, instantiated: bool) -> None:
@@ -196,6 +208,7 @@ class Reach:
                     self._add(found)
             case Module():
                 self._open_modules[found] = None
+                # This makes `_advance` see a change, and go round again.
                 self._first_visit(found)
             case _:
                 pass
@@ -257,6 +270,7 @@ class Reach:
                 for name in self._members_defined_by(part, definer)
             ]
             for name, part in members:
+                # A literal such as `__slots__ = ("a",)` has a special name, but is no method.
                 is_code = not isinstance(getattr(part, "value", None), _LITERALS)
                 if name in overridden:
                     continue
@@ -281,6 +295,8 @@ class Reach:
             case ast.Assign(targets):
                 return [each.id for each in targets if isinstance(each, ast.Name)]
             case ast.AnnAssign(ast.Name(name), annotation, ast.expr()):
+                # In a dataclass, `n: int = 1` is a field. In a plain class, or with `ClassVar` or `Final`, it is a
+                # class attribute.
                 is_constant = _declares_constant(self._project, annotation)
                 return [name] if is_constant or self._is_plain(owner) else []
             case _:
@@ -344,6 +360,7 @@ class Reach:
             elif isinstance(statement, ast.FunctionDef):
                 self._add(_functions(self._project, module)[statement])
             else:
+                # The statement has no name, so its first 40 characters serve as one.
                 name = f"{module.name}.{ast.unparse(filler):.40}"
                 self.lines[name, _line(self._project, statement)] = None
                 self._code(statement, module)
@@ -351,7 +368,10 @@ class Reach:
 
 @per_project
 def _fillers(project: Project, module: Module) -> list[tuple[ast.stmt, ast.expr, list[Piece]]]:
-    """Return each statement of a module that may fill tables, with its first such expression and the tables."""
+    """Return each statement of a module that may fill tables, with its first such expression and the tables.
+
+    Examples are a decorator ``@register("a")``, a call ``HANDLERS.update(...)``, and ``HANDLERS["a"] = on_a``.
+    """
     found: list[tuple[ast.stmt, ast.expr, list[Piece]]] = []
     for statement in module.tree.body:
         match statement:
@@ -374,11 +394,14 @@ def _modified_by(project: Project, module: Module, node: ast.expr) -> list[Piece
     while isinstance(node, ast.Call):
         node = node.func
     if isinstance(function := names.top(module, node), Function):
+        # A function such as `register` may fill each variable that it names, if its file modifies that variable
+        # anywhere.
         named = {each.id for each in ast.walk(function.node) if isinstance(each, ast.Name)}
         tables = [names.in_module(function.module, name) for name in named]
         return [each for each in tables if isinstance(each, Variable) and each.may_change]
     if not isinstance(node, ast.Attribute | ast.Subscript):
         return []
+    # The table may be a function, as in `@convert.register` of `functools.singledispatch`.
     table = names.top(module, node.value)
     return [table] if isinstance(table, Variable | Function) else []
 

@@ -28,6 +28,7 @@ def only_logs(name: ast.expr, names: Names) -> bool:
     """Return whether a name in a function is used only to get a logger, bind it, or log at a level."""
     nodes = [*ast.walk(names.function.node)]
     for call in (each for each in nodes if isinstance(each, ast.Call)):
+        # The name is called, as in `get_logger()`, or is the object of a method, as in `log.info(...)`.
         if name in (call.func, getattr(call.func, "value", None)):
             return _is_logging(call, names) and not _has_other_use(call, nodes)
     return False
@@ -42,6 +43,7 @@ def _is_logging(node: ast.expr, names: Names, seen: tuple[Variable, ...] = ()) -
             return method in _METHODS and _is_logging(logger, names, seen)
         case _, External("loguru.logger"):
             return True
+        # A module variable that is assigned once and never modified. `seen` ends a cycle of such variables.
         case _, Variable(values=[ast.expr() as value], changed=None) as found if found not in seen:
             return _is_logging(value, names.at_top(names.project, found.module), (*seen, found))
         case _:
@@ -50,6 +52,7 @@ def _is_logging(node: ast.expr, names: Names, seen: tuple[Variable, ...] = ()) -
 
 def _has_other_use(logger: ast.Call, nodes: list[ast.AST]) -> bool:
     """Return whether a function uses another attribute of a logger, also after `bind` or through a variable."""
+    # The source texts that stand for the logger. `a = logger` adds "a", and `a.bind(x=1)` adds that call.
     aliases = [ast.unparse(logger)]
     for alias in aliases:  # The list grows during iteration.
         for node in nodes:

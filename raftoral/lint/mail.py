@@ -52,12 +52,13 @@ class Mail:
         """The function that was read first, which is the workflow's."""
         self.uses: dict[ast.AST, list[Function]] = {}
         """The functions that each expression calls or names."""
+        # The last three attributes are not about messages. `raftoral.lint.traps` sets them for `caught_class`.
         self.caught = ""
-        """A class whose handler only a step's failure can reach, so that it needs `Rules.raises_classes`."""
+        """The name of a class that the workflow catches or tests for, and that a step declares in ``raises``."""
         self.also_caught: dict[Function, str] = {}
-        """Such a class that other code can raise too, for each function that has no other handler for the failure."""
+        """For a function without ``except WorkflowFailed``, such a class. It is ignored if that is `guarded`."""
         self.guarded: set[Function] = set()
-        """The helpers whose failures a caller handles."""
+        """The helpers that are called under a handler for all failures of steps."""
 
     def add(self, other: Mail) -> None:
         """Add what was read in other functions."""
@@ -70,7 +71,11 @@ class Mail:
         self.guarded |= other.guarded
 
     def caught_class(self) -> str:
-        """Return a class by which the workflow catches a step's error, and has no other way to; empty if none."""
+        """Return a class by which the workflow catches a step's error, and has no other way to; empty if none.
+
+        Under the replay behaviour of release 2.0, ``except Declined`` does not match a step's failure. So a node
+        refuses to start such a workflow until the cluster's upgrade from that release is finished.
+        """
         unguarded = (text for each, text in self.also_caught.items() if each not in self.guarded)
         return self.caught or next(unguarded, "")
 
@@ -83,6 +88,7 @@ class Mail:
             has_other_decorator = len(function.node.decorator_list) != own_decorators
             self.complete &= not has_other_decorator and function.owner is None
         for node in _nodes(function):
+            # Read `ReceiveSignal(...)` once, and not again for a `.timeout(...)` that is chained to it.
             if isinstance(node, ast.Call) and innermost_call(node) is node:
                 self._add_effect(node, names)
             elif isinstance(node, ast.Yield | ast.YieldFrom) and flow:
@@ -125,6 +131,7 @@ def _is_analysed(value: ast.expr | None, names: Names) -> bool:
     match value:
         case None:
             return False
+        # `yield from ()` yields nothing.
         case ast.Tuple([]):
             return True
         case ast.Lambda(_, body):

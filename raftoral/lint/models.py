@@ -3,7 +3,14 @@
 A model is a class with declared fields, such as a dataclass, a `TypedDict` or a pydantic model.
 
 A workflow version records each field individually, so that adding one with a default, reordering them or changing a
-constraint does not require a new version. Anything that does change the workflow's behaviour is still hashed.
+constraint does not require a new version. Anything that does change the workflow's behaviour is still hashed:
+
+    class Order(BaseModel):
+        total: int = Field(1, gt=0)    # the default 1 is hashed, and the constraint is not
+        note: str = ""                 # may be added while runs are live
+
+`Model.members` and `Model.lines` serve that record. The other methods tell the lint which code a library runs when it
+builds or dumps an object. The *lineage* of a class is that class, followed by its bases in the project.
 """
 
 from __future__ import annotations
@@ -50,7 +57,9 @@ _EMPTY_VALUE_FACTORIES: Final = (
     "float",
     "bool",
 )
+"""The default factories that return the same value each time."""
 _CALLERS: Final = frozenset({"map", "starmap", "partial"})
+"""The functions that call their first argument with positional arguments, as in ``map(Order, ids)``."""
 
 
 class Member(NamedTuple):
@@ -92,6 +101,7 @@ class Model:
         decorators = {_last_name(item) for cls in self._lineage for item in cls.node.decorator_list}
         self.is_model = (
             self._is_enum
+            # Of `dataclasses` and of attrs; "s" is `@attr.s`.
             or bool(decorators & {"dataclass", "define", "frozen", "mutable", "s", "attrs"})
             or any(_is_model_base(name) for name in self._external_bases)
         )
@@ -99,6 +109,7 @@ class Model:
     def members(self) -> list[Member]:
         """Return the fields in order, including inherited ones, or the members of an enum."""
         by_name: dict[str, Member] = {}
+        # The bases first, so that a subclass replaces the fields that it declares again.
         for cls in reversed(self._lineage):
             total = not any(_is_not_total(keyword) for keyword in cls.node.keywords)
             for name, statement in self._declared_fields(cls.node):
@@ -108,6 +119,7 @@ class Model:
     def factories(self) -> Iterator[tuple[Class, ast.AnnAssign, ast.expr]]:
         """Yield each field that has a default factory, also an inherited one, with the class that declares it."""
         for owner, field in self._fields().values():
+            # `Field(...)` may be the value, or be inside `Annotated[...]`.
             options = filter(_is_field_call, ast.walk(field.annotation))
             for value in (field.value, *options):
                 _, factory = _default(value)
@@ -180,10 +192,12 @@ class Model:
         if alias := options.get("validation_alias") or options.get("alias"):
             if isinstance(alias, ast.Constant) and alias.value in keywords:
                 return True
-            # Pydantic then ignores the name, unless it has `populate_by_name` or `validate_by_name`.
+            # With an alias, Pydantic ignores the field's own name, unless the model sets `populate_by_name` or
+            # `validate_by_name`. The search is for the end that those two share.
             if not any("ate_by_name" in ast.unparse(each.node) for each in self._lineage):
                 return False
-        # An unknown base may have earlier fields.
+        # The field's position is unknown if a library's base may have earlier fields, or an option may take it out of
+        # the positional parameters.
         has_position = not (self._external_bases or options.keys() & {"init", "kw_only"})
         count = sum(not isinstance(each, ast.Starred) for each in call.args) if has_position else 0
         return name in keywords or any(each.name == name for each in self.members()[:count])
@@ -197,15 +211,19 @@ class Model:
         members = {item.name: item for item in self.members()}
         rest = copy(bare)
         rest.body = [item for item in bare.body if item not in own.values()]
+        # The class's own line names the fields without a constant default. So adding such a field changes that line,
+        # while a field with a constant default only adds a line.
         required = sorted(key for key in own if members[key].sort in (REQUIRED, COMPUTED))
         yield name, f"{name} {normalize(rest)} {required}"
         for key, statement in own.items():
+            # The source `auto()` stays the same when its value changes, so the value is hashed too.
             auto_value = members[key].text if _is_enum_auto(statement.value) else ""
             yield (
                 f"{name}.{key}",
                 f"{name}.{key} {normalize(*_significant_parts(statement.value))} {auto_value}",
             )
-        # If fields are passed by position, their order is part of the code.
+        # If fields are passed by position, their order is part of the code. A named tuple can be unpacked anywhere, so
+        # all of its positions count. The argument of `Color(1)` is a value, and no field.
         is_tuple = any(item.endswith(".NamedTuple") for item in self._external_bases)
         count = positional
         if is_tuple:
@@ -218,6 +236,7 @@ class Model:
     def _declared_fields(
         self, node: ast.ClassDef
     ) -> Iterator[tuple[str, ast.Assign | ast.AnnAssign]]:
+        """Yield the name and the statement of each field or enum member in the body of one class."""
         for statement in node.body:
             match statement:
                 case ast.AnnAssign(ast.Name(name), annotation) if name != "model_config":
@@ -242,6 +261,7 @@ class Model:
     ) -> Member:
         """Describe one field or enum member. ``at`` is its position, and ``total`` the `TypedDict` option."""
         if self._is_enum:
+            # `auto()` gives a member of a `StrEnum` a value from its name, and any other one a value from its position.
             if _is_enum_auto(statement.value):
                 return Member(
                     name, name if "enum.StrEnum" in self._external_bases else f"#{at}", MEMBER
@@ -269,11 +289,13 @@ class Model:
                 )
             if default is not None:
                 return Member(name, text, CONSTANT)
+        # A name with an underscore is a private attribute in Pydantic, which no caller has to pass.
         return Member(name, text, CONSTANT if name.startswith("_") else REQUIRED)
 
     def _is_constant_factory(self, factory: ast.expr, owner: Class) -> bool:
-        """Return whether a default factory is constant, by the rules of `raftoral.convert.layouts`."""
+        """Return whether a default factory returns the same value each time. `raftoral.convert.layouts` must agree."""
         if isinstance(factory, ast.Lambda):
+            # A lambda that uses no name, such as `lambda: [1]`, can only return a constant.
             return not any(isinstance(item, ast.Name) for item in ast.walk(factory.body))
         target = self._top.top(owner.module, factory)
         if isinstance(target, Class):
@@ -341,8 +363,10 @@ def _default(value: ast.AST | None) -> tuple[ast.AST | None, ast.expr | None]:
         if factory := next((named[name] for name in _FACTORIES if name in named), None):
             return None, factory
         value = named.get("default", next(iter(value.args), None))
+    # `attrs.Factory(list)`
     if isinstance(value, ast.Call) and _last_name(value) == "Factory" and value.args:
         return None, value.args[0]
+    # In Pydantic, `Field(...)` with the literal ellipsis means that there is no default.
     is_required = isinstance(value, ast.Constant) and value.value is Ellipsis
     return (None if is_required else value), None
 
@@ -362,7 +386,8 @@ def _significant_parts(value: ast.expr | None) -> list[ast.AST | None]:
 def positional_counts(code: Sequence[ast.AST]) -> dict[str, int]:
     """Return how many arguments ``code`` passes or matches by position, for each name that may be a class.
 
-    The count under "cls" applies to every class. An unbounded count is `sys.maxsize`.
+    ``Order(1, 2)`` gives ``{"Order": 2}``. The count under "cls", from ``cls(...)`` in a class method, applies to every
+    class. An unbounded count, as for ``Order(*row)``, is `sys.maxsize`.
     """
     counts: dict[str, int] = {}
     for node in (node for tree in code for node in ast.walk(tree)):

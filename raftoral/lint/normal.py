@@ -3,6 +3,9 @@
 The line is unaffected by formatting, comments, docstrings, type hints and the names of local variables, and is
 the same on every supported Python version. Stored hashes are computed from it, so any change to the output makes
 all deployed code look changed. `tests/lint/test_normal.py` pins the output.
+
+For example, ``x: int = a + 1  # why`` and ``x = (a+1)`` give the same line. In a function, so does ``y = a + 1``,
+because local variables are numbered in the order of their first use: ``%1``, ``%2``, and so on.
 """
 
 from __future__ import annotations
@@ -67,6 +70,7 @@ class _Writer:
         self._scopes: list[dict[str, str]] = []
         """For each enclosing scope, the names that it binds and their normalized forms; see `_bound_names`."""
         self._locals = 0
+        """How many local variables have been numbered."""
 
     def write_all(self, values: Iterable[Any]) -> None:
         """Write several values, skipping no-op statements."""
@@ -90,6 +94,7 @@ class _Writer:
             case ast.ListComp() | ast.SetComp() | ast.GeneratorExp() | ast.DictComp():
                 self._comprehension(value)
             case ast.ClassDef():
+                # The names in a class body are attributes, which other code can use, so they are kept.
                 self._scopes.append({name: name for name in _bound_names(value.body)})
                 self._node(value)
                 self._scopes.pop()
@@ -124,6 +129,7 @@ class _Writer:
 
     def _function(self, node: FunctionNode | ast.Lambda) -> None:
         args = node.args
+        # "" means that the name is to be numbered. That stays so only for the parameters of a lambda.
         bound = {argument.arg: "" for argument in arguments_of(node)}
         self.words.append(f"({type(node).__name__}")
         if isinstance(node, ast.Lambda):
@@ -180,6 +186,7 @@ def _bound_names(nodes: Iterable[ast.AST]) -> dict[str, str]:
             case ast.Import(names) | ast.ImportFrom(_, names):
                 imported = [alias.asname or alias.name.partition(".")[0] for alias in names]
                 bindings.update(zip(imported, imported, strict=True))
+            # A global keeps its name. A `nonlocal` is left out, so that it gets the number from its own scope.
             case ast.Global(names):
                 bindings.update(zip(names, names, strict=True))
             case ast.Nonlocal(names):
@@ -246,9 +253,11 @@ def _flatten(targets: Iterable[ast.expr]) -> Iterator[ast.expr]:
 
 
 def _field(statement: ast.stmt) -> Any:
-    """Return a placeholder for an annotated name in a class body, which may be a dataclass field."""
+    """Replace an annotated name in a class body by a node that has only its name and its value."""
     match statement:
         case ast.AnnAssign(target, _, value):
+            # It may be a dataclass field, so it must be neither dropped as a bare annotation, nor turned into a plain
+            # assignment. `Slice` just serves as a node with two children.
             return ast.Slice(target, value)
         case _:
             return statement

@@ -55,6 +55,11 @@ def _is_effect(node: ast.expr, names: Names) -> bool:
 
 
 def _free_in(node: ast.AST, names: Names, *, is_filter: bool) -> Iterator[ast.AST]:
+    """Yield the free names inside one argument of an option.
+
+    Those are module variables, Django's settings, and names of libraries that the lint does not know. In a filter, the
+    names of refused libraries are free too, such as ``requests.Timeout``.
+    """
     if isinstance(node, ast.Yield | ast.YieldFrom | ast.NamedExpr):
         return  # Their values also reach a step or a variable.
     is_filter |= isinstance(node, ast.keyword) and node.arg in ("only", "never")

@@ -35,13 +35,15 @@ def calls_the_node(node: ast.expr, names: Names) -> bool:
 
 def uses_the_database(node: ast.Attribute, names: Names) -> bool:
     """Return whether an expression is a model's manager, or a method that reads or writes its row."""
+    # The class itself, as in `Ticket.objects`, or the inferred class of an instance, as in `ticket.save`.
     model = names.target(node.value) or names.kind(node.value)
     if not isinstance(model, Class):
         return False
     lineage = [*_lineage(model, names)]
     bases = [each.dotted for each in lineage if isinstance(each, External)]
     if not any(each.startswith("django.") for each in bases):
-        # The base model may come from a third-party app.
+        # The base model may come from a third-party app. So `.objects` still counts if a base is from a library that
+        # the lint does not know to be pure.
         return node.attr == "objects" and any(map(rules.rule_of, bases))
     return node.attr in _MEMBERS or any(
         _declares_manager(each, node.attr) for each in lineage if isinstance(each, Class)
@@ -49,7 +51,7 @@ def uses_the_database(node: ast.Attribute, names: Names) -> bool:
 
 
 def _lineage(kind: Class, names: Names, depth: int = 0) -> Iterator[Class | External]:
-    """Yield a class and its bases, up to those outside the project."""
+    """Yield a class and its bases, up to those outside the project. ``depth`` ends a cycle of bases."""
     yield kind
     for base in kind.node.bases:
         target = names.top(kind.module, base)
@@ -60,6 +62,7 @@ def _lineage(kind: Class, names: Names, depth: int = 0) -> Iterator[Class | Exte
 
 
 def _declares_manager(model: Class, name: str) -> bool:
+    """Return whether a model assigns a manager to ``name``, as in ``active = ActiveManager()``."""
     for statement in model.node.body:
         match statement:
             case ast.Assign([ast.Name(each)], ast.Call(callee)) if each == name:

@@ -6,8 +6,8 @@ and a change can be reported by its name.
 
 The pieces are the workflow, the functions that the lint reaches from it, the constants that they read, and the
 classes that they instantiate or access. Activities, other workflows and installed packages are excluded.
-`pieces_of` returns the same list as in release 0.3 and must not change; `all_pieces_of` adds what
-`raftoral.lint.indirect` finds.
+Clusters have stored what `pieces_of` returns since release 0.3, so that must not change. `all_pieces_of` adds the code
+that a workflow runs without naming it, such as a method of its input; `Reach` finds that.
 
 A piece is a function, class or module variable. Its *line* is its code normalized to one line of text, which is
 what gets hashed. A *model* is an enum or a class with declared fields.
@@ -37,7 +37,9 @@ if TYPE_CHECKING:
     from raftoral.lint.names import Target
 
 _Digests: TypeAlias = tuple[tuple[str, bytes], ...]
+"""Such as ``(("shop.order", b"..."), ("shop.VAT", b"..."))``."""
 _Models: TypeAlias = tuple[tuple[str, tuple[Member, ...]], ...]
+"""The name of each model, with its fields or enum members."""
 _Resolve: TypeAlias = "Callable[[ast.expr], Target | None]"
 _Kinds: TypeAlias = tuple[type[Function] | type[Variable], ...]
 
@@ -47,8 +49,8 @@ _DIGEST_BYTES: Final = 8
 def pieces_of(read: Sequence[Names]) -> _Digests:
     """Return (name, digest) for each piece, the workflow first.
 
-    ``read`` are the functions that the lint checked for the workflow. Digests do not depend on the module, so a
-    piece may move to another file.
+    ``read`` has a `Names`, the resolver of a function's names, for each function that the lint checked. The first is
+    the workflow's. Digests do not depend on the module, so a piece may move to another file.
     """
     return _named(_direct_pieces(read))
 
@@ -63,12 +65,15 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, d
     project, digests = read[0].project, _direct_pieces(read)
     reach = Reach(read[0], digests)
     digests |= {piece: _digest_of(project, piece) for piece in reach.pieces if piece not in digests}
+    # Code that is no piece by itself, such as a class attribute, or a statement that fills a dict of handlers.
     extra_lines = tuple((name, _digest(line)) for name, line in reach.lines)
     sources: dict[str, str] = {}
     for piece in [*digests][1:]:
         sources[f"{piece.module.name}.{_name(piece)}"] = _source_of_piece(project, piece)
     for name, line in reach.lines:
         sources[name] = f"{sources.get(name, '')}{line}\n"
+    # A class that is a piece needs no such entry: its own digest covers its special methods. The dict is an ordered
+    # set.
     specials = {
         (owner.node.name, _digest(" ".join(names))): None
         for owner, names in reach.specials.items()
@@ -76,10 +81,12 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, d
     }
     classes = [*reach.specials, *(piece for piece in digests if isinstance(piece, Class))]
     models = {cls: members for cls in classes if (members := _members(project, cls)) is not None}
+    # How many fields of each model any piece passes by position. "cls" is for `cls(...)`, which may be any model.
     positional: Counter[str] = Counter()
     for piece in digests if models else ():
         for name, count in _positional_counts(project, piece).items():
             positional[name] = max(positional[name], count)
+    # If a model is a piece, its one digest is removed, and a digest for each of its fields takes that place.
     fields = tuple(
         field
         for owner in models
@@ -121,6 +128,7 @@ def _direct_pieces(read: Sequence[Names]) -> dict[Piece, bytes]:
     project, workflow = read[0].project, read[0].function
     digests: dict[Piece, bytes] = {workflow: _workflow_digest(project, workflow)}
     digests |= {names.function: _digest_of(project, names.function) for names in read[1:]}
+    # The lint has found the functions. Add the constants and classes that they name, and what those name in turn.
     pending = [_named_by_checked(project, names.function) for names in read]
     for pieces in pending:  # The list grows during iteration.
         for piece in pieces:
@@ -191,7 +199,10 @@ def _decorators(names: Names) -> list[ast.expr]:
 def _referenced_pieces(
     code: Sequence[ast.AST], resolve: _Resolve, kinds: _Kinds, names: Names
 ) -> Iterator[Piece]:
-    """Yield the pieces of ``kinds`` that ``code`` references, and the classes that it calls, accesses or extends."""
+    """Yield the pieces that ``code`` references, and the classes that it calls, accesses or extends.
+
+    ``kinds`` says whether to yield only variables, or functions too. ``resolve`` finds what an expression names.
+    """
     skipped: set[ast.AST] = set()
     for node in (node for tree in code for node in ast.walk(tree)):
         if node in skipped:
@@ -224,6 +235,7 @@ def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterat
             declared = target.node.args
             parameters = [each.arg for each in (*declared.posonlyargs, *declared.args)]
             is_method = parameters[:1] in (["self"], ["cls"])
+            # The arguments after the method are enough for `self` too.
             fills_every_parameter = len(call.args) - position >= len(parameters)
             passes_instance = isinstance(resolve(argument.value), Class) and fills_every_parameter
             if is_method and not passes_instance and role_decorator(target, names):

@@ -9,8 +9,11 @@ That module finds all the code that a workflow may run, so that the hash of its 
 
 A *piece* is one hashed function, class or module variable.
 
-The lists depend on the source alone, so all workflows share them. Their order determines the order of a stored
-definition's pieces.
+A class is *instantiated* by some code if that may construct it, as ``Order(...)`` does. Only then is the class itself
+hashed. ``Order.KIND`` or an annotation just makes its members candidates.
+
+The lists depend on the source alone, so all workflows share them. Their order determines the order in which the pieces
+are stored. `Names` resolves a name in the source to a `Target`: a part of the project, a builtin, or a library's name.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ if TYPE_CHECKING:
 
 _LOOKUPS: Final = ("getattr", "hasattr", "operator.attrgetter", "operator.methodcaller")
 _FACTORIES: Final = ("map", "functools.partial", "collections.defaultdict", "itertools.starmap")
+"""The functions that may construct a class which is passed to them, as in ``map(Order, rows)``."""
 _RUN_ELSEWHERE: Final = ("Compute", "CallWorkflow", "StartWorkflow")
 
 
@@ -78,6 +82,7 @@ def in_function(project: Project, function: Function) -> References:
     """Return the references of a function, with its decorators and annotations."""
     found, names = References(), Names.of(project, function)
     node = function.node
+    # `@durable` or `@activity` is left out: its options are no code that the function runs.
     _, declaring = role_decorator(function, names) or ("", None)
     decorators = [each for each in node.decorator_list if each is not declaring]
     for part in (*decorators, node.args, *node.body):
@@ -124,6 +129,8 @@ class References:
 
     def read_code(self, node: ast.AST, names: Names, *, instantiated: bool = True) -> None:
         """Record the references in some code. ``instantiated`` is whether it may construct the classes it names."""
+        # The nodes to read next, each with whether a class that it names may be constructed. The cases below amend
+        # this.
         children = [(child, instantiated) for child in ast.iter_child_nodes(node)]
         match node:
             case ast.arg(annotation=annotation) | ast.AnnAssign(annotation=annotation):
@@ -141,6 +148,8 @@ class References:
             case ast.Attribute(value, name):
                 self.attributes.add(name)
                 self._reference(_resolve(node, names), instantiated=instantiated)
+                # `prices.total` uses one member. To mention the module itself would mean that it is passed around as a
+                # value.
                 is_module = isinstance(names.target(value), Module)
                 children = [] if is_module else [(value, False)]
             case ast.Call():
@@ -150,6 +159,7 @@ class References:
             case ast.MatchClass(kwd_attrs=attributes):
                 self.attributes.update(attributes)
                 children = [(child, False) for child, _ in children]
+            # `globals()[name]` is a lookup in this module.
             case ast.Subscript(ast.Call(ast.Name("globals")), key):
                 self._search(names.function.module, key)
             case ast.Subscript(value, key):
@@ -168,23 +178,29 @@ class References:
         callee = dotted_name(names.target(node.func))
         arguments = [*node.args]
         if callee in _LOOKUPS:
+            # `getattr(owner, name)` has the name second, while each argument of `attrgetter` is a name.
             keys = arguments[1:2] if callee.endswith("attr") else arguments
             owner = names.target(arguments[0]) if arguments else None
             for key in keys:
                 self._search(owner, key)
             if isinstance(owner, Module):
+                # The lookup covers the members that it can match, so the module as a whole is not mentioned.
                 del arguments[0]
         is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
+        # `.compensate(activity, ...)`, but `Compute(key, activity, ...)`.
         callee_index = 0 if is_compensation else 1
         is_step = is_compensation or (
             names.effect(node) in _RUN_ELSEWHERE and not _is_chained(node)
         )
+        # The activity is taken out of the arguments, so that its code is not followed. But in `Compute(key, pick())`,
+        # the workflow itself runs `pick`.
         if (
             is_step
             and arguments[callee_index:]
             and not isinstance(arguments[callee_index], ast.Call)
         ):
             self.uses[Step(names.target(arguments.pop(callee_index)))] = None
+        # `RunRef(id).signal(..., start=order)` names a workflow that runs elsewhere too.
         if (started := names.started_by(node)) is not None:
             self.uses[Step(names.target(started.value))] = None
         yield node.func, True
@@ -196,6 +212,7 @@ class References:
         """Record the names that a dynamic lookup such as ``getattr(owner, key)`` can match."""
         match key:
             case ast.Constant(str(text)):
+                # `attrgetter("a.b")` uses both names.
                 pattern = "|".join(map(re.escape, text.split(".")))
             case _:
                 pattern = _pattern(key)
@@ -244,6 +261,8 @@ def _aliased(
     if isinstance(found, Variable):
         yield from ((found.module, each) for each in found.values if each is not None)
         return
+    # The index of a module lacks `type` statements, so such a name is unresolved, or seems external if it is imported.
+    # Find the (module, name) under which it would be defined, and search that module's statements.
     place = (names.function.module, ast.unparse(node)) if found is None else None
     if isinstance(found, External):
         place = names.project.find(found.dotted, found.module)
@@ -263,6 +282,7 @@ def nested_class(_project: Project, owner: Class, name: str) -> Class | None:
     """Return the class ``name`` defined in the body of ``owner``, or None."""
     for part in owner.node.body:
         if isinstance(part, ast.ClassDef) and part.name == name:
+            # The index has the `Class` only as the owner of its methods. One without methods is created here.
             owners = (each.owner for each in owner.module.functions if each.owner)
             return next((each for each in owners if each.node is part), Class(owner.module, part))
     return None

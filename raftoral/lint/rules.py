@@ -1,7 +1,10 @@
 """The names that a workflow may or may not use, and what to use instead.
 
-The lint and the run-time guard share this table. It holds dotted names, never objects. A name on neither list
-belongs to an external module that has not been vetted.
+A workflow's code runs again in each replay, and must get the same values. So ``time.time`` is refused, and ``json``
+is allowed. The lint looks for these names in the source, and the *guard* refuses them while workflow code runs.
+
+The tables hold dotted names, never objects. A name in neither `_FORBIDDEN` nor `_ALLOWED` belongs to an external
+module that has not been vetted, and gets the rule `UNKNOWN`.
 """
 
 from __future__ import annotations
@@ -254,6 +257,7 @@ def rule_of_builtin(name: str) -> Rule | None:
 _PARENT_MODULES: Final = frozenset(
     name.rsplit(".", count)[0] for name in _FORBIDDEN for count in range(1 + name.count("."))
 )
+"""Each forbidden name and its prefixes: "os.environ" gives "os.environ" and "os"."""
 
 
 def has_refused_names(module: str) -> bool:

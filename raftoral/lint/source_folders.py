@@ -27,6 +27,7 @@ def source_folders(project: Path) -> list[Path]:
 
 
 def _declared(tools: dict[str, Any]) -> Iterator[str | Path]:
+    """Yield the folders that the ``[tool]`` table declares for Poetry, Polylith, setuptools and Hatch."""
     yield from (each.get("from", "") for each in tools.get("poetry", {}).get("packages", ()))
     yield from _roots(tools.get("polylith", {}).get("bricks", {}))
 
@@ -37,6 +38,7 @@ def _declared(tools: dict[str, Any]) -> Iterator[str | Path]:
     yield from _roots({folder: name.replace(".", "/") for name, folder in folders.items()})
 
     hatch = tools.get("hatch", {}).get("build", {})
+    # The settings for the wheel override the general ones.
     hatch |= hatch.get("targets", {}).get("wheel", {})
     yield from (Path(each).parent for each in hatch.get("packages", ()))
     yield from hatch.get("dev-mode-dirs", ())
@@ -46,7 +48,11 @@ def _declared(tools: dict[str, Any]) -> Iterator[str | Path]:
 
 
 def _roots(targets: dict[str, str]) -> Iterator[str]:
-    """Yield the folders in which paths have the names that they get in the wheel."""
+    """Yield the folders in which paths have the names that they get in the wheel.
+
+    ``targets`` maps a path in the checkout to its path in the wheel. ``{"libs/pricing": "pricing"}`` gives "./libs". A
+    path that the wheel renames gives nothing, since no folder has it under the imported name.
+    """
     for source, target in targets.items():
         path, name = f"./{source}".rstrip("/"), f"/{target}".rstrip("/")
         if path.endswith(name):

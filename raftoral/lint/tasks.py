@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def task_function(activity: Function, source: str) -> Function:
-    """Return the function in ``source``, as if it stood in the activity's place with its annotations."""
+    """Return the generated function in ``source``, as if it stood in the activity's place with its annotations."""
     node = ast.parse(source).body[0]
     assert isinstance(node, ast.FunctionDef)
     declared = {
@@ -26,5 +26,6 @@ def task_function(activity: Function, source: str) -> Function:
     }
     node.args.args = [copy(declared.get(each.arg, each)) for each in node.args.args]
     node.returns = activity.node.returns
+    # Its only local names are its parameters. None marks each as a plain variable.
     names = dict.fromkeys(each.arg for each in node.args.args)
     return replace(activity, node=node, names={**names}, is_generator=True)

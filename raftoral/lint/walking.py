@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 class Reached(NamedTuple):
-    """A ``node`` of the function of ``names``. ``nested`` means that the walk has entered a scope or a branch."""
+    """An effect or a yield that the walk has found, with the resolver of the function that it is in.
+
+    ``nested`` is whether it is inside ``with scope(...)``, or in a branch of a `Parallel`, a `Race` or a `ForEach`.
+    """
 
     names: Names
     node: ast.AST
@@ -58,6 +61,7 @@ def _own_steps(
         seen.add((node, nested))
         if isinstance(node, ast.Yield | ast.YieldFrom) or effect_of(node, names):
             steps.append(Reached(names, node, nested))
+        # Skip `step = Compute(...)` here. Its value is walked where `step` is used, which may be inside a scope.
         if isinstance(node, ast.Assign) and node.value in values.values():
             continue
         if isinstance(node, ast.Name) and node.id in values:
@@ -96,6 +100,7 @@ def has_yield(nodes: Iterable[ast.AST]) -> bool:
 
 
 def _nests(names: Names, node: ast.AST) -> bool:
+    """Return whether a node opens a scope, or runs branches."""
     if isinstance(node, ast.With):
         opened = (item.context_expr for item in node.items)
         return any(isinstance(each, ast.Call) and is_scope(names, each.func) for each in opened)

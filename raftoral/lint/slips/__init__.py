@@ -29,6 +29,7 @@ def check_slips(names: Names, path_uses: list[ast.Attribute], findings: Findings
     for check in (dropped.check, conditions.check, writes.check, environment.check, inlined.check):
         for node, message, fix in check(code):
             if node not in findings.reported:
+                # A slip that only spoils the text of a log line is just a warning.
                 is_harmless = conditions.is_only_shown(code, node)
                 findings.report(CODE, message, node, help=(fix,), is_warning=is_harmless)
     for (node, message, fix), is_certain in writes.check_arguments(code):

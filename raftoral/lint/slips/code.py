@@ -31,9 +31,13 @@ Found: TypeAlias = "Iterator[tuple[ast.AST, str, str]]"
 
 
 class DeepNames(Names):
-    """Also infers kinds from the bodies of helpers."""
+    """Also infers kinds from the bodies of helpers. `Names`, its base, goes mainly by their annotations.
+
+    With ``def tags(order): return set(order.tags)``, it knows that ``tags(order)`` is a set.
+    """
 
     def _result_kind(self, function: Function) -> Kind | None:
+        """Return the kind of ``function(...)``."""
         kind = super()._result_kind(function)
         if function.node.decorator_list and kind == "generator":
             is_workflow = decorated_as(function, self) == "workflow"
@@ -44,6 +48,7 @@ class DeepNames(Names):
         return kind_of_call or kind
 
     def _declared_result_kind(self, node: ast.expr | None) -> Kind | None:
+        """Return the kind of ``yield from node``."""
         kind = super()._declared_result_kind(node)
         helper = self.target(node.func) if isinstance(node, ast.Call) else None
         if kind or not isinstance(helper, Function):
@@ -52,7 +57,11 @@ class DeepNames(Names):
         return kind_returned
 
     def _inferred(self, function: Function) -> tuple[str | None, str | None]:
-        """Return the kind of a call of a function, and of what its `return` statements return."""
+        """Return the kind of a call of a function, and of what its `return` statements return.
+
+        The first is "flow", "set" or None. The second is "set" for a generator that may return a set, and otherwise
+        None.
+        """
         known = _inferred_kinds(self.project)
         if function not in known:
             known[function] = None, None  # Ends recursion.
@@ -61,7 +70,6 @@ class DeepNames(Names):
             yields = {names.kind(each.value) for each in nodes if isinstance(each, ast.YieldFrom)}
             result = "set" if "set" in returns else None
             if function.is_generator:
-                # A plain generator rarely delegates to `.set(...)` or uses the result of `yield from`.
                 takes_steps = yields & {"flow", "effect"} or any(map(_looks_like_a_step, nodes))
                 known[function] = "flow" if takes_steps else None, result
             else:
@@ -72,10 +80,12 @@ class DeepNames(Names):
 
 @per_project
 def _inferred_kinds(_project: Project) -> dict[Function, tuple[str | None, str | None]]:
+    """Return the project's cache for `DeepNames._inferred`."""
     return {}
 
 
 def _looks_like_a_step(node: ast.AST) -> bool:
+    """Return whether a node is typical of a flow: ``yield from x.set(...)``, or a use of a `yield from`'s result."""
     match node:
         case ast.YieldFrom(ast.Call(ast.Attribute(_, name))):
             return name in ("set", "update", "wait", "respond", "refuse", "signal", "cancel")
@@ -86,7 +96,10 @@ def _looks_like_a_step(node: ast.AST) -> bool:
 
 
 class Step(NamedTuple):
-    """A yielded ``effect``, the ``call`` of its class, and the calls of its ``options`` by name."""
+    """A yielded ``effect``, the ``call`` of its class, and the calls of its ``options`` by name.
+
+    For ``Compute("pay", charge).retry(3)``, those are "Compute", the call of `Compute`, and ``{"retry": ...}``.
+    """
 
     effect: str
     call: ast.Call
@@ -94,7 +107,7 @@ class Step(NamedTuple):
 
     @property
     def is_tolerant(self) -> bool:
-        """Whether it returns `Outcomes`."""
+        """Whether it is a group of branches that returns their `Outcomes`, errors included, instead of their values."""
         return bool(self.options.keys() & {"tolerate", "enough"})
 
 
@@ -137,6 +150,8 @@ class Code:
 
     def steps_of(self, node: ast.AST | None, depth: int = 0) -> list[Step]:
         """Return the steps whose result an expression or a binding is. Empty if it may be anything else."""
+        # `sources` are the places that may give the value: a helper's `return` statements, or the bindings of a
+        # variable. `code` is the function that they are in.
         code: Code | None = self
         sources: list[ast.AST] = []
         match node:
@@ -147,6 +162,7 @@ class Code:
                     return [step]
                 if isinstance(helper := self.names.target(call.func), Function):
                     code = Code.of(self.names.project, helper)
+                    # Otherwise the helper may also fall off its end, and return None.
                     if isinstance(helper.node.body[-1], ast.Return):
                         sources = [each for each in code.nodes if isinstance(each, ast.Return)]
             case ast.Assign() | ast.AnnAssign() | ast.NamedExpr() | ast.Return():
@@ -157,13 +173,14 @@ class Code:
                 pass
         steps: list[Step] = []
         for source in sources:
+            # One source that is no step spoils the answer. The limit on the depth ends cycles such as `a = b; b = a`.
             if code is None or depth > 3 or not (found := code.steps_of(source, depth + 1)):
                 return []
             steps += found
         return steps
 
     def _group_in_variable(self, call: ast.Call) -> Step | None:
-        """Return the step of a chain such as ``group.tolerate(...)``, if that variable is assigned once."""
+        """Return the step of ``group.tolerate(...)``, if ``group`` is assigned once, to a `Parallel` or the like."""
         options: dict[str, ast.Call] = {}
         node: ast.expr = call
         while isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
@@ -185,6 +202,7 @@ class Code:
             case ast.UnaryOp(ast.Not()) | ast.Call(ast.Name("bool")) | ast.match_case():
                 return True
             case ast.BoolOp(_, values):
+                # In `a or b`, the truth of `b` is tested only if that of the whole expression is.
                 return node is not values[-1] or self.is_tested(parent)
             case _:
                 return isinstance(parent, ast.comprehension) and node in parent.ifs
@@ -193,10 +211,12 @@ class Code:
         """Return what an expression is compared with, by an operator or by `match`."""
         match self.parents.get(node):
             case ast.Compare(left, [ast.In() | ast.NotIn()], [right]):
+                # `x in ("a", "b")` compares `x` with each item.
                 return getattr(right, "elts", []) if left is node else []
             case ast.Compare(left, _, others):
                 return [each for each in (left, *others) if each is not node]
             case ast.Match(_, cases):
+                # The alternatives of `case "a" | "b"`, but not the parts of `case ["a", "b"]`.
                 patterns = [
                     each
                     for case in cases

@@ -4,6 +4,8 @@ A replay on another node must take the same steps in the same order. But with ``
 set(order.tags)``, the loop ``for tag in tags(order)`` has another order in each process. RPY18 reports that only if the
 function itself shows the set. This module applies the same rule again, with what `DeepNames` infers from the bodies of
 helpers, and reports a *slip* (RPY38). It also reports ``.astimezone()`` without a zone.
+
+A slip is a misuse that Python accepts. A *kind* is a value's inferred type, such as "set".
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
 def check(code: Code) -> Found:
     """Yield the slips of one function."""
     project, fix = code.names.project, "sort it first, with `sorted(...)`"
+    # A set that a helper returns. Without a call that gives a set, there is no need to read the function again.
     if any(
         isinstance(each, ast.Call | ast.YieldFrom) and code.names.kind(each) == "set"
         for each in code.nodes
@@ -45,6 +48,8 @@ def check(code: Code) -> Found:
             case ast.Call(callee, args, keywords) if isinstance(
                 helper := code.names.target(callee), Function
             ):
+                # A set that is passed to a helper. The parameter must have no other binding, such as `tags =
+                # sorted(tags)`.
                 for name, value in bound_arguments(helper, args, keywords).items():
                     if (
                         code.names.kind(value) == "set"
@@ -66,10 +71,12 @@ def check(code: Code) -> Found:
 
 
 def _ordered_sets(names: Names) -> list[ast.AST]:
-    """Return the places to which RPY18 applies, given these kinds."""
+    """Return the places that use the order of a set (RPY18), if values have the kinds that ``names`` infers."""
     found: list[ast.AST] = []
 
     class Collector:
+        """Takes the diagnostics of `Body`, which checks one function, and keeps only those of RPY18."""
+
         def report(self, code: str, message: str, node: ast.AST, *_: Any, **__: Any) -> None:
             line = getattr(node, "lineno", 0)
             if code == "RPY18" and not is_allowed_at(names.function, code, line):

@@ -2,8 +2,8 @@
 
 Suppose that `order`, in version 5, has ``yield from refund()``, and `refund` is a workflow of its own, in version 1.
 That call starts no child: it runs the generator as a part of the order. So ``if run_version() >= 2`` in `refund`
-compares the order's 5. This *slip* (RPY38) is reported only if the inner workflow or one of its helpers reads the
-version.
+compares the order's 5. This *slip*, a misuse that Python accepts (RPY38), is reported only if the inner workflow or one
+of its helpers reads the version.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 def check(code: Code) -> Found:
     """Yield the slips of one function."""
     for node in _called(code):
+        # A function with the same workflow name is this workflow, perhaps in another version, so it is not reported.
         if (
             isinstance(callee := code.names.target(node), Function)
             and _workflow_name(callee, code) not in (None, _workflow_name(code.function, code))
@@ -39,15 +40,18 @@ def check(code: Code) -> Found:
 
 def _called(code: Code) -> Iterator[ast.expr]:
     """Yield what a function calls, also in lambdas and as the body of a `ForEach`."""
+    # The keys of `parents` are all the nodes in the function.
     for node in code.parents:
         if isinstance(node, ast.Call):
             yield node.func
             if code.library_name(node.func) == "ForEach":
+                # `ForEach(key, items, body)`
                 yield from node.args[2:]
 
 
 def _workflow_name(function: Function, code: Code) -> str | None:
     """Return the source of the name that a function has as a workflow; None if it is none."""
+    # `@durable("name")` states the name, and otherwise it is the function's.
     match role_decorator(function, code.names):
         case "workflow", ast.Call(_, [name, *_]):
             return ast.unparse(name)

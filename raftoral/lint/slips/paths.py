@@ -30,7 +30,7 @@ _TO_PATH: Final = ("joinpath", "relative_to", "with_name", "with_stem", "with_su
 
 
 def check_paths(code: Code, uses: list[ast.Attribute], findings: Findings) -> None:
-    """Report the ``uses`` that are methods of a path; as I/O, if the same expression creates the path."""
+    """Report those of ``uses`` whose object is a path. They are a function's attributes such as ``x.read_text``."""
     if not uses:
         return
     names, module = _PathNames(code), code.function.module
@@ -40,6 +40,8 @@ def check_paths(code: Code, uses: list[ast.Attribute], findings: Findings) -> No
         message = f"`{source_text(module, node)}` {rules.IO.does}"
         calls = (each.func for each in ast.walk(node) if isinstance(each, ast.Call))
         created = next(filter(_is_path_class, map(names.target, calls)), None)
+        # `Path("x").read_text()` is reported as I/O (RPY12), which a comment on the import can allow. A path that
+        # arrives as a value is reported with `CODE` (RPY38), the code for misuses that Python accepts.
         if isinstance(created, External):
             findings.report(rules.IO.code, message, node, help=(rules.IO.help,), imported=created)
         else:
@@ -52,13 +54,17 @@ def _is_path_class(target: Target | None) -> bool:
 
 
 class _PathNames(DeepNames):
-    """Also infers the kinds ``path``, and ``paths`` for a collection of them."""
+    """Also infers the kinds ``path``, and ``paths`` for a collection of them.
+
+    Each method handles one form of expression, and leaves all other cases to the general inference in `DeepNames`.
+    """
 
     def __init__(self, code: Code) -> None:
         super().__init__(code.names.project, code.function)
         for node in code.nodes:
             match node:
                 case ast.For(ast.Name(name), items) | ast.comprehension(ast.Name(name), items):
+                    # The variable of a loop over paths is a path, unless something else binds it too.
                     if self.kind(items) == "paths" and len(code.bindings.get(name, ())) < 2:
                         self.set_kind(name, "path")
                 case _:
@@ -68,6 +74,7 @@ class _PathNames(DeepNames):
         match node:
             case ast.Name(name) if self.kinds.get(name) == "path":
                 return "path"  # Also in a comprehension.
+            # `files[0]` or `files[n]`, but no slice.
             case ast.Subscript(items, ast.Constant() | ast.Name()) if self.kind(items) == "paths":
                 return "path"
             case _:
@@ -97,6 +104,7 @@ class _PathNames(DeepNames):
     def annotation_kind(self, annotation: ast.expr | None, module: Module) -> Kind | None:
         if isinstance(annotation, ast.Subscript):
             origin = ast.unparse(annotation.value).rpartition(".")[2].lower()
+            # The arguments in the brackets, as in `Optional[Path]` or `tuple[Path, ...]`.
             parts = getattr(annotation.slice, "elts", [annotation.slice])
             kinds = [
                 self.annotation_kind(each, module) for each in parts if ast.unparse(each) != "..."
@@ -111,6 +119,7 @@ class _PathNames(DeepNames):
 
     def _declared_result_kind(self, node: ast.expr | None) -> Kind | None:
         call = innermost_call(node)
+        # `ReceiveSignal("file", Path)` returns a value of that type.
         if call is not None and self.effect(call) == "ReceiveSignal" and len(call.args) > 1:
             return self.annotation_kind(call.args[1], self.function.module)
         return super()._declared_result_kind(node)

@@ -8,6 +8,9 @@ these is a *slip* (RPY38), a misuse that Python accepts:
 
 The module also reports state that is shared by accident: a constant idempotency key, a container in the body of a
 class, and a closure that reads a loop's variable after the loop has moved on.
+
+`Code` is an index of one function: the parent of each node, and the bindings and reads of each variable. A *kind* is an
+inferred type, such as "list", or "flow" for a generator of effects.
 """
 
 from __future__ import annotations
@@ -74,6 +77,7 @@ def check_arguments(code: Code) -> Iterator[tuple[tuple[ast.AST, str, str], bool
     """Yield the steps that change their copy of an argument that is read later, and whether the slip is certain."""
     for node in code.nodes:
         match node:
+            # `yield from Compute(key, function, *args)` as a statement, so that the step's result is discarded.
             case ast.Expr(ast.YieldFrom(step) | ast.Yield(step)) if (
                 isinstance(step, ast.Call)
                 and code.library_name(step.func) == "Compute"
@@ -104,10 +108,16 @@ def _only_changed(
 
 
 def _is_write_only(code: Code, parameter: str, *, is_container: bool) -> bool:
-    """Return whether each use of a parameter changes it, or reads a field that is not assigned."""
+    """Return whether each use of a parameter changes it, or reads a field that is not assigned.
+
+    ``order.total = order.price * 2`` alone is write-only. If the function goes on to use ``order.total``, the change
+    may be meant for the function itself.
+    """
     uses = [code.parents[each] for each in code.reads[parameter]]
     written = [each for each in uses if isinstance(getattr(each, "ctx", None), ast.Store)]
-    if is_container:  # The `add` of another object may write to a database.
+    # A call such as `x.add(...)` counts as a change only for a list, a dict or a set. The `add` of another object may
+    # write to a database, which is not lost.
+    if is_container:
         return all(
             each in written
             or (
@@ -117,6 +127,7 @@ def _is_write_only(code: Code, parameter: str, *, is_container: bool) -> bool:
             for each in uses
         )
     fields = {getattr(each, "attr", "") for each in written}
+    # The last condition rules out a method call, which may read the changed field.
     return bool(fields) and all(
         isinstance(each, ast.Attribute)
         and (each in written or each.attr not in fields)
@@ -130,10 +141,12 @@ def _is_checkpoint(code: Code, node: ast.AST) -> bool:
 
 
 def _check_rebinding(code: Code) -> Found:
+    """Report ``approved = True`` after ``approved = yield from Checkpoint(...)``."""
     for name, (first, *later) in code.bindings.items():
         for node in later if later and _is_checkpoint(code, first) else ():
             if not isinstance(node, ast.Assign) or _is_checkpoint(code, node):
                 continue
+            # `approved = approved.value` or `approved = None` gives the handle up on purpose.
             is_unwrapped = ast.unparse(node.value) in ("None", f"{name}.value", f"{name}.get()")
             # If it is used as a handle afterwards, it is another checkpoint, or Python raises an error.
             stays_handle = any(
@@ -172,6 +185,7 @@ def _is_shared(code: Code, field: ast.Attribute) -> bool:
     is_container = False
     for node in (*ast.walk(kind.module.tree), *code.nodes):
         match node:
+            # Any `x.items = ...` in the module may give the objects their own container.
             case ast.Assign([target], value) | ast.AnnAssign(target, _, ast.expr() as value):
                 if any(
                     getattr(each, "attr", "") == field.attr
@@ -212,6 +226,7 @@ def _nonlocals(function: ast.AST) -> set[str]:
 
 
 def _free_variables(function: ast.AST) -> set[str]:
+    """Return the names that a lambda or an inner function takes from the code around it."""
     own = _assigned(function) | {
         each.arg for each in ast.walk(function) if isinstance(each, ast.arg)
     }
@@ -241,7 +256,9 @@ def _changed_by_call(
     """Return the caller's variables whose objects a call visibly changes."""
     target = code.names.target(callee)
     if not isinstance(target, Function):
+        # Such as `items.append`.
         return {_variable_of(callee)} if getattr(callee, "attr", "") in _MUTATORS else set()
+    # For `order.add_fee`, the variable `order` is passed as `self`.
     passed = {"self": callee} | bound_arguments(target, args, keywords)
     changed = _changed_in(target.node)
     return {_variable_of(value) for name, value in passed.items() if name in changed}
@@ -251,6 +268,7 @@ def _changed_by_step(code: Code, function: ast.expr) -> set[str]:
     """Return the workflow's variables that a step visibly changes."""
     changed = _changed_by_call(code, function, args=[], keywords=[])
     if (closure := _closure(code, function)) is not None:
+        # What the closure changes itself, and through the calls in it. Only outer variables count in the end.
         inside = _changed_in(closure) | (_nonlocals(closure) & _assigned(closure))
         for call in ast.walk(closure):
             if isinstance(call, ast.Call):
@@ -262,19 +280,26 @@ def _changed_by_step(code: Code, function: ast.expr) -> set[str]:
 
 
 def _is_of_workflow(code: Code, variable: str) -> bool:
+    """Return whether a variable belongs to a generator, which is the workflow or a helper that takes steps."""
     return (owner := code.owner_of(variable)) is not None and owner.function.is_generator
 
 
 def _check_capture(
     code: Code, step: ast.Call, function: ast.expr, *, is_deferred: bool = False
 ) -> Found:
-    """Report a closure that reads a loop's variable after the loop has moved on."""
+    """Report a closure that reads a loop's variable after the loop has moved on.
+
+    In ``[Compute(str(n), lambda: send(n)) for n in items]``, each lambda runs later, and sees the last `n`. A
+    compensation ``is_deferred``: it runs later even if its step is yielded at once.
+    """
     if (closure := _closure(code, function)) is None:
         return
+    # Climb from the step to the loops around it. `stored_in` are the variables that the step is put into.
     node: ast.AST = step
     stored_in: set[str] = set()
     while (parent := code.parents.get(node)) is not None:
         node = parent
+        # The step is yielded or returned before the loop moves on.
         if isinstance(node, ast.Yield | ast.YieldFrom | ast.Return) and not is_deferred:
             return
         if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Expr):
@@ -283,6 +308,7 @@ def _check_capture(
             yields = (
                 each for each in ast.walk(node) if isinstance(each, ast.Yield | ast.YieldFrom)
             )
+            # So is a step whose variable is yielded inside the loop.
             if not is_deferred and any(
                 getattr(part, "id", "") in stored_in for each in yields for part in ast.walk(each)
             ):
