@@ -102,10 +102,8 @@ def stored_attribute(value: object, name: str) -> Any:
     base: Any = type if issubclass(kind, type) else object
     try:
         return base.__getattribute__(value, name)
-    except (
-        AttributeError,
-        ValueError,
-    ):  # wrapt raises the second for a proxy that wraps nothing yet.
+    except AttributeError, ValueError:
+        # The library wrapt raises `ValueError` for a proxy that wraps nothing yet.
         return None
 
 

@@ -15,7 +15,7 @@ import time
 from bisect import bisect_left
 from contextlib import contextmanager
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.registry.interceptors import BufferingInterceptor, cluster_id
@@ -58,6 +58,16 @@ _Unfinished: TypeAlias = "dict[str, tuple[Attempting, int]]"
 
 _STILL_OPEN: Final = (h.AttemptState, h.Remembered, h.CallbackOpened, h.BranchesOpened)
 """The events after which a step is still open."""
+
+
+class _Step(NamedTuple):
+    """What a history records of one step."""
+
+    group: str
+    """The path of the `Parallel`, `Race` or `ForEach` in one of whose branches it is; empty if there is none."""
+    start: int
+    events: list[tuple[int, Any]]
+    """Its events, each after the time at which it was committed."""
 
 
 class Tracing(BufferingInterceptor):
@@ -129,10 +139,8 @@ class Tracing(BufferingInterceptor):
             yield
             return
         ids = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
-        key, entry = (
-            (cluster_id.get()(), attempt.run, attempt.generation),
-            (attempt, time.time_ns() // _NANOS_PER_MILLI),
-        )
+        key = cluster_id.get()(), attempt.run, attempt.generation
+        entry = attempt, time.time_ns() // _NANOS_PER_MILLI
         with self._lock:
             steps = self._unfinished.setdefault(key, {})
             steps[attempt.step] = entry
@@ -195,7 +203,8 @@ class _Spans:
         self._events: list[tuple[int, Any]] = [
             *zip(history.times, map(h.decode, history.events), strict=True)
         ]
-        self._started: h.RunStarted = self._events[0][1]
+        _, first_event = self._events[0]
+        self._started: h.RunStarted = first_event
         self._is_first = not self._started.generation or self._started.at > history.times[0]
         """Whether no generation precedes this one. A fork starts later than the events that it inherits."""
         self._attempts_of = {
@@ -232,7 +241,7 @@ class _Spans:
             end, last = events[-1]
             if isinstance(last, _STILL_OPEN):
                 # It lasted until the run was cancelled, its race was decided, or the run ended.
-                closed_at, closing = steps[group][2][-1] if group else self._events[-1]
+                closed_at, closing = steps[group].events[-1] if group else self._events[-1]
                 is_closed = isinstance(closing, h.BranchesClosed)
                 cancelled_at = cancellations[bisect_left(cancellations, end) :][:1]
                 end = min([closed_at if is_closed else self._events[-1][0], *cancelled_at])
@@ -241,16 +250,14 @@ class _Spans:
             yield from self._attempts(path, start, events)
         yield from self._cut_off(unfinished, steps)
 
-    def _cut_off(
-        self, unfinished: _Unfinished, steps: dict[str, tuple[str, int, list[tuple[int, Any]]]]
-    ) -> Iterator[ReadableSpan]:
+    def _cut_off(self, unfinished: _Unfinished, steps: dict[str, _Step]) -> Iterator[ReadableSpan]:
         """Yield the spans of the attempts that the run's end left without an event, and of their steps if missing."""
-        end = self._events[-1][0]
+        end, _ = self._events[-1]
         failure = ["Interrupted", "the run ended before the outcome was recorded", {}]
         for step, (attempt, start) in unfinished.items():
             path = f"{UNDO}{step}{OUTCOME}" if step in self._attempts_of else step
             number = attempt.attempt - self._attempts_of.get(step, 0)
-            events = steps[path][2] if path in steps else []
+            events = steps[path].events if path in steps else []
             if (
                 number < 1
                 or path in self._attempts_of
@@ -283,12 +290,12 @@ class _Spans:
             return None
         return context_of(parent, int(generation), step, is_remote=True)
 
-    def _steps(self) -> dict[str, tuple[str, int, list[tuple[int, Any]]]]:
+    def _steps(self) -> dict[str, _Step]:
         """Return, by path, each step's enclosing group of branches, start time and timestamped events.
 
         A step starts at the previous event of its branch, or else when its group was opened.
         """
-        steps: dict[str, tuple[str, int, list[tuple[int, Any]]]] = {}
+        steps: dict[str, _Step] = {}
         latest_at, opened_at = {"": self._events[0][0]}, dict[str, int]()
         for at, event in self._events:
             if path := getattr(event, "path", ""):
@@ -299,9 +306,8 @@ class _Spans:
                 )
                 branch = group and group + path[len(group) + 1 :].partition("/")[0]
                 if not isinstance(event, h.WithoutSpan):
-                    steps.setdefault(path, (group, latest_at.get(branch) or opened_at[group], []))[
-                        2
-                    ].append((at, event))
+                    start = latest_at.get(branch) or opened_at[group]
+                    steps.setdefault(path, _Step(group, start, [])).events.append((at, event))
                 latest_at[branch] = at
                 if isinstance(event, h.BranchesOpened):
                     opened_at[path] = at
@@ -318,8 +324,8 @@ class _Spans:
         """
         ends = [n for n, (_, each) in enumerate(events[:-1]) if isinstance(each, h.ActivityEnded)]
         if ends:
-            start, events = events[ends[-1]][0], events[ends[-1] + 1 :]
-        last, last_number = events[-1][1], 0
+            (start, _), *events = events[ends[-1] :]
+        (_, last), last_number = events[-1], 0
         step, before = self._attempted_step(path)
         name = (
             describe_call(last.call).partition("(")[0]

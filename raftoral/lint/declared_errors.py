@@ -211,8 +211,7 @@ def leaves_doubt(caught: Target) -> bool:
     # Only the name is known here. So the run time's two classifiers get a stand-in class and a stand-in stored failure
     # with that name. `UNKNOWN` means that the response was lost or late.
     is_lost = classify_by_name(type(name, (), {})) == UNKNOWN
-    message, details = "", dict[str, str]()
-    return is_lost or is_timeout(caught) or outcome_unknown([name, message, details])
+    return is_lost or is_timeout(caught) or outcome_unknown([name, "", {}])
 
 
 def _name_of(target: Target | type) -> str:

@@ -54,8 +54,8 @@ def attention_of(
     while state.get(counters.CURSOR) != counters.ALL:
         world.propose(CountRuns(COUNTED_AT_ONCE))
     rows, messages = [*_stored_rows(world), *causes.skipping_rows(state)], dict[str, str]()
-    for core in owners:
-        run, steps = core.run, _standing(world, core, queue_of)
+    for owner in owners:
+        run, steps = owner.run, _pending_steps(world, owner, queue_of)
         if steps and (need := causes.need_of(run, steps)) is not None:
             kind, step = need
             messages[run.id] = step.message
@@ -86,7 +86,8 @@ def _stored_rows(world: World) -> Iterator[CauseRow]:
                 yield own, 1, [example]
             continue
         oldest = [*islice(counters.runs_of(state, cause), causes.EXAMPLES)]
-        first = runs.find(state, RunId(oldest[0][1]))
+        _, first_id = oldest[0]
+        first = runs.find(state, RunId(first_id))
         if first is not None and not _is_expected(world, cause, first):
             yield cause, number, oldest
 
@@ -103,13 +104,13 @@ def _is_expected(world: World, cause: Cause, first: Run) -> bool:
     return cause.kind == DELAYED
 
 
-def _standing(
-    world: World, core: RunOwner, queue_of: Callable[[ComputeWait], str]
+def _pending_steps(
+    world: World, owner: RunOwner, queue_of: Callable[[ComputeWait], str]
 ) -> list[StandingView]:
     """Return the steps for which a run is waiting, with the state of their attempts."""
-    run, pending = core.run, pending_steps_of(core.replay)
+    run, pending = owner.run, pending_steps_of(owner.replay)
     attempted = {
-        each.path: each._asdict() for each in attempt_states(pending, core.attempted, queue_of)
+        each.path: each._asdict() for each in attempt_states(pending, owner.attempted, queue_of)
     }
     times, steps = world.times(run.id), []
     for path, kind, name, line, position, unattended, cancelling in pending:

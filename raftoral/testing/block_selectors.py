@@ -35,7 +35,8 @@ class Selector(NamedTuple):
 def select(places: Places, arguments: Any) -> Selector:
     """Return the selector that matches a call with these arguments, positional or named."""
     is_named = isinstance(arguments, dict)
-    return Selector(places, [arguments.get(n) if is_named else arguments[at] for at, n in places])
+    values = [arguments.get(name) if is_named else arguments[position] for position, name in places]
+    return Selector(places, values)
 
 
 class Index:
@@ -64,13 +65,13 @@ class Index:
 
 
 def _key(selector: Selector) -> Hashable:
-    return selector.places, *islice(_parts(selector.values), _PARTS_MAX)
+    return selector.places, *islice(_flattened(selector.values), _PARTS_MAX)
 
 
-def _parts(value: Any) -> Iterator[Hashable]:
+def _flattened(value: Any) -> Iterator[Hashable]:
     if isinstance(value, list | dict):
         yield len(value)
         for each in value if isinstance(value, list) else map(value.get, sorted(value)):
-            yield from _parts(each)
+            yield from _flattened(each)
     else:
         yield value

@@ -34,8 +34,9 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Span
 
 _EMPTY: Final = Unit(
-    "test", 1, [], ["none"], [], [], [], [], [], [], [], [], [], [], [], 0, [], FUEL
-)
+    name="test", version=1, inputs=[], output=["none"], raises=[], records=[], enums=[], errors=[], activities=[],
+    children=[], signals=[], updates=[], queries=[], search=[], functions=[], slots=0, body=[], fuel=FUEL,
+)  # fmt: skip
 
 
 class BlockValues:

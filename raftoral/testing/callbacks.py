@@ -76,9 +76,8 @@ def _beat(world: World, token: str) -> None:
 
 
 def _decide(world: World, approval_id: str, decision: Any) -> None:
-    with suppress(
-        CallbackOver
-    ):  # The workflow has withdrawn the approval, so this is not a test error.
+    # The workflow may have withdrawn the approval, which is not a test error.
+    with suppress(CallbackOver):
         world.decide(approval_id, decision)
 
 

@@ -90,18 +90,20 @@ def _measure_coverage(unit: Unit, body: list[ast.Stmt], notes: Notes, source: So
     branches = 0
     for number, statement in enumerate(body):
         if number not in notes.reached:
-            missed.add(source.place(statement.span.start)[0])
+            line, _ = source.place(statement.span.start)
+            missed.add(line)
         for branch, (label, start) in enumerate(branches_at(statement)):
             branches += 1
             if (number, branch) not in notes.taken:
-                skipped.append((source.place(start)[0], label))
+                line, _ = source.place(start)
+                skipped.append((line, label))
     return Covered(
         unit.name,
         unit.version,
-        len(body),
-        len(notes.reached),
-        tuple(sorted(missed)),
-        branches,
-        len(notes.taken),
-        tuple(sorted(skipped)),
+        statements=len(body),
+        reached=len(notes.reached),
+        missed=tuple(sorted(missed)),
+        branches=branches,
+        taken=len(notes.taken),
+        skipped=tuple(sorted(skipped)),
     )

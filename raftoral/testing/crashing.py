@@ -126,12 +126,10 @@ def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
     if not crashed.history:
         return "\n".join(f"  {message}" for _, message in crashed.wrong)
     if encode_for_comparison(crashed.events) == encode_for_comparison(baseline.events):
-        times = [text(span_of(verdict.elapsed)) for verdict in (baseline, crashed)]
-        return (
-            ""
-            if times[0] == times[1]
-            else "  the run takes {} without the crash, {} with it".format(*times)
-        )
+        usual, actual = (text(span_of(verdict.elapsed)) for verdict in (baseline, crashed))
+        if usual == actual:
+            return ""
+        return f"  the run takes {usual} without the crash, {actual} with it"
     settled = ([event for _, event in each.settled] for each in (baseline, crashed))
     if _was_interrupted(*settled) or _has_checked_lost_outcome(baseline.events, crashed.events):
         return ""
@@ -257,9 +255,9 @@ def _has_checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event
         return {e.path for e in events if isinstance(e, ActivityEnded) and e.path.endswith(OUTCOME)}
 
     extra = checked(crashed) - checked(baseline)
-    return bool(extra) and encode_for_comparison(baseline[-1:]) == encode_for_comparison(
-        crashed[-1:]
-    )
+    if not extra:
+        return False
+    return encode_for_comparison(baseline[-1:]) == encode_for_comparison(crashed[-1:])
 
 
 def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:

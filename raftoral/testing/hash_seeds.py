@@ -132,7 +132,11 @@ def locate_workflow(workflow: Testable[Any]) -> CodeLocation:
             f"not inside {function.__qualname__.rpartition('.')[0] or 'an interactive session'}"
         )
     return CodeLocation(
-        "", module.__name__, file, workflow.name, workflow.version, module.__package__ or ""
+        module=module.__name__,
+        file=file,
+        name=workflow.name,
+        version=workflow.version,
+        package=module.__package__ or "",
     )
 
 

@@ -31,10 +31,12 @@ def lacks_mock(wait: ComputeWait) -> bool:
 def explain_first_hold(world: World) -> str:
     """Say which run waits for a verdict, and why; empty if none does."""
     if held := world.held_step():
-        return f"in run {held[0]}, {explain_hold_in(world, *held)}"
+        run_id, wait = held
+        return f"in run {run_id}, {explain_hold_in(world, run_id, wait)}"
     if awaited := world.awaited_verdict():
+        run_id, path = awaited
         return (
-            f"in run {awaited[0]}, step `{awaited[1]}` may have done its work although it was cancelled, so what "
+            f"in run {run_id}, step `{path}` may have done its work although it was cancelled, so what "
             "follows waits for a verdict. If that work may be lost, make the step `best_effort`"
         )
     return ""

@@ -82,7 +82,7 @@ class MockRuns:
             value, outcome = EXACT_VALUES.encode(takes.result) if has_value else None, ""
         data = pack(value, floats=True)
         return takes.span, commands.ReplyToAsk(
-            ask.sender, ask.path, ask.id, number, not outcome, data, outcome
+            ask.sender, ask.path, ask.id, number, ok=not outcome, value=data, outcome=outcome
         )
 
     def choose(self, _sender: str, request: RunAsked) -> Callable[..., Any] | None:

@@ -77,9 +77,10 @@ class Group:
         self.examples.append((run_id, describe_change(differences[0]) if differences else ""))
         for each in differences:
             old, new = _amount(each.old), _amount(each.new)
-            # Each is (amount, currency).
-            if old and new and old[1] == new[1]:
-                self.sums[new[1]] = self.sums.get(new[1], 0) + new[0] - old[0]
+            if old and new:
+                (old_amount, old_currency), (new_amount, currency) = old, new
+                if old_currency == currency:
+                    self.sums[currency] = self.sums.get(currency, 0) + new_amount - old_amount
 
     @property
     def runs(self) -> int:
@@ -139,7 +140,7 @@ class Preview:
         for each in result.differences:
             key = each.line, each.what
             is_kept = key in self.groups or len(self.groups) < GROUPS_MAX
-            key, each = (key, each) if is_kept else (_OTHERS, Difference(*_OTHERS, 0))
+            key, each = (key, each) if is_kept else (_OTHERS, Difference(*_OTHERS, position=0))
             self.groups.setdefault(key, Group())
             by_group.setdefault(key, []).append(each)
         for key, differences in by_group.items():
@@ -159,7 +160,8 @@ class Preview:
         """Yield a run and its reason for each reason why runs would park."""
         for (outcome, reason), group in self.reasons.items():
             if outcome is Outcome.PARKS:
-                yield group.examples[0][0], reason
+                run_id, _ = group.examples[0]
+                yield run_id, reason
 
     def counts(self) -> str:
         """Return how many runs have each outcome, such as ``5 are the same, 3 differ``."""
@@ -252,7 +254,8 @@ class Comparer:
         try:
             check_input(self._code, decode(view.events[0]))
         except InvalidInput as error:
-            return WhatIf(Outcome.DIFFERS, [Difference("", "the input is refused", 0, new=error)])
+            refused = Difference(line="", what="the input is refused", position=0, new=error)
+            return WhatIf(Outcome.DIFFERS, [refused])
         past = Past(RunId(view.run_id), view.events, view.times, self._own_code(view))
         try:
             with limit_steps(self._watchdog):

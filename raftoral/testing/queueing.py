@@ -184,27 +184,27 @@ class WorldQueues:
             if not is_running(each.run_id, each.wait.path):
                 del self._admitted[number]
                 self._releases.append(number)
-        asks, self._unsent = [each for each in self._unsent if each in self._waiting], []
+        requests, self._unsent = [each for each in self._unsent if each in self._waiting], []
         releases, self._releases = self._releases, []
         delays, self._delays = self._delays, []
-        if not (asks or releases or delays):
+        if not (requests or releases or delays):
             if is_due := bool(self._declared) and queues.may_grant(self._reader, now):
-                self._propose(TendQueues([], []))
+                self._propose(TendQueues(sessions=[], renewals=[]))
             return is_due
-        places = [self._waiting[each].place for each in asks]
-        for ask, (queue, _, _, declared, _) in zip(asks, places, strict=True):
-            limits = None if declared is None else declared.limits
-            self._declare(queue, limits, self._waiting[ask].run_id)
+        places = [self._waiting[each].place for each in requests]
+        for number, place in zip(requests, places, strict=True):
+            limits = None if place.declared is None else place.declared.limits
+            self._declare(place.queue, limits, self._waiting[number].run_id)
         renewal = AskPermits(
             NO_NODE,
             _SESSION,
-            next(self._renewals),
-            releases,
-            asks,
-            [each.queue for each in places],
-            [each.key for each in places],
-            [each.priority for each in places],
-            [now] * len(asks),
+            renewal=next(self._renewals),
+            back=releases,
+            asks=requests,
+            queues=[each.queue for each in places],
+            keys=[each.key for each in places],
+            priorities=[each.priority for each in places],
+            since=[now] * len(requests),
             delayed_queues=[place.queue for place, _ in delays],
             delayed_keys=[place.key for place, _ in delays],
             delays=[delay for _, delay in delays],

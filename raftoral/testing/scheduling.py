@@ -44,7 +44,9 @@ class WorldSchedules:
             after = Millis(max(world.clock, spec.start_at - 1))
             next_at = Calendar(spec.when, spec.zone).after(after) or Millis(0)
             stored = stored_form(spec, pack_value(given), spec.parameters)
-            world.propose(PutSchedule(each.id, stored.encode(), Index(0), next_at))
+            world.propose(
+                PutSchedule(each.id, stored.encode(), instead_of=Index(0), next_at=next_at)
+            )
 
     def next_time(self) -> Millis | None:
         """Return when the next schedule is due, if any is."""

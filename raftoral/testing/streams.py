@@ -58,5 +58,5 @@ def stored_items(reader: Reader, run_id: RunId, returns: Any) -> list[StreamItem
     # A batch is (its end in the stream, data). Each page continues after the last batch so far.
     while page := streams.page(reader, run_id, head, batches[-1][0] if batches else 0):
         batches += page
-    items = items_of(mark_of(f"world/{run_id}", head), 0, batches)
+    items = items_of(mark_of(f"world/{run_id}", head), offset=0, batches=batches)
     return [replace(item, value=result_as(item.value, returns)) for item in items]

@@ -65,18 +65,22 @@ class Tables:
         function, *wrapped = functions
         assert function is not None
         once = wait.effect.options.once
-        marked = [
+        transactional = [
             each for each in (function, *wrapped) if each and is_transactional(each, once=once)
         ]
-        results = self._attach(run, wait, context, "", None, transactional=bool(marked))
+        results = self._attach(
+            run, wait, context, probe="", failure=None, transactional=bool(transactional)
+        )
         # A probe needs the original arguments, which the attempt may change.
-        untouched = deepcopy((args, kwargs)) if marked else (args, kwargs)
+        probe_args, probe_kwargs = deepcopy((args, kwargs)) if transactional else (args, kwargs)
         try:
             result = _call_in(context, wait, partial(function, *args, **kwargs))
         finally:
             self._calls.pop((run.id, wait.path), None)
-            if marked and results.is_used:
-                self._calls[run.id, wait.path] = partial(marked[0], *untouched[0], **untouched[1])
+            if transactional and results.is_used:
+                self._calls[run.id, wait.path] = partial(
+                    transactional[0], *probe_args, **probe_kwargs
+                )
         context.memory.check_result()
         warn_of_dropped_calls(context)
         return result
