@@ -16,6 +16,7 @@ GroupId = NewType("GroupId", int)
 """Identifies one Raft log. Group 0 manages the cluster, and groups 1..n execute runs."""
 
 Term = NewType("Term", int)
+"""A Raft election period."""
 Index = NewType("Index", int)
 """The index of an entry in a group's log, from 1."""
 
@@ -24,8 +25,9 @@ Position = NewType("Position", int)
 """The position of an event in a run's history, from 0."""
 
 Version = NewType("Version", int)
+"""The number of a version of a workflow."""
 Epoch = NewType("Epoch", int)
-"""An owner's fencing token: the log index of the entry that made it the owner."""
+"""The fencing token of the node that *owns* (executes) a run: the log index of the entry that made it the owner."""
 
 Millis = NewType("Millis", int)
 """A timestamp in milliseconds since 1970 UTC on a group's clock, or a duration in milliseconds."""

@@ -44,6 +44,7 @@ def read_global(
     try:
         if type(value) is _LAZY_IMPORT:
             value = value.resolve()
+            # Replace the placeholder, as Python does at the first use.
             if type(names) is dict:
                 names[name] = value
         elif name not in names and is_imported_lazily(
@@ -65,6 +66,7 @@ def read_globals(names: Mapping[str, Any]) -> dict[str, Any]:
     """
     found = dict(names)
     for name in [name for name, value in found.items() if type(value) is _LAZY_IMPORT]:
+        # `lazy import pandas` has no dot in its text, unlike the placeholder of `lazy from kids import kid`.
         is_module = re.fullmatch(r"<lazy_import '\w+'>", repr(placeholder := found[name]))
         if not is_module:
             found[name] = read_global(names, name, placeholder)
@@ -88,17 +90,21 @@ def is_imported_lazily(module: str) -> bool:
 
 def is_proxy(value: object) -> bool:
     """Return whether a value can pass for an instance of another class, by overriding ``__class__``."""
+    # `object`, the last of the bases, defines the ordinary `__class__`.
     return any("__class__" in vars(base) for base in type(value).__mro__[:-1])
 
 
 def stored_attribute(value: object, name: str) -> Any:
     """Return an attribute, or None if it is missing or if a property or ``__getattr__`` would have to compute it."""
     if type(value) is MethodType and name != "__self__":
+        # A bound method passes other attributes on to its function.
         return stored_attribute(value.__func__, name)
     kind = type(value)
     member = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+    # The class has a descriptor of this name, such as a property, which would run code.
     if hasattr(type(member), "__get__") and not _reads_storage(member, value):
         return None
+    # The base's method bypasses an overridden `__getattribute__`, and never calls `__getattr__`.
     base: Any = type if issubclass(kind, type) else object
     try:
         return base.__getattribute__(value, name)
@@ -108,7 +114,11 @@ def stored_attribute(value: object, name: str) -> Any:
 
 
 def _reads_storage(descriptor: object, value: object) -> bool:
-    """Return whether a descriptor only reads a field. One in C does, unless it belongs to a proxy that may be lazy."""
+    """Return whether a descriptor only reads a field of ``value``, and runs none of the application's code.
+
+    That holds for a slot (`MemberDescriptorType`). It is taken to hold for a getter in C (`GetSetDescriptorType`) too,
+    except on a proxy, whose getters may evaluate it. There, only ``__wrapped__`` of wrapt's eager proxy is safe.
+    """
     if type(descriptor) is not GetSetDescriptorType:
         return type(descriptor) is MemberDescriptorType
     # wrapt's class is also vendored under other module names.

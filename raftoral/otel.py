@@ -6,6 +6,9 @@ therefore write a span without coordination, and an activity's own spans can ref
 A run's spans are written from its committed history when it ends, so another member writes them if the owner is
 killed. These spans bypass the SDK's tracer, so this module applies its settings itself: ``OTEL_SDK_DISABLED``,
 the sampler and the span limits.
+
+A step's *path* is its unique name in its run, such as ``pay`` or ``both[0]/pay``. A run has one history for each
+*generation*; it starts the next when it continues as new or is retried.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
 _SCOPE: Final = InstrumentationScope("raftoral")
 _NANOS_PER_MILLI: Final = 1_000_000
 ATTEMPTS_MAX: Final = 1_000
+"""Attempts that left no event get spans only below this number."""
 UNFINISHED_RUNS_MAX: Final = 10_000
 """For how many runs `Tracing` remembers the attempts that have not returned."""
 FLUSH_EVERY: Final = 512
@@ -84,7 +88,10 @@ class Tracing(BufferingInterceptor):
         self._disabled = isinstance(self._tracer, trace.NoOpTracer)
         self._sampler, self._limits = provider.sampler, SpanLimits()
         self._unfinished: dict[tuple[str, str, int], _Unfinished] = {}
-        """By cluster, run and generation. The history of a terminated run lacks the attempts that were in flight."""
+        """The attempts in flight, by cluster, run and generation.
+
+        If the run is terminated, its history lacks them, so `ended` takes them from here.
+        """
         self._lock = threading.Lock()
         self._unflushed = 0
         self._writing = threading.Lock()
@@ -104,6 +111,7 @@ class Tracing(BufferingInterceptor):
         A PRODUCER span in the caller's trace covers the request; a CONSUMER span in the run's trace links back.
         """
         context = propagate.extract(message.headers) if message.headers else None
+        # A caller without a trace has nothing to link.
         if self._disabled or not trace.get_current_span(context).get_span_context().is_valid:
             yield
             return
@@ -145,9 +153,11 @@ class Tracing(BufferingInterceptor):
             steps = self._unfinished.setdefault(key, {})
             steps[attempt.step] = entry
             if len(self._unfinished) > UNFINISHED_RUNS_MAX:
+                # Forget the oldest run, whose end this node may never see.
                 del self._unfinished[next(iter(self._unfinished))]
         with trace.use_span(trace.NonRecordingSpan(self._apply_sampler(ids))):
             yield
+        # The attempt has returned. Meanwhile, a later attempt may have replaced its entry, or the run's table.
         with self._lock:
             if steps.get(attempt.step) is entry:
                 del steps[attempt.step]
@@ -212,16 +222,19 @@ class _Spans:
             for _, event in self._events
             if isinstance(event, h.ActivityEnded)
         }
+        """The number of attempts of each step that has ended, by path."""
 
     def _id(self, step: str = "", attempt: int = 0) -> trace.SpanContext:
         """Return the span context of this run, or of one of its steps or attempts."""
+        # Others refer to a run's first span as generation 0, also if its history has a higher number.
         generation = 0 if self._is_first and not step else self._started.generation
         return context_of(self._history.run_id, generation, step, attempt)
 
     def _attempted_step(self, path: str) -> tuple[str, int]:
         """Return the step that the attempts at ``path`` belong to, and how many it had before.
 
-        The attempts that resolve an unknown outcome continue those of the original step.
+        If the outcome of the step ``pay`` is unknown, a saga finds it out by repeating the step under the path
+        ``undo/pay#outcome``. Those attempts continue the numbers of the original step.
         """
         if not path.endswith(OUTCOME):
             return path, 0
@@ -234,6 +247,7 @@ class _Spans:
         failure = (
             last.value if isinstance(last, h.RunEnded) and last.status != "completed" else None
         )
+        # The run's own span has no step and no attempt number.
         yield self._span(self._history.name, "", 0, self._parent_span(), start, end, failure)
         steps = self._steps()
         cancellations = [at for at, event in self._events if isinstance(event, h.CancelRequested)]
@@ -245,6 +259,7 @@ class _Spans:
                 is_closed = isinstance(closing, h.BranchesClosed)
                 cancelled_at = cancellations[bisect_left(cancellations, end) :][:1]
                 end = min([closed_at if is_closed else self._events[-1][0], *cancelled_at])
+            # An event with `ok=False` has the failure as its `value`, or, for an update, as its `answer`.
             failure = None if getattr(last, "ok", True) else getattr(last, "answer", last.value)
             yield self._span(path.rpartition("/")[2], path, 0, self._id(group), start, end, failure)
             yield from self._attempts(path, start, events)
@@ -255,9 +270,11 @@ class _Spans:
         end, _ = self._events[-1]
         failure = ["Interrupted", "the run ended before the outcome was recorded", {}]
         for step, (attempt, start) in unfinished.items():
+            # If the step has ended already, this attempt is a saga's check of its outcome; see `_attempted_step`.
             path = f"{UNDO}{step}{OUTCOME}" if step in self._attempts_of else step
             number = attempt.attempt - self._attempts_of.get(step, 0)
             events = steps[path].events if path in steps else []
+            # Skip an attempt whose outcome the history does record.
             if (
                 number < 1
                 or path in self._attempts_of
@@ -268,6 +285,7 @@ class _Spans:
             ):
                 continue
             if not events:
+                # The innermost group that encloses the step is its parent.
                 groups = (each for each in steps if path.startswith((f"{each}/", f"{each}[")))
                 parent = self._id(max(groups, key=len, default=""))
                 yield self._span(path.rpartition("/")[2], path, 0, parent, start, end, failure)
@@ -285,6 +303,7 @@ class _Spans:
             return context_of(run, is_remote=True)
         if run.count("/") == 2 and child_ids.is_shortened(run):
             return context_of(parent, is_remote=True)  # A shortened id does not name its step.
+        # A child's id is `PARENT/GENERATION/STEP`. Any other run has no parent span.
         generation, _, step = run.removeprefix(f"{parent}/").partition("/")
         if not (step and generation.isdecimal()):
             return None
@@ -296,6 +315,7 @@ class _Spans:
         A step starts at the previous event of its branch, or else when its group was opened.
         """
         steps: dict[str, _Step] = {}
+        # The time of the latest event of each branch, where "" is the run's top level; and the groups that are open.
         latest_at, opened_at = {"": self._events[0][0]}, dict[str, int]()
         for at, event in self._events:
             if path := getattr(event, "path", ""):
@@ -304,6 +324,7 @@ class _Spans:
                     key=len,
                     default="",
                 )
+                # A key for the branch of `group` that the path is in.
                 branch = group and group + path[len(group) + 1 :].partition("/")[0]
                 if not isinstance(event, h.WithoutSpan):
                     start = latest_at.get(branch) or opened_at[group]
@@ -320,7 +341,8 @@ class _Spans:
     ) -> Iterator[ReadableSpan]:
         """Yield a span for each attempt of a step, including attempts that left no event.
 
-        A retry reopens a failed compensation, which counts from 1 again. Its new attempts replace the old ones.
+        A retry of the run reopens a failed compensation, whose attempts then count from 1 again. Their spans would have
+        the same ids as the old ones, so only the events after the step's last earlier end are used.
         """
         ends = [n for n, (_, each) in enumerate(events[:-1]) if isinstance(each, h.ActivityEnded)]
         if ends:
@@ -336,11 +358,15 @@ class _Spans:
             if isinstance(event, h.AttemptFailed):
                 number, failure = event.attempt, event.error
             elif isinstance(event, h.ActivityEnded):
+                # An AI agent's attempt that ends to wait for a person is stored as a failure, but is none.
                 has_failed = not (event.ok or is_wait(event.value))
                 number, failure = event.attempts, cast("Any", event.value if has_failed else None)
             else:
+                # After an operator's decision, the next attempt starts then.
                 start = at if isinstance(event, h.StepResolved) else start
                 continue
+            # The numbers that were skipped. The history records the first `FAILURES_MAX` failures, so a gap among those
+            # is an interrupted attempt. Later failures may just have been left out.
             for lost in range(last_number + 1, min(number, ATTEMPTS_MAX)):
                 kind = "Interrupted" if lost <= h.FAILURES_MAX else "NotRecorded"
                 unknown = [kind, "the history does not record how this attempt ended", {}]
@@ -348,6 +374,7 @@ class _Spans:
             if number != last_number:
                 yield self._span(name, step, before + number, self._id(path), start, at, failure)
             last_number = number
+            # The next attempt starts when its backoff ends, unless the step is *held*: it then waits for an operator.
             start = at if getattr(event, "held", "") else getattr(event, "next_at", at)
 
     def _span(

@@ -209,7 +209,7 @@ def leaves_doubt(caught: Target) -> bool:
         return False
     name = _name_of(caught)
     # Only the name is known here. So the run time's two classifiers get a stand-in class and a stand-in stored failure
-    # with that name. `UNKNOWN` means that the response was lost or late.
+    # (`[name, message, details]`) with that name. `UNKNOWN` means that the response was lost or late.
     is_lost = classify_by_name(type(name, (), {})) == UNKNOWN
     return is_lost or is_timeout(caught) or outcome_unknown([name, "", {}])
 

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from raftoral.testing.world import World
 
 COUNTED_AT_ONCE = 100
+"""How many runs one `CountRuns` command adds to the counters."""
 
 
 def attention_of(
@@ -48,14 +49,20 @@ def attention_of(
     queue_of: Callable[[ComputeWait], str],
     selection: causes.Selection | None,
 ) -> AttentionView:
-    """Return what needs attention in a world, whose live runs have these ``owners``."""
+    """Return what needs attention in a world, whose live runs have these ``owners``.
+
+    ``queue_of`` returns the queue of a pending activity call. ``selection`` limits the causes; None means no limit.
+    """
     state = world.reader
     # The counters are complete only once this command has gone through all runs.
     while state.get(counters.CURSOR) != counters.ALL:
         world.propose(CountRuns(COUNTED_AT_ONCE))
+    # The rows from the stored state, and those of schedules that keep skipping their times. `messages` gets, by run id,
+    # the message of the step that needs attention.
     rows, messages = [*_stored_rows(world), *causes.skipping_rows(state)], dict[str, str]()
     for owner in owners:
         run, steps = owner.run, _pending_steps(world, owner, queue_of)
+        # Only a replay shows that a step keeps failing, waits for a signal, or is being cancelled.
         if steps and (need := causes.need_of(run, steps)) is not None:
             kind, step = need
             messages[run.id] = step.message
@@ -73,14 +80,18 @@ def attention_of(
 
 
 def _message(world: World, run_id: str, of_steps: dict[str, str]) -> str:
+    """Return the text for an example run: the message of its step, or else the reason in its record."""
     run = runs.find(world.reader, RunId(run_id))
     return of_steps.get(run_id) or (run.reason if run else "")
 
 
 def _stored_rows(world: World) -> Iterator[CauseRow]:
+    """Yield the rows that come from the stored counters, such as those of failed, paused and held runs."""
     state = world.reader
     for cause, number in [*counters.causes(state)]:
         if cause.kind == HELD:
+            # A held run is listed under its first step whose work may have been done, if it has one. That can differ
+            # from the cause under which it is counted, so each run gets a row of its own.
             for since, run_id in counters.runs_of(state, cause):
                 own, example = causes.held_cause(state, cause, since, run_id)
                 yield own, 1, [example]
@@ -93,12 +104,14 @@ def _stored_rows(world: World) -> Iterator[CauseRow]:
 
 
 def _is_expected(world: World, cause: Cause, first: Run) -> bool:
-    """Return whether a cause needs no operator: its runs wait for their turn or start, or have failed as declared.
+    """Return whether a cause needs no operator, judging by ``first``, the oldest of its runs.
 
-    A node has more cases, but a world has no retired version, and no queue without limits.
+    That is so if the runs only wait for a free place or for their start time, or have failed with an error that their
+    workflow declares. A node has more cases, but a world has no retired version, and no queue without limits.
     """
     if cause.kind == runs.PAUSED:
         return cause.detail == held_runs.TURN_REASON or queued_runs.is_waiting(first)
+    # An `unstarted` run has no code that could declare errors.
     if cause.kind == runs.FAILED and not first.unstarted:
         return cause.detail in declared_errors(world.definition_of(first.id))
     return cause.kind == DELAYED
@@ -114,19 +127,21 @@ def _pending_steps(
     }
     times, steps = world.times(run.id), []
     for path, kind, name, line, position, unattended, cancelling in pending:
+        # `position` is an index in the history, and may lie beyond its last event.
         since = times[min(position, len(times) - 1)]
         step = StandingView(
             path, kind, name, line, since, unattended=unattended, cancelling=cancelling
         )
         hold = held_steps.find(world.reader, run, path) if run.first_hold else None
         if hold is not None and not hold.has_ended:
+            # `in_doubt` means that an attempt may have done the work.
             step = replace(step, held="unknown" if hold.in_doubt else "failed")
         steps.append(replace(step, **attempted.get(path, {})))
     return steps
 
 
 class WorldAlerts:
-    """Makes a pass for each `Alerts` of a world's registry whenever the world is idle."""
+    """Checks the causes for each `Alerts` of a world's registry whenever the world is idle, and sends the reports."""
 
     def __init__(
         self, world: World, attention: Callable[[causes.Selection], AttentionView]
@@ -140,6 +155,7 @@ class WorldAlerts:
         """Send the reports that are due. Return False if there are none."""
         world, has_sent = self._world, False
         for watch in self._watches:
+            # Each open alert is a live run of the `Alerts` workflow. The signal starts that run if there is none.
             open_ids = {*live_ids(world.reader, watch.prefix)}
             for report in watch.reports(
                 self._attention(watch.selection), sorted(open_ids), world.clock

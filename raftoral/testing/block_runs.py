@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 class OtherRuns:
     """The steps on other runs in one test.
 
-    ``real`` names the workflows that run their own code. ``mock_of`` returns the mock function for a step's subject
-    and arguments, or None.
+    ``real`` names the workflows that run their own code. ``mock_of(subject, arguments, is_void)`` returns the mock
+    function for a step, or None.
     """
 
     def __init__(
@@ -40,13 +40,15 @@ class OtherRuns:
     ) -> None:
         self._world, self._real, self._mock_of = world, real, mock_of
         self._effects: dict[str, DeclaredAsk] = {}
+        """Each step as the `.rwf` code has declared it, by the id of its request."""
         self._workflows: dict[str, str] = {}
+        """The workflow of each run that has started in the test, by run id."""
         self._ended: set[str] = set()
         self.calls: list[tuple[str, Any]] = []
         """The subject and arguments of each message and cancellation so far."""
 
     def on_settled(self, run_id: str, event: Event) -> None:
-        """Track the runs of the test, and what they ask."""
+        """Track the runs of the test, and their steps on other runs. Called for each committed event."""
         if isinstance(event, RunStarted):
             self._workflows[run_id] = event.name
         elif isinstance(event, RunEnded):
@@ -55,6 +57,7 @@ class OtherRuns:
             effect = getattr(self._world.wait_at(run_id, event.path), "effect", None)
             if isinstance(effect, DeclaredAsk):
                 self._effects[event.id] = effect
+                # The verb is "signal", "update", "cancel", or "result" for awaiting the run. Awaiting is no call.
                 if effect.verb != "result":
                     self.calls.append((effect.subject, arguments_of(effect)))
 
@@ -63,12 +66,15 @@ class OtherRuns:
         effect, target = self._effects.get(request.id), request.target
         exists = target in self._workflows
         if effect is None or (exists and effect.verb == "result"):
-            return None  # The stub of a mocked child already ends as its mock says.
+            # A run that exists gives its own result. That holds for a mocked child too: it runs as a stand-in workflow,
+            # which ends as the mock says.
+            return None
         if mock := self._mock_of(effect.subject, arguments_of(effect), effect.is_void):
             return mock
         # The target runs its own code, or this step starts it.
         if self._workflows.get(target, request.start) in self._real:
             return None
+        # A stand-in that is still running can really be cancelled.
         if effect.verb == "cancel" and exists and target not in self._ended:
             return None
         if effect.is_void:

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator
 
 Places: TypeAlias = tuple[tuple[int, str], ...]
-"""The positions and names of some parameters."""
+"""The position and the name of each parameter that a selector tests, such as ``((0, "n"),)``."""
 _PARTS_MAX: Final = 100
-"""How many parts of a value its key has. A small value may share its parts, and expand to a huge tree."""
+"""The most items in a key. A small value may contain one list many times, and so flatten to a huge sequence."""
 
 
 class Selector(NamedTuple):
@@ -40,11 +40,13 @@ def select(places: Places, arguments: Any) -> Selector:
 
 
 class Index:
-    """Numbers, such as those of lines or calls, by their selectors."""
+    """Maps each selector to the numbers that have it. The caller numbers its `mock` lines, or its calls."""
 
     def __init__(self, numbered: Iterable[tuple[int, Selector]]) -> None:
         self._places: set[Places] = set()
+        """The sets of parameters that occur. A call is looked up once for each."""
         self._groups: defaultdict[Hashable, list[tuple[Selector, deque[int]]]] = defaultdict(list)
+        """By key, the different selectors with that key, each with its numbers."""
         for number, selector in numbered:
             self._places.add(selector.places)
             if (numbers := self.find(selector)) is None:
@@ -69,6 +71,7 @@ def _key(selector: Selector) -> Hashable:
 
 
 def _flattened(value: Any) -> Iterator[Hashable]:
+    """Yield the scalars in a value, and the length of each list and map. Equal values give the same sequence."""
     if isinstance(value, list | dict):
         yield len(value)
         for each in value if isinstance(value, list) else map(value.get, sorted(value)):

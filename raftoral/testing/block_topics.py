@@ -36,13 +36,17 @@ class Publisher:
         self._names = {each.name for each in trial.events if each.what == "publish"}
         self.registry = Registry(workflows=[Topic(name) for name in sorted(self._names)])
         self._unreceived: dict[str, tuple[Span, str]] = {}
-        """The line and the hub of each event, by its id in a mailbox."""
+        """The test's line and the hub of each event that no run has received yet, by the id of its signal."""
         self._subscribed: dict[str, None] = {}
+        """The hubs to which a run has subscribed, as an ordered set."""
         self._leaving_out: set[str] = set()
-        """The hubs of subscriptions with `since`, whose purpose is to leave events out."""
+        """The hubs of subscriptions with `since`. That leaves earlier events out on purpose, so they fail no test."""
 
     def delivering(self, choose: Choose) -> Choose:
-        """Return ``choose``, except that no step on one of these topics is mocked."""
+        """Return ``choose``, except that no step on one of these topics is mocked.
+
+        ``choose`` returns the mock for a step on another run, or None to really deliver it.
+        """
 
         def with_topics(sender: str, request: RunAsked) -> Callable[..., Any] | None:
             is_real = topic_ids.is_hub_id(request.target) and self._has(request.target)
@@ -55,6 +59,7 @@ class Publisher:
 
     def publish(self, world: World, line: Span, topic: str, key: Any, payload: object) -> None:
         """Publish the event of a line."""
+        # The event's id comes from the position of its line, so the signal that delivers it can be recognized.
         hub, given = topic_ids.hub_id(topic, key), f"line-{line.start}"
         self._unreceived[topic_ids.delivered_id(hub, topic_ids.event_id(given))] = line, hub
         world.publish(topic, key, payload, id=given)

@@ -53,6 +53,7 @@ class BlockValues:
         """Evaluate an expression. ``frame`` holds the values of its variables, by slot."""
         run = expression(number_calls(node, self._trial.numbers), self._context)
         meter = Meter(FUEL, Shared({"started": self.started}))
+        # The meter counts down from `FUEL`. The variables that `frame` does not supply are None.
         slots = [meter, *frame]
         with ErrorBoundary(meter):
             return run(slots + [None] * (self._trial.slots + 1 - len(slots)))
@@ -61,7 +62,8 @@ class BlockValues:
         """Describe a failed expectation, with both operands if it is a comparison."""
         if expected.test is None or len(expected.operands) != 2:
             return "the expectation is false"
-        # Item 2 of a comparison's node has its two operands, and `operands` has their types.
+        # Item 2 of a comparison's node has its two operands, and `operands` has their types. `notation` writes a value
+        # as `.rwf` source, here shortened to a limit of 200.
         left, right = (
             notation.typed(self.value(side, frame), kind, 200)
             for side, kind in zip(expected.test[2], expected.operands, strict=True)

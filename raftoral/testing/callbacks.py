@@ -36,12 +36,14 @@ class Openings:
 
     def __init__(self) -> None:
         self._approvals: dict[tuple[str, str], CallbackOpened] = {}
+        """The approvals that have yet to store their request, by run id and the path of that checkpoint."""
 
     def completed_by(self, run_id: str, event: Event) -> CallbackOpened | None:
         """Return the callback that is fully open with this committed event, or None."""
         if isinstance(event, CallbackOpened):
             if not event.approval:
                 return event
+            # The two paths differ only in their last part.
             self._approvals[run_id, event.path.removesuffix(DECISION) + REQUEST] = event
         elif isinstance(event, CellSet):
             return self._approvals.pop((run_id, event.path), None)
@@ -50,6 +52,7 @@ class Openings:
 
 def schedule_callback(world: World, opened: CallbackOpened, outcome: Any) -> None:
     """Schedule the heartbeats and the ``outcome`` of a callback that has just opened, until it times out."""
+    # A plain outcome comes at once, and a `Takes` after its own duration. Times are milliseconds from now.
     takes = as_takes(Takes("0s", outcome))
     span = millis_of(as_span(takes.span))
     beats = sorted(millis_of(as_span(each)) for each in takes.beats)
@@ -62,6 +65,7 @@ def schedule_callback(world: World, opened: CallbackOpened, outcome: Any) -> Non
     actions.append((span, partial(end, takes.result)))
     last = 0
     for after, action in actions:
+        # `opened.beat` is the heartbeat timeout, and `opened.due` the callback's deadline. 0 means none.
         heartbeat_due = world.clock + last + opened.beat if opened.beat else None
         # The callback times out before this action, so the rest would come too late.
         if overdue(opened.due or None, heartbeat_due, Millis(world.clock + after)):
@@ -84,8 +88,9 @@ def _decide(world: World, approval_id: str, decision: Any) -> None:
 def _complete(world: World, token: str, value: Any) -> None:
     """Complete a callback with ``value``, or fail it if ``value`` is an exception."""
     if world.is_abandoned(token):
-        return  # The workflow abandoned the callback, so this is not a test error.
+        return  # Its branch has lost a race, was cancelled or has failed. That is not a test error.
     if isinstance(value, BaseException):
+        # The stored form of an error is `[name, message, details]`.
         failure: Any = failure_of(value)
         world.fail(token, *failure)
     else:

@@ -1,4 +1,8 @@
-"""`Call`: an activity call or a child's start with its arguments, as a test asserts it."""
+"""`Call`: an activity call or a child's start with its arguments, as a test asserts it.
+
+A test writes ``assert tested.activities == [Call("card.charge", "o-1", cents=927)]``. The class methods build the other
+side of that comparison, from a step or from an event of the run's history.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ if TYPE_CHECKING:
 
 
 def _plain(stored: Value) -> Any:
+    """Return a value from a history as plain data, such as a `dict` for an object."""
     try:
         return result_as(stored)
     except InvalidInput:  # A map whose keys are objects has no form without its type.
@@ -47,6 +52,7 @@ class Call:
     @classmethod
     def of_input(cls, workflow: str, stored: Value) -> Call:
         """Return the call of a workflow with a stored input."""
+        # An input is stored as a map if it was given by name, and otherwise as a list.
         if isinstance(stored, dict):
             return cls(workflow, **{name: _plain(each) for name, each in stored.items()})
         return cls(workflow, *map(_plain, cast("list[Any]", stored)))
@@ -54,6 +60,8 @@ class Call:
     @classmethod
     def of_ask(cls, event: RunAsked) -> Call:
         """Return a step on another run: ``Call("update", "pool", "acquire", payload)``, or ``Call("cancel", "r")``."""
+        # The verb is "signal", "update", "cancel" or "result"; only the first two have a name and a payload. `start` is
+        # the workflow that such a message starts if the run does not exist.
         message = (event.name, result_as(event.value)) if event.name else ()
         start = {"start": event.start, "input": result_as(event.input)} if event.start else {}
         return cls(event.verb, event.target, *message, **start)

@@ -1,6 +1,10 @@
 """Statement and branch coverage for the tests of `.rwf` workflows.
 
 `.rwf` is Raftoral's own workflow language. A *unit* is one compiled workflow, and ``ir`` is its encoded code.
+
+While a test runs, an instrumented copy of the code writes into `Notes` the number of each statement that it reaches,
+and of each branch that it takes. Those numbers count the statements in source order. So `Coverage.covered` parses the
+source again to find their lines.
 """
 
 from __future__ import annotations

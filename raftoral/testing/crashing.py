@@ -91,7 +91,9 @@ def crash_at_every_event(
 
 
 def _crash_everywhere(plan: Plan[R], baseline: Tested[R], settled: list[tuple[str, Event]]) -> None:
+    """Repeat the plan with a crash after each of the baseline's ``settled`` events, and then in each attempt."""
     for number, (run, event) in enumerate(settled, 1):
+        # This event only says that an attempt is about to start. The second loop covers a crash in that attempt.
         if not isinstance(event, AttemptClaimed):
             where = f"following event {number} ({describe(event)} of {run})"
             _require_same(baseline, _run_with_crash(plan, where, after_event=number), where)
@@ -123,6 +125,7 @@ def crash_trial(trial: CheckedTest, compiled: Compiled, whole: Verdict) -> Itera
 
 def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
     """Describe how a crashed run differs from the baseline; empty if it does not, or only as expected."""
+    # An error has ended the test, and `wrong` describes it.
     if not crashed.history:
         return "\n".join(f"  {message}" for _, message in crashed.wrong)
     if encode_for_comparison(crashed.events) == encode_for_comparison(baseline.events):
@@ -153,6 +156,7 @@ def _run_with_crash(
         def settled(_run: str, event: Event) -> None:
             events.append(event)
             if len(events) == after_event:
+                # With `rejoin`, a repeated attempt ends when the lost one would have, so the order of events is kept.
                 world.crash_soon(rejoin=True)
 
         lost = False
@@ -169,6 +173,8 @@ def _run_with_crash(
     try:
         return plan.run(prepare)
     except RunHeld as held:
+        # A step is *held* when it waits for an operator. That is correct for an at-most-once step that the crash has
+        # interrupted: it may have done its work, and must not be repeated.
         if _was_interrupted(events, events):
             return None
         raise AssertionError(f"after a crash {where}: {held}") from None
@@ -196,7 +202,8 @@ def _listen(world: World, callback: Any) -> None:
 def encode_for_comparison(events: Iterable[Event]) -> list[bytes]:
     """Encode events for comparison, omitting everything that a crash may change.
 
-    `Remembered` events are dropped: they are not workflow steps, and their values may contain times and ids.
+    `Remembered` events are dropped. They record the intermediate results that an activity saves with `remember`, so
+    they are not workflow steps, and their values may contain times and ids.
     """
     steps = (event for event in events if not isinstance(event, Remembered))
     return [encode(strip_lost_attempts(event), floats=True) for event in steps]
@@ -212,7 +219,8 @@ def strip_lost_attempts(event: Event) -> Event:
         case ActivityEnded(ok=True):
             return event._replace(attempts=0)
         case ActivityEnded() if is_wait(event.value):
-            # The names of the questions digest the ids that the model has given its calls.
+            # An AI agent's attempt has ended to ask a person for approvals. The stored value depends on the ids that
+            # the model has given its tool calls, so only the sorted questions are compared.
             return event._replace(
                 attempts=0, value=repr(sorted(questions_of(event.value))), outcome=""
             )
@@ -243,13 +251,18 @@ def _strip_unknown_marks(part: Value) -> Value:
     if isinstance(part, list):
         return [_strip_unknown_marks(each) for each in part]
     if isinstance(part, dict):
+        # These entries in a failure's details say that an attempt may have worked, and that another one was due.
         marks = ("outcome", "unknown"), (WAS_DUE_AGAIN, True)
         return {k: _strip_unknown_marks(v) for k, v in part.items() if (k, v) not in marks}
     return part
 
 
 def _has_checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
-    """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same way."""
+    """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same way.
+
+    A saga must know whether to undo a step whose attempt was lost. It finds out with an extra step, whose path ends in
+    `OUTCOME`. The baseline has no such step.
+    """
 
     def checked(events: Sequence[Event]) -> set[str]:
         return {e.path for e in events if isinstance(e, ActivityEnded) and e.path.endswith(OUTCOME)}
@@ -262,6 +275,7 @@ def _has_checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event
 
 def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
     """Return whether the crash interrupted an at-most-once step, given the events of all runs."""
+    # Each attempt of an at-most-once step is announced by an `AttemptClaimed`.
     once = {event.path for event in baseline if isinstance(event, AttemptClaimed)}
     return any(
         getattr(event, "path", "") in once and _error_name(event) == "Interrupted"
@@ -278,16 +292,24 @@ def _error_name(event: Event) -> str:
 
 
 def _all_events(tested: Tested[Any]) -> list[Event]:
-    """Return the events of all generations of the run and of its descendants."""
+    """Return the events of every history of the run and of its descendants."""
     return [decode(data) for history in tested.histories for data in history.events]
 
 
 def _count_parts(tested: Tested[Any]) -> int:
+    """Count the intermediate results (*parts*) that activities have saved with `remember`.
+
+    The model responses in a keyed agent's turn are left out.
+    """
     parts = (each.part for each in _all_events(tested) if isinstance(each, Remembered))
     return sum(not is_keyed_response(part) for part in parts)
 
 
 def _require_same(baseline: Tested[Any], crashed: Tested[Any] | None, where: str) -> None:
+    """Raise `AssertionError` if a crashed run differs from the baseline in more than the expected ways.
+
+    ``crashed`` is None if the crash has left an at-most-once step waiting for an operator, which is accepted.
+    """
     if crashed is None:
         return
     if _count_parts(crashed) > _count_parts(baseline):
@@ -312,11 +334,13 @@ def _describe_difference(baseline: Sequence[Event], crashed: Sequence[Event]) ->
     divergence = compare(recorded_steps(baseline), recorded_steps(crashed))
     if divergence is not None:
         return "\n".join(render(divergence))
+    # The steps are the same, so look for the first event that differs in a detail.
     expected, actual = (
         [e for e in each if not isinstance(e, Remembered)] for each in (baseline, crashed)
     )
     for left, right in zip(expected, actual, strict=False):
         if encode_for_comparison([left]) != encode_for_comparison([right]):
+            # If the short descriptions hide the difference, show the whole events.
             show = (
                 describe
                 if describe(strip_lost_attempts(left)) != describe(strip_lost_attempts(right))

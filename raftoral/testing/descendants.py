@@ -31,7 +31,9 @@ class Descendants:
         self.routes: dict[str, Route] = {top: ()}
         """The route of each run that was requested, by its id."""
         self._running: dict[Route, str] = {}
+        """The id of the run that is live at each route."""
         self._waiting: dict[Route, list[Callable[[str], object]]] = {}
+        """The messages for each route without a live run. Each is a function that takes the run's id."""
 
     def on_settled(self, run_id: str, event: Event) -> None:
         """Note the start or end of a child, and schedule the messages that have waited for it."""
@@ -43,6 +45,7 @@ class Descendants:
         elif isinstance(event, RunStarted):
             self._running[route] = run_id
             for send in self._waiting.pop(route, ()):
+                # Not at once: the world is still handling the command that has started the child.
                 self._world.at("0s", partial(self.send, route, send))
         elif isinstance(event, RunEnded) and self._running.get(route) == run_id:
             del self._running[route]

@@ -44,10 +44,12 @@ class ExecutedCode:
         self._done: dict[int, CodeType] = {}
         """The code with nothing left to report, by `id`: code objects of different files can be equal."""
         self._reported: set[tuple[slips.Location, str]] = set()
+        """The line and the lint code of each finding so far, so that it is reported once."""
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Lint the workflow code that the block executes."""
+        # A thread has only one profile function. If it is ours, an outer block is watching already.
         if (profiler := sys.getprofile()) is not None:
             if profiler != self._on_event:
                 slips.note(
@@ -66,6 +68,7 @@ class ExecutedCode:
                 gc.enable()
 
     def _on_event(self, frame: FrameType, event: str, _argument: object) -> None:
+        """The profile function: check each called function, until nothing is left to report for it."""
         if event == "call" and id(code := frame.f_code) not in self._done and self._check(frame):
             self._done[id(code)] = code
 
@@ -74,6 +77,7 @@ class ExecutedCode:
         # The function is not the application's.
         if location_of(frame) is None:
             return True
+        # The frames from this one out to the replay, innermost first.
         stack = workflow_stack(frame)
         # No workflow has called it this time, but one may later.
         if stack is None or (workflow := self.workflows.get(running_workflow())) is None:
@@ -87,6 +91,8 @@ class ExecutedCode:
             return False
         for each in found:
             at = slips.Location(code.co_filename, module.source.place(each.span.start)[0])
+            # By a comment such as `# raftoral: allow RPY10 because ...`, on this line or at one of the calls that lead
+            # here.
             is_allowed = slips.is_allowed(at, each.code) or is_allowed_in(stack[1:], each.code)
             # An activity reports its direct calls itself.
             if is_allowed or each.code == DIRECT_CALL or (at, each.code) in self._reported:
@@ -102,7 +108,7 @@ class ExecutedCode:
 
 
 class WatchedReplay(Replay):
-    """A replay whose code is linted. The owner calls update handlers itself, in `World.guarded`."""
+    """A replay whose code is linted. The handlers of updates run outside it, so `World.guarded` watches those."""
 
     executed: ExecutedCode
 
@@ -113,6 +119,7 @@ class WatchedReplay(Replay):
 
 
 def _module(frame: FrameType, home: Path) -> Module | None:
+    """Return the parsed module of a frame; None if that is not a part of the workflow's project."""
     return project_module(home, module_of(frame), Path(frame.f_code.co_filename))
 
 
@@ -120,9 +127,12 @@ def _is_fake(code: CodeType, workflow: Workflow[Any, Any], home: Path) -> bool:
     """Return whether code belongs to the tests. A test's file or folder may define the workflow too."""
     file = Path(code.co_filename)
     if file == home:
+        # In the workflow's own file, only a function inside a test function is a fake. It is not if the workflow is
+        # defined in that test too.
         scope, is_local, _ = code.co_qualname.partition(".<locals>.")
         is_in_test = bool(is_local) and scope.lower().startswith("test") and slips.is_test(file)
         return is_in_test and not workflow.function.__qualname__.startswith(scope)
+    # A folder `tests` counts only if the workflow's file is not in it too.
     folders = {each.name for each in file.parents if each not in home.parents}
     return slips.is_test(file) or not folders.isdisjoint({"test", "tests"})
 
@@ -134,6 +144,7 @@ def _is_hook(stack: list[FrameType], home: Path) -> bool:
     """
     for callee, caller in pairwise(stack):
         module = _module(callee, home)
+        # The callee is the project's. The caller is not, and is a module that the lint does not accept as pure.
         if module and rule_of(module_of(caller)) and not _module(caller, home):
             function = function_of_code(module, callee.f_code)
             if function is None or not function.node.decorator_list:

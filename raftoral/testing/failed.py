@@ -26,6 +26,7 @@ def save_history(title: str, history: HistoryView, code: object) -> str:
     ``code`` is the run's Python workflow or the path of its `.rwf` file. For any other value, the command uses
     the source stored in the history.
     """
+    # Such as `test-refund-3fa9c1.rhx`: the title, and the start of the history's digest.
     file = (
         FOLDER / f"{re.sub(r'[^A-Za-z0-9]+', '-', title).strip('-'):.80}-{history.sha256[:6]}.rhx"
     )
@@ -40,6 +41,7 @@ def save_history(title: str, history: HistoryView, code: object) -> str:
         function = code.function
         if "<locals>" in function.__qualname__:
             return f"{file} has the history; to open it, define {code.name} at module level"
+        # A module in a package is named by its import path, and any other by its file.
         module = (
             function.__module__
             if "." in function.__module__

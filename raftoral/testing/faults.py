@@ -1,10 +1,10 @@
 """Fault injection: fails each attempt of a test block once with each error that its activity can raise.
 
 The test's own expectations no longer apply to such a run. The only requirement is that it ends, either
-successfully or with a declared error. It may also be held.
+successfully or with a declared error. It may also be *held*, that is, wait for an operator.
 
-A *trial* is a test block of a `.rwf` file (Raftoral's own workflow language), and its *baseline* is the result of
-running it without faults. A *unit* is one compiled workflow; its types are `Node` lists such as ``["list", item]``.
+A *trial* is a test block of a `.rwf` file (Raftoral's own workflow language), and a `Verdict` is the result of
+running it. A *unit* is one compiled workflow; its types are `Node` lists such as ``["list", item]``.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ def fault_trial(
         for unit in units
         if (unit.name, unit.version) == (trial.workflow, trial.version)
     )
+    # The errors that a workflow need not declare. A name in `RUN_ERRORS` counts only if the file defines no such error.
     built_in = ERRORS | (RUN_ERRORS - {name for unit in units for name, _ in unit.errors})
     for number, name in enumerate(whole.attempts):
         for failure in failures.get(name, ()):
@@ -74,6 +75,7 @@ def _undeclared_failure(verdict: Verdict, declared: set[str]) -> str:
     """Describe the problem if a run did not end, or failed with an error not in ``declared``; else empty."""
     last = verdict.events[-1] if verdict.events else None
     if not isinstance(last, RunEnded):
+        # `wrong` says why the run has not ended. It is empty if the run is held, which is accepted.
         return "\n  ".join(message for _, message in verdict.wrong)
     if last.status == "completed":
         return ""
@@ -88,8 +90,10 @@ def _failures_by_activity(units: list[Unit]) -> dict[str, list[WorkflowFailed]]:
     """Return the failures to inject, by activity name."""
     failures: dict[str, list[WorkflowFailed]] = {}
     for unit in units:
+        # The fields of each error, by its name. An injected error needs a value for each.
         shapes = dict(unit.errors)
         simplest = SimplestValues(unit)
+        # A row is [name, parameters, result, declared errors, is idempotent].
         for name, _, _, raises, _ in unit.activities:
             failures[name] = [
                 WorkflowFailed(error, UNAVAILABLE.message, simplest.fields(shapes.get(error, [])))
@@ -107,6 +111,7 @@ class SimplestValues:
 
     def fields(self, fields: Node) -> dict[str, Any]:
         """Return a value for each field, using its default if it has one."""
+        # A field is [name, type, default], where the default is [] or [value].
         return {
             name: decode_value(default[0]) if default else self.value(kind)
             for name, kind, default in fields
@@ -124,6 +129,7 @@ class SimplestValues:
             case ["record", name]:
                 return self.fields(dict(self.unit.records)[name])
             case ["enum", name]:
+                # The first case. One with fields is stored as [name, fields], and one without as its name.
                 case_, fields = dict(self.unit.enums)[name][0]
                 return [case_, self.fields(fields)] if fields else case_
             case _:

@@ -28,6 +28,7 @@ class Generations:
     def __init__(self, world: World) -> None:
         self._world = world
         self._code: dict[tuple[RunId, int], Definition] = {}
+        """The version of the workflow, by run id and generation."""
 
     def on_settled(self, run_id: str, event: Event) -> None:
         """Note the start of a generation. Its code may be newer than that which the event names."""

@@ -1,7 +1,11 @@
 """Replays histories in subprocesses with different hash seeds.
 
-The subprocess is `raftoral.testing.replay_process`. It needs only the code and the histories, so no mock has to
-cross the process boundary.
+A workflow that loops over a set of strings takes its steps in an order that depends on the process's hash seed. It
+passes any test in one process, and its replay fails after a restart. So `run_twice` saves the histories of a test as
+files (`.rhx`), and has processes with other seeds replay them.
+
+The subprocess is `raftoral.testing.replay_process`. It needs only the code and the histories, so no mock has to cross
+the process boundary.
 """
 
 from __future__ import annotations
@@ -58,6 +62,7 @@ def run_twice(workflow: Testable[R], /, *args: Any, **options: Unpack[Options]) 
         )
     plan: Plan[R] = build_plan(workflow, args, options)
     location = locate_workflow(workflow)
+    # With other latencies, concurrent branches may finish in another order, and so take other paths.
     first, second = plan.run(), plan.run(_add_latencies)
     histories = (*first.histories, *second.histories)
     versions = {(each.name, each.version) for each in histories if each.kind == "python"}
@@ -67,6 +72,7 @@ def run_twice(workflow: Testable[R], /, *args: Any, **options: Unpack[Options]) 
         for folder, tested in zip(folders, (first, second), strict=True):
             folder.mkdir()
             for number, view in enumerate(tested.histories):
+                # A history of Raftoral's own language `.rwf` contains its code. A Python one needs an import.
                 if view.kind != "python" or (view.name, view.version) in located:
                     (folder / f"{number:09}.rhx").write_bytes(write_rhx(view))
         report = replay_in_subprocesses(folders, *located.values())
@@ -118,10 +124,12 @@ def _add_latencies(world: World, mocks: Mocks) -> None:
 def locate_workflow(workflow: Testable[Any]) -> CodeLocation:
     """Return the location from which a subprocess can load a workflow. Raises `UsageError` if it cannot."""
     if not isinstance(workflow, Workflow):
+        # A `.rwf` workflow needs no location: its histories contain its code.
         return CodeLocation()
     function = inspect.unwrap(workflow.function)
     module = sys.modules.get(function.__module__)
     file = inspect.getsourcefile(function)
+    # The subprocess imports the module, and looks for the workflow among its globals.
     if (
         module is None
         or file is None

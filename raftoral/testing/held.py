@@ -51,8 +51,11 @@ def explain_hold_in(world: World, run_id: str, wait: ComputeWait) -> str:
 
 def explain_hold(wait: ComputeWait, held_at: int) -> str:
     """Say why a step was held at that time, and which declaration would let the code continue."""
+    # `wait.attempt` is the number of the next attempt.
     error, attempts = as_error(wait.failure), wait.attempt - 1
     alternative = ", or make the step `best_effort`"
+    # Three cases. The outcome of the work is known. Or it is unknown only because a bug in the activity may have come
+    # after the work (`DOUBT_OF_BUG`). Or it is really unknown, as after a timeout.
     if wait.outcome is not AttemptOutcome.UNKNOWN:
         advice = f"For the workflow to see the error, declare {error.name} in `raises`"
     elif DOUBT_OF_BUG in error.details:

@@ -62,13 +62,18 @@ class MockRuns:
                 raise UsageError(f"the mock of run {run_id} must be a MockRun, not {mock!r:.60}")
         self._by_id = dict(by_id)
         self._turns = Outcomes()
+        """How far each `InTurn`, a sequence of outcomes, has been used."""
         self._outcomes: dict[str, Takes] = {}
         """The outcome of each ask, by its id. A retried run may repeat an ask, and must then get the same outcome."""
 
     def reply(
         self, number: int, ask: commands.AskRun, request: RunAsked, choose: Choose
     ) -> tuple[Span, commands.ReplyToAsk] | None:
-        """Return the delay of the reply to a message, and that reply; None if its target is not mocked."""
+        """Return the delay of the reply to a message, and that reply; None if its target is not mocked.
+
+        ``request`` is the event in the sender's history, and ``ask`` the command that would deliver it. ``number`` is
+        that of the message in the group's send queue.
+        """
         if ask.id not in self._outcomes:
             if (function := choose(ask.sender, request)) is None:
                 return None
@@ -76,6 +81,7 @@ class MockRuns:
         takes = self._outcomes[ask.id]
         if isinstance(takes.result, BaseException):
             value: Any = failure_of(takes.result)
+            # `outcome` says whether the failed step may have had an effect. It is empty for a success.
             outcome = mocked_outcome(value)
         else:
             has_value = ask.verb in ("update", "result")
@@ -90,6 +96,7 @@ class MockRuns:
         if request.target not in self._by_id:
             return None
         run, verb, name = self._by_id[request.target], request.verb, request.name
+        # A signal or an update has a name; only an update needs a mock. The verbs "result" and "cancel" are fields.
         mock = (
             run.messages.get(name, _UNSET if verb == "update" else None)
             if name
@@ -104,7 +111,10 @@ class MockRuns:
 
 
 def without_topics(choose: Choose) -> Choose:
-    """Return ``choose`` with a success for each subscription. The test of one run sends its events as signals."""
+    """Return ``choose`` with a success for each step that subscribes to a topic or unsubscribes.
+
+    A test of one run has no topics, and sends their events straight to the run as signals.
+    """
 
     def with_default(sender: str, request: RunAsked) -> Callable[..., Any] | None:
         mock = choose(sender, request)
@@ -114,6 +124,7 @@ def without_topics(choose: Choose) -> Choose:
 
 
 def _call(function: Callable[..., Any], request: RunAsked) -> Takes:
+    """Call a mock function with the message's payload, if there is one. Return its value or its error as a `Takes`."""
     try:
         outcome = function(result_as(request.value)) if request.name else function()
         if inspect.iscoroutine(outcome):

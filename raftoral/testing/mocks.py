@@ -58,7 +58,9 @@ class Outcomes:
 
     def __init__(self) -> None:
         self._positions: dict[tuple[Any, ...], int] = {}
+        """The index of the next outcome of each `InTurn`, by the ``place`` that was passed to `take`."""
         self._by_attempt: dict[int, Any] = {}
+        """The outcome that each attempt got, by its number. After a crash, a repeated attempt has the same number."""
 
     def take(self, mock: Any, *place: Any) -> Any:
         """Return a mock's next outcome, with each `InTurn` in it resolved. ``place`` identifies the mock."""
@@ -68,6 +70,7 @@ class Outcomes:
             return mock
         position = min(self._positions.get(place, 0), len(mock.outcomes) - 1)
         self._positions[place] = position + 1
+        # The outcome may be an `InTurn` itself, which then needs a place of its own.
         return self.take(mock.outcomes[position], *place, position)
 
     def function_for(self, attempt: int, name: str, mock: Any) -> Callable[..., Any]:
@@ -135,7 +138,11 @@ def to_mock_function(mock: Any) -> Callable[..., Any]:
 
 
 def _traceback_as_given(error: BaseException, raiser: CodeType) -> TracebackType | None:
-    """Return an error's traceback without what earlier attempts have added, since it would grow with each."""
+    """Return an error's traceback without what earlier attempts have added.
+
+    A mock raises the same exception object in each attempt, so its traceback would grow. ``raiser`` is the code that
+    raises it.
+    """
     entry = error.__traceback__
     while entry is not None:
         if entry.tb_frame.f_code is raiser:
@@ -160,14 +167,15 @@ def _with_duration(takes: Takes) -> Callable[..., Any]:
             outcome = error
         return replace(takes, result=outcome)
 
-    # The annotations of a mock decide whether it gets plain data.
+    # A mock with annotations may get its arguments as objects of those types, so `wraps` must keep them.
     return wraps(takes.result)(call) if inspect.isroutine(takes.result) else call
 
 
 def is_interrupted(how: Halt, function: Callable[..., Any] | None, is_process: bool) -> bool:
     """Return whether a cancellation ends a simulated attempt of an activity, as it would on a node.
 
-    A node cannot interrupt a synchronous function in a thread, so that attempt goes on.
+    With `Halt.INTERRUPT`, a node cancels a task or kills a process. It cannot interrupt a synchronous function in a
+    thread, so that attempt goes on. With `Halt.LET_END`, any attempt goes on.
     """
     if how is Halt.INTERRUPT and function is not None and not is_process:
         return inspect.iscoroutinefunction(inspect.unwrap(function))
@@ -180,10 +188,12 @@ def attempt_timeouts(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tup
     ``wait`` is the pending activity call, ``takes`` its mock, and ``span`` the mock's duration in milliseconds.
     """
     options = wait.effect.options
+    # `within` is the step's `.timeout(...)`.
     if options.within is not None:
         yield millis_of(options.within), timeout_failure("Timeout", options.within)
     if options.heartbeat is not None:
         heartbeat_timeout = millis_of(options.heartbeat)
+        # Find the first gap between heartbeats that is too long. The start and the end count as heartbeats.
         last = 0
         for beat in (*(millis_of(as_span(each)) for each in takes.beats), span):
             if beat - last > heartbeat_timeout:

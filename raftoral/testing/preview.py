@@ -45,10 +45,12 @@ RUNS: Final = 200
 EXAMPLES_MAX: Final = 3
 """How many runs of a group the text names."""
 GROUPS_MAX: Final = 200
-"""The keys of a map are part of a group's name, so their number has no bound of its own."""
+"""The most groups in a report. A changed map gives a group for each of its keys, so there could be any number."""
 STEP_TIMEOUT_S: Final = 5.0
+"""How long the new code may run between two steps, before it counts as an infinite loop."""
 
 _OTHERS: Final = "", "other differences"
+"""The (line, field) of the group that takes all differences beyond `GROUPS_MAX`."""
 _VERBS: Final = {
     Outcome.SAME: ("is the same", "are the same"),
     Outcome.DIFFERS: ("differs", "differ"),
@@ -58,7 +60,10 @@ _VERBS: Final = {
 
 
 class FinishedRun(NamedTuple):
-    """The ``histories`` of a run's generations, oldest first. ``gap`` says why some or all are missing."""
+    """A run with its ``histories``, oldest first. It has several *generations* of them if it has continued as new.
+
+    ``gap`` says why some or all are missing.
+    """
 
     id: str
     histories: Sequence[HistoryView]
@@ -70,6 +75,7 @@ class Group:
     """The runs with one kind of difference, or with one reason. ``sums`` has the changes of numbers, by currency."""
 
     examples: list[tuple[str, str]] = field(default_factory=list)
+    """Each run's id, and its first change as text, such as ``("order-1", "30 -> 33")``."""
     sums: dict[str, Decimal] = field(default_factory=dict)
 
     def add(self, run_id: str, differences: Sequence[Difference] = ()) -> None:
@@ -101,6 +107,7 @@ class Group:
         if self.sums and self.runs > 1:
             yield (
                 f"      in all {self.total}"
+                # The text times a bool: it is added only if that is true.
                 + ", without what cannot be judged or would park" * is_partial
             )
 
@@ -114,6 +121,7 @@ class Preview:
         self.groups: dict[tuple[str, str], Group] = {}
         """The differences, by line and field, in the order in which they were met."""
         self.reasons: dict[tuple[Outcome, str], Group] = {}
+        """The runs that would park or cannot be judged, by that outcome and its reason."""
         self.oldest = 0
         """When the oldest run has started."""
         self.example = ""
@@ -231,6 +239,7 @@ class Comparer:
     def __init__(self, code: Workflow[..., Any] | Definition) -> None:
         self._code, self._begin = code, begin_of(code)
         self._own: dict[bytes, Begin] = {}
+        """For each compiled `.rwf` program met so far, the function that starts a run of it."""
         self._watchdog = Watchdog(STEP_TIMEOUT_S)
         self._watchdog.start()
 
@@ -244,6 +253,7 @@ class Comparer:
         for history in run.histories:
             result = self._compare_history(history)
             differences += result.differences
+            # The run would park here, or cannot be judged, so its later generations are not compared.
             if result.reason:
                 return result._replace(differences=differences)
         if differences:
@@ -266,7 +276,9 @@ class Comparer:
             return WhatIf(Outcome.UNKNOWN, [], f"the replay fails: {type(error).__name__}: {error}")
 
     def _parameters(self, call: Invocation) -> list[str]:
+        """Return the names of an activity's positional parameters, by which the report names a changed argument."""
         if isinstance(self._code, Definition):
+            # A row is [name, parameters, ...], and a parameter is [name, type, default].
             rows = language.load(self._code.ir).unit.activities
             return [
                 each[0] for name, params, *_ in rows if name == call.activity for each in params
@@ -277,6 +289,7 @@ class Comparer:
         return [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
 
     def _own_code(self, view: HistoryView) -> Begin | None:
+        """Return the code that a run had, if its history contains that. Only those of the language `.rwf` do."""
         if view.kind == "python" or not view.ir:
             return None
         if view.ir not in self._own:
@@ -285,6 +298,7 @@ class Comparer:
 
 
 def _respond(wait: UpdateWait, old: UpdateAnswered) -> UpdateAnswered:
+    """Return the response that the new code's handler gives to a recorded update."""
     new = updates.respond(wait, old.update_id, old.value, omits_refusal=False, pace=lambda: None)
     return new.event
 

@@ -69,16 +69,22 @@ class WorldQueues:
         self._registered = registered
         self._newest = newest
         self._declared: set[tuple[str, Limits, str]] = set()
+        """The (queue, limits, source) that have been proposed. The source is a caller, or a workflow's version."""
         self._renewals, self._numbers = count(1), count(1)
         self._waiting: dict[int, QueuedAttempt] = {}
         """The attempts that have not been admitted, by their number in the session."""
         self._waiting_steps: set[int] = set()
-        """The identities of their waits."""
+        """The `id` of the `ComputeWait` of each of those."""
         self._unsent: list[int] = []
+        """The attempts whose permits the next `exchange` requests."""
         self._granted: deque[int] = deque()
+        """The attempts that have their permits, for `take`."""
         self._admitted: dict[int, QueuedAttempt] = {}
+        """The attempts that were started, and still have their permits."""
         self._releases: list[int] = []
+        """The attempts whose permits or requests the next `exchange` gives back."""
         self._delays: list[tuple[Place, int]] = []
+        """The pauses that services have asked for, as with ``Retry-After``: a call's place, and the milliseconds."""
 
     @property
     def is_used(self) -> bool:
@@ -106,6 +112,7 @@ class WorldQueues:
         elif (name, limits, source) in self._declared:
             return
         self._declared.add((name, limits, source))
+        # A run of an older version must not replace the limits that other code has declared.
         defers = run is not None and run.version != self._newest(run.name)
         self._propose(queues.command_for(name, limits, declared=True, source=source, defers=defers))
 
@@ -117,6 +124,7 @@ class WorldQueues:
 
     def child_in_queue(self, start: StartRun, begin: Begin) -> StartRun:
         """Return a child's start with its queue. Raises `UsageError` if a run that waits for it is in that queue."""
+        # An ancestor that waits for the child keeps its permit meanwhile. In the same queue, that could deadlock.
         run_id = children.awaiting_run(begin.parent)
         while run_id is not None and (run := runs.find(self._reader, run_id)) and run.live:
             if run.queue and run.queue_name == begin.queue:
@@ -136,6 +144,7 @@ class WorldQueues:
         limits: Limits | None,
         parent_id: str = "",
     ) -> StartRun:
+        """Declare a queue, and return ``start`` with it. For a whole run, the registry's limits win over ``limits``."""
         self._declare(queue, None if queue in self._registered else limits, parent_id)
         return replace(start, queue=queue, key=key, priority=priority)
 
@@ -179,7 +188,7 @@ class WorldQueues:
         self._granted.append(number)
 
     def exchange(self, is_running: Callable[[RunId, str], bool], now: Millis) -> bool:
-        """Release the permits of ended attempts and request new ones, or let time grant some; False if idle."""
+        """Release the permits of ended attempts, and request new ones. Return False if there was nothing to do."""
         for number, each in [*self._admitted.items()]:
             if not is_running(each.run_id, each.wait.path):
                 del self._admitted[number]
@@ -188,6 +197,7 @@ class WorldQueues:
         releases, self._releases = self._releases, []
         delays, self._delays = self._delays, []
         if not (requests or releases or delays):
+            # Nothing to send. But a rate limit may allow more permits by now, which `TendQueues` grants.
             if is_due := bool(self._declared) and queues.may_grant(self._reader, now):
                 self._propose(TendQueues(sessions=[], renewals=[]))
             return is_due
@@ -215,6 +225,7 @@ class WorldQueues:
     def take(self) -> QueuedAttempt | None:
         """Admit the next attempt that has its permit, if any."""
         while self._granted:
+            # An attempt may have been withdrawn after its grant.
             if (number := self._granted.popleft()) in self._waiting:
                 self._admitted[number] = self._waiting.pop(number)
                 self._waiting_steps.discard(id(self._admitted[number].wait))

@@ -70,7 +70,7 @@ def main(argv: Sequence[str]) -> int:
     for path in map(Path, argv[1:]):
         for file in sorted(path.iterdir()) if path.is_dir() else [path]:
             view = load(file)
-            # An application has no name and no version.
+            # Use the workflow that the history names, or else the application, whose key has no name and no version.
             difference = find_divergence(
                 view, code.get((view.name, view.version), code.get(("", 0)))
             )
@@ -85,6 +85,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _load_code(where: CodeLocation) -> Code:
+    """Return the registry or the workflow at a location; None if the histories contain their own code."""
     from raftoral.registry.apps import load_app, load_file
 
     if where.app:

@@ -25,4 +25,5 @@ def response_of(world: World, sent: tuple[str, str] | None) -> Any:
     except (Unanswered, RunEnded) as error:
         return WorkflowFailed(type(error).__name__, str(error))
     except UsageError:
+        # `World.answer` raises this while the run has not responded.
         return WorkflowFailed("Timeout", "there is no response at the end of the test")

@@ -41,6 +41,7 @@ class WorldSchedules:
             # invalid.
             given = PLAIN_VALUES.encode(spec.input) if code.kind == "rwf" else spec.input
             loader.checked_input(code, loader.bind(code, given, spec.parameters), for_caller=True)
+            # `Calendar.after` is exclusive, and the schedule may fire at `start_at` itself. A time of 0 means never.
             after = Millis(max(world.clock, spec.start_at - 1))
             next_at = Calendar(spec.when, spec.zone).after(after) or Millis(0)
             stored = stored_form(spec, pack_value(given), spec.parameters)

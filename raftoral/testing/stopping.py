@@ -34,6 +34,7 @@ class Stop:
     def __init__(self, world: World, run_id: str, generations: int) -> None:
         self._world, self._run_id, self._generations = world, run_id, generations
         self._is_due: list[bool] = []
+        """Gets one item when the duration has passed. It is a list so that a lambda can set it."""
         self.inputs: list[Value] = []
         """The input of each continue-as-new."""
 

@@ -46,6 +46,8 @@ class AttemptItems:
         with self._lock:
             while self._buffer:
                 count, items = self._buffer.take()
+                # The command names the owner's `epoch` (its fencing token), and the length `base` that it expects the
+                # stream to have. A batch names the run's history in which it was emitted.
                 base = streams.head_of(self._reader, run.id).end
                 self._apply(
                     Emit(run.id, run.epoch, base, count, encode_batch(run.key_generation, items))
@@ -58,5 +60,6 @@ def stored_items(reader: Reader, run_id: RunId, returns: Any) -> list[StreamItem
     # A batch is (its end in the stream, data). Each page continues after the last batch so far.
     while page := streams.page(reader, run_id, head, batches[-1][0] if batches else 0):
         batches += page
+    # The *mark* goes into each item's id, and tells this stream from others.
     items = items_of(mark_of(f"world/{run_id}", head), offset=0, batches=batches)
     return [replace(item, value=result_as(item.value, returns)) for item in items]

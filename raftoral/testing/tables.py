@@ -46,7 +46,7 @@ class Tables:
         """The call of each step whose last attempt has used its table, by run id and path."""
 
     def is_fenced(self, run_id: RunId, wait: ComputeWait) -> bool:
-        """Return whether a step must be probed before it fails."""
+        """Return whether a step must be probed before it fails, because its last attempt has used its table."""
         return (run_id, wait.path) in self._calls
 
     def call(
@@ -64,6 +64,7 @@ class Tables:
         """
         function, *wrapped = functions
         assert function is not None
+        # Whether the step is `at_most_once`.
         once = wait.effect.options.once
         transactional = [
             each for each in (function, *wrapped) if each and is_transactional(each, once=once)
@@ -76,6 +77,7 @@ class Tables:
         try:
             result = _call_in(context, wait, partial(function, *args, **kwargs))
         finally:
+            # Also after an error: the transaction may have committed before that.
             self._calls.pop((run.id, wait.path), None)
             if transactional and results.is_used:
                 self._calls[run.id, wait.path] = partial(
@@ -87,6 +89,7 @@ class Tables:
 
     def probe(self, run: Run, wait: ComputeWait, context: ActivityContext, failure: Value) -> Any:
         """Probe a step that is about to end with ``failure``. Return the result, or the exception."""
+        # `SETTLE` is the mode of a probe that is described at the top.
         self._attach(run, wait, context, SETTLE, failure, transactional=True)
         try:
             return _call_in(context, wait, self._calls.pop((run.id, wait.path)))
@@ -105,16 +108,18 @@ class Tables:
     ) -> PlainResults:
         """Put into ``context`` which row is the step's, and whether this call is a probe."""
         info = step_info(wait, probe, failure, transactional)._replace(
+            # These two tell the step's row from those of other runs, and of this run's other histories.
             lineage=f"{self._token}/{run.started_at}",
             generation=run.generation,
             simulated=True,
         )
+        # `pulse` is the attempt's mutable state, through which the transactional function finds this.
         context.pulse.results = results = PlainResults(info)
         return results
 
 
 def _call_in(context: ActivityContext, wait: ComputeWait, call: Callable[[], Any]) -> Any:
-    """Call a function as an attempt, and run a coroutine to completion."""
+    """Call a function with ``context`` as the current attempt, and run a coroutine to completion."""
     variables = copy_context()
     variables.run(attempt_context.set, context)
     result = variables.run(call)

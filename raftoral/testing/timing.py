@@ -35,6 +35,7 @@ def with_timeouts(
     ``wait`` is the pending activity call, ``pulse`` the attempt's heartbeat and cancellation state, and ``now`` the
     virtual time. After a timeout the wrapper returns a `Takes`, a mocked outcome whose duration exceeds the limit.
     """
+    # `within` is the timeout of one attempt, and `wait.due` the step's deadline on the virtual clock.
     options = wait.effect.options
     if options.within is None and options.heartbeat is None and wait.due is None:
         return function
@@ -50,6 +51,7 @@ def with_timeouts(
                     work = keeping_parts(outcome, wait)
                     outcome = django_support.run_coroutine(watchdog.run_cancellable(work))
             except Exception, asyncio.CancelledError:
+                # After a timeout, the error may only be the effect of the cancellation. The timeout is what counts.
                 if not watchdog.has_expired():
                     raise
                 outcome = None
@@ -123,6 +125,7 @@ class _Watchdog:
         while not self.has_expired():
             if self._finished.wait(min(60, (self._limit() + 1 - self._now()) / 1_000)):
                 return
+        # The activity can now see that it is cancelled, and what it still emits to the run's stream is dropped.
         self._pulse.cancelled, self._pulse.sink = True, None
         try:
             self._cancel()
@@ -133,6 +136,7 @@ class _Watchdog:
         """Await ``work`` as a task that the watchdog thread can cancel."""
         task = asyncio.ensure_future(work)
         self._cancel = lambda: task.get_loop().call_soon_threadsafe(task.cancel)
+        # The thread may have called `_cancel` before it was set.
         if self.has_expired():
             task.cancel()
         return await task

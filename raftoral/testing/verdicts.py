@@ -54,16 +54,19 @@ class Operator:
         self._prefixes = {top: ""}
         """What precedes the paths of each run's steps, by run id."""
         self._waiting: list[Resolve] = []
+        """The verdicts whose steps are not held yet."""
 
     def on_settled(self, run_id: str, event: Event) -> None:
         """Note a child, or schedule the verdicts that have waited for a hold."""
         if isinstance(event, ChildRequested):
             self._prefixes[event.id] = f"{self._prefixes.get(run_id, '')}{event.path}/"
         elif self._waiting and _may_start_a_wait(event):
+            # Not at once: the world is still handling the command that has committed this event.
             self._world.at("0s", self._give_waiting)
 
     def held(self) -> dict[str, tuple[str, str]]:
-        """Return the run id and the path of each open step that is held, by its name in the test, sorted."""
+        """Return the run id and the path of each step that waits for a verdict, by its name in the test, sorted."""
+        # A step that has ended, as by a cancellation, counts only if its run waits to learn whether it did its work.
         awaited = self._world.awaited_verdict()
         steps = {
             prefix + hold.path: (run_id, hold.path)
@@ -94,6 +97,9 @@ class Operator:
 
 
 def _may_start_a_wait(event: Event) -> bool:
-    """Return whether a run may now need a verdict: on a held step, or on one in doubt before a fallback."""
+    """Return whether a run may need a verdict after this event.
+
+    Either a step is now held, or something has ended after which the code must know whether a step did its work.
+    """
     is_held = isinstance(event, AttemptFailed) and bool(event.held)
     return is_held or isinstance(event, ActivityEnded | BranchesClosed | RunEnded)
