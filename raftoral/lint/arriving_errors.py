@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.lint.declared_errors import Declarations, is_failure_class, project_classes
 from raftoral.lint.kinds import Names, innermost_call
-from raftoral.lint.modules import Class, Function, Variable, own_nodes
+from raftoral.lint.modules import Class, Function, Project, Variable, own_nodes, per_project
 from raftoral.lint.names import Builtin, External
 from raftoral.lint.uses import decorated_as, role_decorator
 
@@ -202,6 +202,8 @@ class Arrivals:
     ) -> None:
         """If the statements are a child's, ``parents`` are the workflows being read already. That ends recursion."""
         self._caught, self._parents = caught, parents
+        self._shares_helpers = not parents
+        """Whether the result for a helper comes from the project's cache, since many workflows may use it."""
         self._seen = {(names.function, use) for use in _Use}
         """The functions that need no further reading for a use."""
         self.is_declared = False
@@ -257,6 +259,16 @@ class Arrivals:
         # An activity or a workflow is no helper: its code does not run in this workflow.
         if role_decorator(target, names) is not None:
             return
+        if not self._shares_helpers:
+            self._read_body(names, target, use)
+            return
+        found = _arrivals_of_helper(names.project, target, use, self._caught)
+        self.is_declared |= found.is_declared
+        self.is_certain |= found.is_certain
+        self.children += found.children
+        self.subclasses += found.subclasses
+
+    def _read_body(self, names: Names, target: Function, use: _Use) -> None:
         is_generator = any(isinstance(each, ast.YieldFrom) for each in own_nodes(target.node))
         # A decorator may handle the error. And a generator that is created without being yielded runs elsewhere.
         if target.node.decorator_list or (is_generator and use is _Use.EVALUATED):
@@ -329,6 +341,15 @@ class Arrivals:
             if not is_declared:
                 remedies.append(f"declare it on `{function}`: `@durable(raises=({{0}},))`")
             self.children.append(Missed(f"the child `{function}`", ", and ".join(remedies)))
+
+
+@per_project
+def _arrivals_of_helper(project: Project, helper: Function, use: _Use, caught: Target) -> Arrivals:
+    """Read a helper with all that it uses. Those are not cached, so that a cycle gives one result from any start."""
+    names = Names.of(project, helper)
+    arrivals = Arrivals(names, (), caught, parents=frozenset({helper}))
+    arrivals._read_body(names, helper, use)  # noqa: SLF001
+    return arrivals
 
 
 def tested_classes(handler: ast.ExceptHandler) -> Iterator[ast.expr]:
