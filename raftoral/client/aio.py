@@ -53,12 +53,14 @@ class AiohttpWire:
         pool = self._pools.get((loop, to))
         if pool is not None and pool.process == os.getpid() and not pool.session.closed:
             return pool
-        # A key is (loop, address). Drop the pools of loops that have stopped, and refuse a loop from before a fork.
+        # Drop the pools of loops that have stopped, and refuse a loop from before a fork. Other threads may change the
+        # dict meanwhile, so iterate over a copy.
         for key, other in self._pools.copy().items():
+            other_loop, _ = key
             if other.process == os.getpid():
-                if not key[0].is_running():
+                if not other_loop.is_running():
                     self._pools.pop(key, None)  # A request in flight keeps its own reference.
-            elif key[0] is loop:
+            elif other_loop is loop:
                 raise UsageError(
                     "this event loop was used before a fork, so it reads the connections of another process; "
                     "use a new loop after the fork, for example with `asyncio.run`"

@@ -30,7 +30,8 @@ class ClientTls:
     def reload(self) -> None:
         """Rebuild the context if the files have changed. Keep it while one is gone or unusable, as during a renewal."""
         contents = self._read()
-        if contents != self._contents and contents.keys() >= self._contents.keys():
+        has_lost_file = bool(self._contents.keys() - contents.keys())
+        if contents != self._contents and not has_lost_file:
             with suppress(UsageError):
                 self.context, self._contents = self._load(), contents
 

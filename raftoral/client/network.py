@@ -53,11 +53,8 @@ def resolve(
     """
     for warning in unknown_variables():
         slips.warn(warning, slips.caller())
-    if (
-        url is DEFAULT_URL
-        and not has_transport
-        and _names_other_node(os.environ.get("RAFTORAL_NODE", ""))
-    ):
+    uses_default_node = url is DEFAULT_URL and not has_transport
+    if uses_default_node and _names_other_node(os.environ.get("RAFTORAL_NODE", "")):
         raise UsageError(
             f"RAFTORAL_NODE names another node than {url}, and only commands read it; pass the node's URL"
         )

@@ -29,10 +29,11 @@ def how_to_start(node: Address) -> str:
     folders = [each for each in _stopped_folders(node) if _DEV_FOLDER not in each.parts]
     if not folders:
         return f"Start one with `raftoral dev` {_IN_DJANGO}"
-    others = f", like those of {', '.join(map(str, folders[1:4]))}" if folders[1:] else ""
+    folder, *further = folders
+    others = f", like those of {', '.join(map(str, further[:3]))}" if further else ""
     return (
-        f"The node of the folder {folders[0]} is stopped{others}. Start its application again, or run "
-        f"`raftoral start --app FILE.py --data {shlex.quote(str(folders[0]))}` with the file of its workflows "
+        f"The node of the folder {folder} is stopped{others}. Start its application again, or run "
+        f"`raftoral start --app FILE.py --data {shlex.quote(str(folder))}` with the file of its workflows "
         f"{_IN_DJANGO}"
     )
 

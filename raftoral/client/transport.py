@@ -63,9 +63,8 @@ class HttpTransport:
         # left to do.
         if (sent := await op.make_idempotent(self.call)) is None:
             return cast("R", None)
-        if (isinstance(op, runs.Query) and op.consistent) or (
-            isinstance(op, runs.Start) and op.policy == "retry_failed"
-        ):
+        is_consistent_query = isinstance(op, runs.Query) and op.consistent
+        if is_consistent_query or (isinstance(op, runs.Start) and op.policy == "retry_failed"):
             sent = sent.replace(
                 timeout_ms=math.ceil(1000 * min(arguments.seconds(self.http.timeout), POLL_SECONDS))
             )

@@ -81,7 +81,8 @@ def form_fields(
             field = field._replace(default="set by the code")
         fields.append(_null_if_empty(field) if required and _is_nullable(one) else field)
         # An empty input selects the default, which may be another value than None.
-        if not required and _is_nullable(one) and one.get("default", ...) is not None:
+        defaults_to_none = "default" in one and one["default"] is None
+        if not required and _is_nullable(one) and not defaults_to_none:
             fields.append(Field(field.name, f"no {field.label}", required=False, null="checkbox"))
     if fields and _is_nullable(schema):
         fields = [each._replace(required=False) for each in fields]

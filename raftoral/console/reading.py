@@ -64,7 +64,9 @@ def layout(value: Value) -> Part:
     """Return the whole of a value."""
     text = to_json(value).decode()
     return (
-        Part(_printable(text), is_json=True) if len(text) > LENGTH_MAX else _part(_parse(text), 0)
+        Part(_printable(text), is_json=True)
+        if len(text) > LENGTH_MAX
+        else _part(_parse(text), depth=0)
     )
 
 

@@ -72,21 +72,25 @@ def answer(checker: Body, node: ast.AnswerStmt) -> Node | None:
         checker.misanswered.add(variable.slot)
     source = taken.source
     # The source is [operation, update name, slot, ...]. The first `answer` turns it into an "accept".
-    if source[0] == "update":
-        source[0], source[3] = "accept", checker.scope.allocate_slot(NOTHING)
+    operation, update, slot, handle = source
+    if operation == "update":
+        handle = checker.scope.allocate_slot(NOTHING)
+        source[:] = "accept", update, slot, handle
     if node.fails:
-        return ["answer", source[3], True, checker.failure(node.value)]
-    value = checker.value(node.value, checker.updates[source[1]], f"the answer to `{source[1]}`")
-    return ["answer", source[3], False, value]
+        value = checker.failure(node.value)
+    else:
+        value = checker.value(node.value, checker.updates[update], f"the answer to `{update}`")
+    return ["answer", handle, node.fails, value]
 
 
 def check_answered(checker: Body) -> None:
     """Report each update of a workflow that may get no response, or two."""
     accepts = 0
     for slot, (wait, source, block) in checker.taken.items():
-        result = checker.updates[source[1]]
-        if source[0] == "update" and result != NOTHING:
-            message = f"update `{source[1]}` needs an `answer` of type {show(result)}"
+        operation, update, *_ = source
+        result = checker.updates[update]
+        if operation == "update" and result != NOTHING:
+            message = f"update `{update}` needs an `answer` of type {show(result)}"
             later = (
                 f"`answer {wait.name.text} with ...`"
                 if wait.name
@@ -94,7 +98,7 @@ def check_answered(checker: Body) -> None:
             )
             help_ = (f"to respond after further steps, write {later}",)
             checker.diagnostics.error("RWF0204", message, wait.span, "add `answer ...`", help=help_)
-        elif source[0] == "accept" and wait.name and slot not in checker.misanswered:
+        elif operation == "accept" and wait.name and slot not in checker.misanswered:
             accepts += 1
             if accepts > ACCEPTS_MAX:
                 message = f"a workflow can have at most {ACCEPTS_MAX} waits that respond later"
@@ -132,16 +136,16 @@ def _check_paths(checker: Body, name: ast.Ident, block: ast.Block) -> None:
 
 def _then(first: _Paths, second: _Paths, after: str = "end") -> _Paths:
     """Return the paths of ``first``, with those that leave by ``after`` continued by ``second``."""
-    paths = {key: span for key, span in first.items() if key[0] != after}
+    paths = {(way, count): span for (way, count), span in first.items() if way != after}
     for (way, count), span in first.items():
         for (next_way, more), next_span in second.items() if way == after else ():
-            witness = next_span if count < 2 and (more or not count) else span
-            paths.setdefault((next_way, min(2, count + more)), witness)
+            span_to_report = next_span if count < 2 and (more or not count) else span
+            paths.setdefault((next_way, min(2, count + more)), span_to_report)
     return paths
 
 
 def _only(paths: _Paths, *ways: str) -> _Paths:
-    return {key: span for key, span in paths.items() if key[0] in ways}
+    return {(way, count): span for (way, count), span in paths.items() if way in ways}
 
 
 class _Counter:
@@ -188,7 +192,7 @@ class _Counter:
                 paths = self._one_of(
                     *(None if type(arm) is ast.Branch else arm.block for arm in ways)
                 )
-                return paths if name is None else _then(paths, _EMPTY, "give")
+                return paths if name is None else _then(paths, _EMPTY, after="give")
             case ast.While() | ast.For(fan=None):
                 return self._loop(node)
             case ast.Try():
@@ -197,18 +201,18 @@ class _Counter:
                 return _ERROR | _EMPTY
 
     def _loop(self, node: ast.While | ast.For) -> _Paths:
-        once = _then(self._one_of(node.block), _EMPTY, "continue")
+        once = _then(self._one_of(node.block), _EMPTY, after="continue")
         paths = _EMPTY | once | _then(once, once)
         match node:
             case ast.While(_, ast.Literal(_, True)):
                 paths = _then(paths, _ERROR)
             case _:
                 pass
-        return _then(paths, _EMPTY, "break")
+        return _then(paths, _EMPTY, after="break")
 
     def _try(self, node: ast.Try) -> _Paths:
         handlers = self._one_of(*(catch.block for catch in node.catches))
-        paths = _then(self._one_of(node.block), handlers, "error")
+        paths = _then(self._one_of(node.block), handlers, after="error")
         if node.final is None:
             return paths
         final, after_final = self._one_of(node.final), _only(paths, "restart")

@@ -58,9 +58,9 @@ def check_arguments(
             checker.error("RWF0120", f"`{name}` is passed twice", arg.span, "duplicate")
         declared = param.name.span if param.origin is checker.definitions else None
         given[name] = checker.value(arg.value, param.type, f"`{name}` of {subject}", declared)
-    if not partial and (
-        len(given) == len(args) or len(checker.diagnostics) == count_before
-    ):  # Otherwise a misnamed argument may be the missing one.
+    # After a misspelt name, do not also report the intended argument as missing.
+    has_misplaced = len(given) != len(args) and len(checker.diagnostics) != count_before
+    if not partial and not has_misplaced:
         _fill_defaults(checker, given, params, subject, span)
     return [given.get(name) or const(None) for name in names]
 
@@ -80,10 +80,8 @@ def _add_names(
         edits.append(Edit(Span(arg.span.start, arg.span.start), f"{name.text}: "))
     if edits:
         first = next(arg.span for arg in args if arg.name is None)
-        message, fix = (
-            f"the fields of {subject} must be passed by name",
-            Fix("add the field names", tuple(edits)),
-        )
+        message = f"the fields of {subject} must be passed by name"
+        fix = Fix("add the field names", tuple(edits))
         checker.diagnostics.error(
             "RWF0203", message, first, f"write `{edits[0].text}...`", fixes=(fix,)
         )

@@ -45,7 +45,7 @@ def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
         if node.detached:
             message = "`start` does not wait, so it has no timeout"
             checker.error("RWF0220", message, node.timeout.span, "`timeout` belongs to `call`")
-    place = None if node.limit is None else check_limit(checker, node.limit)
+    queue = None if node.limit is None else check_limit(checker, node.limit)
     slot = key = None
     if node.name is not None:
         if kind == NOTHING:
@@ -56,8 +56,8 @@ def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
     operands = [slot, key, name, callee.version, pairs]
     if node.detached:
         operands.append(_close_policy(checker, node))
-        return ["start", *operands] if place is None else ["start_in", *operands, place]
-    return _call_node(checker, node, operands, timeout, place)
+        return ["start", *operands] if queue is None else ["start_in", *operands, queue]
+    return _call_node(checker, node, operands, timeout, queue)
 
 
 def _result_type(checker: Body, node: ast.ChildStmt, of_callee: Type) -> Type:
@@ -79,14 +79,14 @@ def _result_type(checker: Body, node: ast.ChildStmt, of_callee: Type) -> Type:
 
 
 def _call_node(
-    checker: Body, node: ast.ChildStmt, operands: list[Any], timeout: Node | None, place: object
+    checker: Body, node: ast.ChildStmt, operands: list[Any], timeout: Node | None, queue: object
 ) -> Node:
     """Return the IR of a `call`, in the simplest form that has its options."""
     if node.close is not None:
         message = "`call` has no `close`: its child is always cancelled with the parent"
         checker.error("RWF0220", message, node.close.span, "`close` belongs to `start`")
-    if place is not None:
-        return ["call_in", *operands, timeout, place]
+    if queue is not None:
+        return ["call_in", *operands, timeout, queue]
     if timeout is not None:
         return ["call_within", *operands, timeout]
     return ["call", *operands]

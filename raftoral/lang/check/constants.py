@@ -38,7 +38,8 @@ def evaluate_named(
     """Return the type and value of the constant ``name`` in the file ``origin``."""
     evaluated = origin.evaluated.get(name)
     if evaluated is not None:
-        checker.saw_invalid = checker.saw_invalid or evaluated[0] == UNKNOWN
+        kind, _ = evaluated
+        checker.saw_invalid = checker.saw_invalid or kind == UNKNOWN
         return evaluated
     if name in origin.constant_stack:
         cycle = " -> ".join((*origin.constant_stack[origin.constant_stack.index(name) :], name))
@@ -74,7 +75,7 @@ def evaluate_cached(
             return None
         origin.computing.add(node.span)
         try:
-            origin.computed[node.span] = evaluate(checker, origin, node, target, subject)[1]
+            _, origin.computed[node.span] = evaluate(checker, origin, node, target, subject)
         finally:
             origin.computing.discard(node.span)
     return origin.computed[node.span]

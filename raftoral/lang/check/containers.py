@@ -186,11 +186,11 @@ def check_comprehension(
         variable = checker.scope.declare(node.variable, kind, "loop")
         variable.used = True
         condition = None
-        facts: frozenset[str] = frozenset()
+        not_none: frozenset[str] = frozenset()
         if node.condition is not None:
             condition = checker.value(node.condition, BOOL, "a condition")
-            facts = checker.non_none_paths(node.condition)[0]
-        with checker.narrowing(facts):
+            not_none, _ = checker.non_none_paths(node.condition)
+        with checker.narrowing(not_none):
             item_type, item = checker.expr(node.item, inner)
     finally:
         checker.scope.blocks.pop()

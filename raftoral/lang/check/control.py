@@ -123,8 +123,8 @@ def match(checker: Body, node: ast.Match) -> Checked:
             guard = checker.value(case.guard, BOOL, "a guard")
         else:
             rows.append((checked.space,))
-        facts = frozenset() if case.guard is None else checker.non_none_paths(case.guard)[0]
-        with checker.narrowing(facts):
+        not_none = frozenset() if case.guard is None else checker.non_none_paths(case.guard)[0]
+        with checker.narrowing(not_none):
             block, block_exits = checker.branch(case.block, before, after)
         checker.close_block()
         cases.append([checked.ir, guard, block])
@@ -144,11 +144,8 @@ def _bind(
     error.
     """
     for name, bound, ir in checked.bound:
-        if (
-            ir is checked.ir
-            and bound != required(kind)
-            and not _is_none_unmatched(cover, rows, kind)
-        ):
+        is_optional_subject = ir is checked.ir and bound != required(kind)
+        if is_optional_subject and not _is_none_unmatched(cover, rows, kind):
             bound = required(kind)
         ir[1] = checker.declare(name, bound, "loop").slot
 
@@ -191,7 +188,7 @@ def _check_exhaustive(
         return
     if missing is None:
         return
-    keyword = Span(node.span.start, node.span.start + 5)
+    keyword = Span(node.span.start, node.span.start + len("match"))
     example = missing[0]
     checker.diagnostics.error(
         "RWF0230",
@@ -247,7 +244,7 @@ def catch(checker: Body, node: ast.Catch, parent: ast.Try) -> tuple[Node, bool]:
         checker.diagnostics.error(
             "RWF0331",
             "a cancelled run must end",
-            Span(node.span.start, node.span.start + 5),
+            Span(node.span.start, node.span.start + len("catch")),
             "this catches `Cancelled` and continues",
             help=("end the block with `fail e` or `return ...`",),
         )

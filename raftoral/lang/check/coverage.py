@@ -88,8 +88,8 @@ class Coverage:
     ) -> list[str] | None:
         """Like `find_unmatched`, for rows whose first column mentions every constructor of its type."""
         for name, (template, parts) in constructors.items():
-            inner = [special for row in rows if (special := _specialize(row, name, len(parts)))]
-            example = self.find_unmatched([row_list[0] for row_list in inner], [*parts, *rest])
+            inner = [each for row in rows for each in _specialize(row, name, len(parts))]
+            example = self.find_unmatched(inner, [*parts, *rest])
             if example is not None:
                 template = template.format(*example[: len(parts)]) if parts else template
                 return [template, *example[len(parts) :]]
@@ -126,7 +126,7 @@ class Coverage:
         self, rows: Sequence[Row], new: Row, name: str, parts: list[Type], rest: Sequence[Type]
     ) -> bool:
         """Like `is_useful`, for values whose first column is the constructor ``name`` with field types ``parts``."""
-        inner = [special[0] for row in rows if (special := _specialize(row, name, len(parts)))]
+        inner = [each for row in rows for each in _specialize(row, name, len(parts))]
         specialized = _specialize(new, name, len(parts))
         return bool(specialized) and self.is_useful(inner, specialized[0], [*parts, *rest])
 

@@ -36,7 +36,7 @@ def enum_of(checker: Expressions, node: ast.Member) -> Enum | None:
 def is_outcome(checker: Expressions, node: ast.Member) -> bool:
     """Return whether ``node`` names a case of `outcome`, which expressions cannot construct."""
     match node:
-        case ast.Member(_, ast.Name(_, "outcome"), ast.Ident(_, name), False):
+        case ast.Member(_, ast.Name(_, "outcome"), ast.Ident(_, name), optional=False):
             return name[0].isupper() and checker.scope.find("outcome") is None
         case _:
             return False

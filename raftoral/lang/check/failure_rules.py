@@ -75,12 +75,12 @@ def _check(checker: Body, block: ast.Block | None) -> None:
                 pass
         has_losers = getattr(group, "least", None) is not None
         for child in _children(node):
-            is_rival = has_losers or (isinstance(node, ast.Race) and isinstance(child, ast.Branch))
+            is_racing = has_losers or (isinstance(node, ast.Race) and isinstance(child, ast.Branch))
             is_cleanup = isinstance(node, ast.Try) and (
                 child is node.final or _catches_cancel(child)
             )
             has_handler = is_handled or _handles_errors(node, group, child)
-            pending.append((child, (may_lose or is_rival) and not is_cleanup, has_handler))
+            pending.append((child, (may_lose or is_racing) and not is_cleanup, has_handler))
 
 
 def _handles_errors(node: object, group: object, child: object) -> bool:

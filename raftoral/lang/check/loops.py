@@ -45,9 +45,9 @@ def next_loop_number(checker: Body, key: str) -> int:
 
 def loop_while(checker: Body, node: ast.While) -> Node:
     """Return the IR of a `while`."""
-    checker.reset_narrowing(
-        node.block
-    )  # An earlier iteration may have assigned to a narrowed variable.
+    # After `if x is not none`, the checker treats `x` as not none ("narrowed"). But if the body assigns to `x`, it may
+    # be none again when the next iteration starts.
+    checker.reset_narrowing(node.block)
     condition = checker.value(node.condition, BOOL, "a condition")
     limit = const(0)
     if node.limit is None:
@@ -55,7 +55,7 @@ def loop_while(checker: Body, node: ast.While) -> Node:
         checker.diagnostics.error(
             "RWF0401",
             "this loop has no bound",
-            Span(node.span.start, node.span.start + 5),
+            Span(node.span.start, node.span.start + len("while")),
             "`while` needs `max`",
             labels=(Label(Span(end, end + 1), "write it here: `max 100`"),),
             notes=("every loop is bounded, so that the size of a run's history is bounded too",),
@@ -63,7 +63,8 @@ def loop_while(checker: Body, node: ast.While) -> Node:
         )
     else:
         limit = checker.value(node.limit, INT, "a loop bound")
-    with checker.narrowing(checker.non_none_paths(node.condition)[0]):
+    not_none_in_body, _ = checker.non_none_paths(node.condition)
+    with checker.narrowing(not_none_in_body):
         body, number = loop_body(checker, node.block, "while")
     return ["while", condition, limit, number, body]
 

@@ -129,7 +129,8 @@ def check_equality(
     if NOTHING in (left, right):
         negated = " not" if node.operator == "!=" else ""
         message = f"use `is{negated} none` to compare with none"
-        return BOOL, checker.error("RWF0213", message, node.span)[1]
+        _, placeholder = checker.error("RWF0213", message, node.span)
+        return BOOL, placeholder
     if check_currencies(checker, node, left, right):
         return BOOL, const(None)
     both_numbers = is_number(left) and is_number(right)

@@ -91,14 +91,11 @@ def pattern(checker: Expressions, node: ast.Pattern, kind: Type, depth: int = 0)
 
 def _check_literal(checker: Expressions, node: ast.LiteralPattern, kind: Type) -> CheckedPattern:
     literal_type, _ = checker.expr(node.literal)
-    if (
-        common_type(kind, literal_type) is None
-        or (literal_type == NOTHING and not may_be_none(kind))
-        or (
-            isinstance(required(kind), RecordType | EnumType | OutcomeType)
-            and literal_type != NOTHING
-        )
-    ):
+    if literal_type == NOTHING:
+        may_match = may_be_none(kind)
+    else:
+        may_match = not isinstance(required(kind), RecordType | EnumType | OutcomeType)
+    if common_type(kind, literal_type) is None or not may_match:
         checker.error(
             "RWF0210",
             f"this pattern cannot match: {show(kind)} is never {show(literal_type)}",
@@ -194,20 +191,21 @@ def _check_case(
         message = f"an enum pattern must name a case, such as `{parts[0]}.{next(iter(enum.cases), 'Case')}`"
         checker.error("RWF0203", message, node.name.span)
         return None
+    enum_name, case_name, *_ = parts
     end = node.name.span.end
     case = checker.definitions.mention(
-        ast.Ident(Span(end - len(parts[1]), end), parts[1]), enum.cases
+        ast.Ident(Span(end - len(case_name), end), case_name), enum.cases
     )
     if case is None:
-        label = did_you_mean(parts[1], enum.cases, f"it has {', '.join(enum.cases)}")
-        message = f"enum `{parts[0]}` has no case `{parts[1]}`"
+        label = did_you_mean(case_name, enum.cases, f"it has {', '.join(enum.cases)}")
+        message = f"enum `{enum_name}` has no case `{case_name}`"
         checker.error("RWF0203", message, node.name.span, label)
         return None
-    if isinstance(pattern_type, OutcomeType) and parts[1] == "Failed":
+    if isinstance(pattern_type, OutcomeType) and case_name == "Failed":
         fields, spaces, bound = _check_failed_outcome(checker, node, case, depth)
     else:
         fields, spaces, bound = _check_fields(checker, node, case, depth)
-    return CheckedPattern(["case", parts[1], fields], Constructor(parts[1], spaces), bound)
+    return CheckedPattern(["case", case_name, fields], Constructor(case_name, spaces), bound)
 
 
 def _label_for_unknown(checker: Expressions, origin: Definitions, name: str, matched: Type) -> str:

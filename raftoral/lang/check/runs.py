@@ -76,7 +76,9 @@ def _as_signal_wait(checker: Body, node: ast.AwaitRun) -> ast.Await | None:
     fixes = replace_fix(head, f"await {source.text} as {value.name}")
     checker.diagnostics.error("RWF0005", "name a signal's payload with `as`", head, fixes=fixes)
     name = ast.Ident(value.span, value.name)
-    return ast.Await(node.span, source, name, None, node.timeout, node.otherwise)
+    return ast.Await(
+        node.span, source, name, answer=None, timeout=node.timeout, otherwise=node.otherwise
+    )
 
 
 def compensation(checker: Body, node: ast.Send | ast.Cancel) -> Node:
@@ -84,7 +86,8 @@ def compensation(checker: Body, node: ast.Send | ast.Cancel) -> Node:
     steps.require_saga(checker, node.span)
     if isinstance(node, ast.Cancel):
         return [_cancel_request(checker, node)]
-    return [_message_request(checker, node)[1]]
+    _, request = _message_request(checker, node)
+    return [request]
 
 
 def _cancel_request(checker: Body, node: ast.Cancel) -> Node:

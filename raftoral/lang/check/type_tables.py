@@ -92,7 +92,8 @@ class TypeTables:
                     ]
                     # Outcomes store the fields of errors only in a program whose `outcome.Failed` patterns read some.
                     if self.errors_read:
-                        rows[1][1].append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]
+                        _completed, (_, failed_fields), _unfinished = rows
+                        failed_fields.append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]
                     enums[show(kind)] = [show(kind), rows]
                 case ListType(item) | MapType(item) | OptionalType(item):
                     todo.append(item)

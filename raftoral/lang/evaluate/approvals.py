@@ -105,9 +105,8 @@ def withdraw_after(block: Flow, slots: Collection[int], raises: Collection[str])
         try:
             outcome = yield from block(frame)
         except (WorkflowFailed, Cancelled) as error:
-            if not is_bug(
-                error, raises
-            ):  # Corrected code continues a parked run, and may still wait.
+            # A bug only blocks the run until its code is corrected, and that code may still wait for the approval.
+            if not is_bug(error, raises):
                 _withdraw(frame, slots)
             raise
         _withdraw(frame, slots)

@@ -130,7 +130,7 @@ def may_end(body: nodes.Block) -> bool:
 def _is_endless(statement: nodes.Statement) -> bool:
     """Return whether a statement that has no exit never ends."""
     match statement:
-        # The condition is ["const", True].
+        # `while true`, whose condition is ["const", True].
         case nodes.While(condition=[_, True], body=body):
             return not _breaks(body)
         case nodes.Saga(body) | nodes.Try(body, []):
