@@ -1,8 +1,11 @@
-"""The aiohttp `Wire` for `AsyncClient` and web processes.
+"""Sends the HTTP requests of `AsyncClient`, and of other asynchronous callers of a node, with aiohttp.
 
-Through httpx2, `AsyncClient` took 1.5 times the CPU time for single calls, and 3.2 times with 30 calls in flight.
+A *wire* is the small interface through which the clients use an HTTP library: `send`, `sleep` and `close`. The other
+wires use httpx2. With that library, `AsyncClient` took 1.5 times the CPU time for single calls, and 3.2 times with 30
+calls in flight.
 
-A `Wire` is the interface through which the clients send HTTP requests (`raftoral.client.wire`).
+An aiohttp session belongs to one event loop, but an application may use one client in several: in threads, in repeated
+calls of `asyncio.run`, or after a fork. So the wire has a `_Pool` for each loop and node.
 """
 
 from __future__ import annotations
@@ -68,17 +71,20 @@ class AiohttpWire:
         session = _create_session(to)
         pool = _Pool(session, URL(to.base), _close_on_finalize(session), os.getpid())
         self._pools[loop, to] = pool
+        # Start the generator. From then on, the loop runs its `finally` when it is dropped or the loop shuts down.
         await anext(pool.closing)
         return pool
 
     async def send(self, to: Address, request: Request) -> Response:
         """Send a request, and return the response once its headers have arrived."""
         pool = await self._pool(to)
-        # aiohttp has no timeout for writing.
+        # aiohttp has no timeout for writing. A large body could hang on a node that does not read, so limit the whole
+        # request.
         is_large = len(request.body or b"") > _BUFFERED_BYTES
         limit_s = request.timeout + request.read_timeout if is_large else None
         headers, tunnel_headers = request.headers, None
         if to.proxy is not None:
+            # For HTTPS, the proxy sees only the CONNECT that opens the tunnel, so its credentials go there.
             if pool.base.scheme == "https":
                 tunnel_headers = to.proxy.headers
             else:
@@ -94,12 +100,14 @@ class AiohttpWire:
                         allow_redirects=False,
                         proxy=None if to.proxy is None else to.proxy.url,
                         proxy_headers=tunnel_headers,
+                        # True selects aiohttp's default verification.
                         ssl=to.context or True,
                         timeout=aiohttp.ClientTimeout(
                             connect=request.timeout, sock_read=request.read_timeout
                         ),
                     )
             except aiohttp.ClientHttpProxyError as error:
+                # The proxy has refused the CONNECT. The caller explains its status like that of any response.
                 return RefusedTunnel(error.status)
         return _Response(response, pool)
 
@@ -112,6 +120,7 @@ class AiohttpWire:
         pools, self._pools = self._pools, {}
         for (loop, _), pool in pools.copy().items():
             if pool.process != os.getpid():
+                # These are the parent process's connections. Keep a reference, so that they are never closed from here.
                 inherited_connections.append(pool)
             elif loop is asyncio.get_running_loop():
                 await pool.closing.aclose()

@@ -32,10 +32,12 @@ class ClientTls:
         contents = self._read()
         has_lost_file = bool(self._contents.keys() - contents.keys())
         if contents != self._contents and not has_lost_file:
+            # The new certificate may be written before its key. The next failed connection tries again.
             with suppress(UsageError):
                 self.context, self._contents = self._load(), contents
 
     def _read(self) -> dict[str, bytes]:
+        """Return the contents of each file that can be read, by its path."""
         contents = {}
         for file in self.files:
             with suppress(OSError):

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 PROXY_VARIABLE: Final = "RAFTORAL_PROXY"
 
+# The characters that HTTP allows in a header's name.
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _RESERVED_HEADERS: Final = frozenset(
     {"accept", "accept-encoding", "content-length", "content-type", "transfer-encoding"}
@@ -51,8 +52,11 @@ def resolve(
 
     The arguments are those of `AsyncClient`. Raises `UsageError` if one is invalid.
     """
+    # Warn of a misspelt variable such as RAFTORAL_TOKN, at the application's line that creates the client.
     for warning in unknown_variables():
         slips.warn(warning, slips.caller())
+    # `is` tells an omitted argument from an equal URL. Someone who has set RAFTORAL_NODE probably expects the client to
+    # use it, and would silently reach the wrong node.
     uses_default_node = url is DEFAULT_URL and not has_transport
     if uses_default_node and _names_other_node(os.environ.get("RAFTORAL_NODE", "")):
         raise UsageError(
@@ -73,8 +77,10 @@ def resolve(
         extra["authorization"] = f"Bearer {token}"
     if has_transport and proxy:
         raise UsageError("pass either `proxy` or `transport`, which makes its own connections")
+    # A supplied transport makes its own connections, so RAFTORAL_PROXY does not apply to it.
     via = None if has_transport else _resolve_proxy(proxy, extra)
     context = _resolve_tls(tls, nodes)
+    # An address with a `path` is a Unix socket, which no proxy can reach.
     return [each._replace(tls=context, proxy=None if each.path else via) for each in nodes], extra
 
 
@@ -85,7 +91,10 @@ def _names_other_node(variable: str) -> bool:
 
 
 def async_wire(transport: httpx2.AsyncBaseTransport | None) -> Wire:
-    """Return the wire for ``transport``, or else this platform's. That is imported late: the CLI does not need it."""
+    """Return the *wire*, the adapter for an HTTP library, that an async client uses.
+
+    That is one for ``transport``, or else this platform's. It is imported late, because the CLI does not need it.
+    """
     if transport is not None:
         return TransportWire(transport)
     if IS_PYODIDE:
@@ -129,7 +138,10 @@ def _resolve_headers(explicit: Mapping[str, str] | None) -> dict[str, str]:
 
 
 def _resolve_proxy(explicit: str | None, headers: dict[str, str]) -> Proxy | None:
-    """Parse ``explicit`` or else ``RAFTORAL_PROXY``. Moves Proxy-Authorization out of ``headers``, which nodes see."""
+    """Return the proxy from ``explicit``, or else from ``RAFTORAL_PROXY``; None if there is none.
+
+    A Proxy-Authorization header is moved from ``headers`` to the proxy, because nodes see ``headers``.
+    """
     label = PROXY_VARIABLE if explicit is None else "proxy"
     text = os.environ.get(PROXY_VARIABLE, "") if explicit is None else explicit
     if not text:
@@ -138,6 +150,7 @@ def _resolve_proxy(explicit: str | None, headers: dict[str, str]) -> Proxy | Non
     try:
         url = httpx2.URL(text)
     except httpx2.InvalidURL, TypeError, ValueError:
+        # An empty URL fails the check below, whose message does not quote the password.
         url = httpx2.URL()
     if url.scheme != "http" or not url.host or url.raw_path != b"/" or url.fragment:
         raise UsageError(
@@ -160,10 +173,13 @@ def _resolve_tls(folder: str | Path | None, nodes: Sequence[Address]) -> ClientT
         files = TlsFiles.of_folder(path)
         return ClientTls(partial(client_context, path), files.ca, files.cert, files.key)
     if IS_PYODIDE or not any(each.base.startswith("https:") for each in nodes):
-        return None  # Loading certificates takes 20 ms.
+        return (
+            None  # A browser has its own certificates. Elsewhere, loading them would waste 20 ms.
+        )
     file, directory = os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR")
     if not (file or directory):
         return ClientTls(_public_context)
+    # `ClientTls` takes a function that builds the context, and the files whose change makes it do so again.
     watched = [str(Path(file).absolute())] if file else []
     return ClientTls(partial(_context_with, directory, *watched), *watched)
 

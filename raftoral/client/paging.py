@@ -1,4 +1,4 @@
-"""Goes through all pages of a list of runs."""
+"""Iterates over all runs that match a filter, although the API returns them a page at a time."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ def iter_runs(
     http: Client, statuses: Iterable[Any], page_size: int = PAGE_SIZE, **filters: Any
 ) -> Iterator[RunView]:
     """Yield all runs that have one of ``statuses``. ``filters`` are passed to `Client.list`."""
+    # A request takes only one status, so the runs come status by status.
     for status in statuses:
         after = None
         while True:
@@ -24,4 +25,5 @@ def iter_runs(
             yield from page
             if len(page) < page_size:
                 break
+            # The cursor from which the next page continues.
             after = page.after

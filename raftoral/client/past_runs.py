@@ -27,16 +27,18 @@ GENERATIONS_MAX: Final = 20
 
 
 def finished_runs(http: Client, name: str, limit: int, where: str = "") -> Iterator[FinishedRun]:
-    """Yield up to ``limit`` completed and failed runs, newest first."""
+    """Yield up to ``limit`` completed and failed runs of the workflow ``name``, newest first. ``where`` is a filter."""
     size = min(limit, PAGE_SIZE)
     lists = [
         iter_runs(http, [each], size, name=name, where=where) for each in ("completed", "failed")
     ]
+    # Each list is sorted newest first already, so merging them fetches only the pages that are needed.
     for run in islice(merge(*lists, key=lambda run: -run.started_at), limit):
         yield _with_generations(http, run)
 
 
 def _with_generations(http: Client, run: RunView) -> FinishedRun:
+    """Return a run with its histories, oldest first. They are read newest first, up to one that is unavailable."""
     histories: list[HistoryView] = []
     gap = ""
     for generation in range(run.generation, -1, -1):

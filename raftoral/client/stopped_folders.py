@@ -26,6 +26,7 @@ _IN_DJANGO: Final = "(in Django, `manage.py raftoral start`)"
 
 def how_to_start(node: Address) -> str:
     """Return the advice for an address at which no node listens, without a final period."""
+    # The folder of `raftoral dev` needs no special advice, since that command opens it.
     folders = [each for each in _stopped_folders(node) if _DEV_FOLDER not in each.parts]
     if not folders:
         return f"Start one with `raftoral dev` {_IN_DJANGO}"
@@ -39,14 +40,21 @@ def how_to_start(node: Address) -> str:
 
 
 def _stopped_folders(node: Address) -> list[Path]:
-    """Return the data folder of a socket, or for the default address those that a command would find here."""
+    """Return the data folders whose stopped nodes the address may mean.
+
+    For a Unix socket (``node.path``), that is the socket's own folder. For the default URL, it is any data folder
+    without a running node that is the working folder or directly in it.
+    """
+    # Any other URL may be on another machine, so the folders here say nothing about it.
     if node.path is None and node.url != DEFAULT_URL:
         return []
+    # This is only advice, so a folder that cannot be read must not hide the original error.
     with suppress(OSError, UsageError):
         if node.path is not None and has_data(str(folder := Path(node.path).parent)):
             return [folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder]
         nearby = [each for each in (Path(), *sorted(Path().iterdir())) if has_data(str(each))]
-        # The socket of a folder with a long path is elsewhere.
+        # A socket's path has a length limit, so the socket of a deeply nested folder is outside that folder. Find such
+        # a folder by comparing its socket's path.
         return [
             each
             for each in nearby

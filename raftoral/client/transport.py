@@ -1,4 +1,4 @@
-"""Sends operations to a node over HTTP, using only their declarations. Only waits have special handling.
+"""Sends a client's API calls to a node over HTTP, and turns the responses into results.
 
 An *operation* is an object that describes one API call: its route, arguments and response type. If its ``exact``
 attribute is set, the response is requested in the binary format of `raftoral.codec` instead of JSON.
@@ -47,11 +47,11 @@ POLL_SECONDS: Final = 25.0
 SLOW_SECONDS: Final = 60.0
 """The additional response time for an operation that is declared ``slow``."""
 PAUSE_MAX_SECONDS: Final = 2.0
-"""The longest pause between the requests of a wait that keeps returning early."""
+"""The longest pause between the requests of a wait that keeps returning early without a final response."""
 
 
 class HttpTransport:
-    """The transport of clients and of web processes."""
+    """Executes operations through a `Connection`, which chooses the node and retries. ``headers`` go with each."""
 
     def __init__(self, http: Connection, headers: Mapping[str, str] | None = None) -> None:
         self.http = http
@@ -59,22 +59,26 @@ class HttpTransport:
 
     async def call(self, op: Operation[R]) -> R:
         """Execute an operation and return its result. One with a ``timeout`` is polled until its response is final."""
-        # An operation may first need another call, to get a form that is safe to send twice. None means that nothing is
-        # left to do.
+        # Some operations first need another call to become safe to send twice. For example, a retry of a run looks up
+        # which of the run's histories has failed. None means that nothing is left to do.
         if (sent := await op.make_idempotent(self.call)) is None:
             return cast("R", None)
+        # These two may wait on the node. Tell it how long this client waits, so that it can respond in time.
         is_consistent_query = isinstance(op, runs.Query) and op.consistent
         if is_consistent_query or (isinstance(op, runs.Start) and op.policy == "retry_failed"):
             sent = sent.replace(
                 timeout_ms=math.ceil(1000 * min(arguments.seconds(self.http.timeout), POLL_SECONDS))
             )
+        # An operation without a timeout waits for nothing, and takes a single request.
         if not (timeout := getattr(op, "timeout", 0)):
-            # A browser would need each node's permission for the header.
+            # These two ask for a shorter response with a custom header. A browser would need each node's permission
+            # (CORS) to send that.
             if isinstance(sent, runs.Start) and not IS_PYODIDE:
                 return cast("R", await self._start(sent))
             if isinstance(sent, runs.History) and not IS_PYODIDE:
                 return cast("R", await self._history(sent))
             return op.result_of(await self._queued(sent, lane_of(op), SLOW_SECONDS * op.slow))
+        # Poll until the response is final, as when the run has ended, or the time is up.
         deadline, pause, lane = time.monotonic() + timeout, BRIEF_WAIT_S, WORK
         while True:
             started_at = time.monotonic()
@@ -85,10 +89,12 @@ class HttpTransport:
                 response = await self._wait_together(sent, deadline)
             elif response is None:
                 response = await self._queued(sent.replace(timeout=min(wait, BRIEF_WAIT_S)), lane)
+                # Further polls use a lane of their own, so that they do not delay new work.
                 lane = REPEATED
             now = time.monotonic()
             if op.is_final(response) or now >= deadline:
                 return op.result_of(response)
+            # The request has returned early. Back off, or this would be a busy loop.
             if now - started_at < PAUSE_MAX_SECONDS:
                 await self.http.sleep(min(pause, deadline - now))
                 pause = min(2 * pause, PAUSE_MAX_SECONDS)
@@ -101,7 +107,8 @@ class HttpTransport:
     async def _history(self, op: runs.History) -> HistoryView:
         """Fetch a history. The node need not decode and describe its events."""
         body = await self._short_body(op, ONLY_BYTES)
-        if "joined" not in body:  # The node withholds the values.
+        # The node has sent an ordinary history instead of the bytes, as it does if the caller may not see the values.
+        if "joined" not in body:
             return op.result_of(from_plain(body, op.spec.response))
         return history_bytes.result_of(op, from_plain(body, HistoryBytes))
 
@@ -118,7 +125,8 @@ class HttpTransport:
 
     async def start_and_wait(self, op: runs.Start, seconds: float) -> RunView:
         """Start a run and return its view. If a slot is free, the request waits up to ``seconds`` for its end."""
-        if op.is_large:  # It waits for its slot here, and not in the node's memory.
+        # A large input should queue here, and not in the node's memory, so such a start does not wait for the run.
+        if op.is_large:
             return cast("RunView", await self._queued(op, LARGE))
         view = await self._wait_alone(op.replace(result_ms=math.ceil(1000 * seconds)), seconds)
         return cast("RunView", view or await self._queued(op, WORK))
@@ -148,15 +156,19 @@ class HttpTransport:
 
     async def _wait_together(self, op: runs.Show, deadline: float) -> Any:
         """Wait in a shared request until a run has probably ended, and then return its view."""
+        # With `or_parked`, the wait also ends when the run is blocked.
         shared = self.http.traffic().shared[op.or_parked]
         await shared.wait(op.id, deadline, partial(self._poll_due, or_parked=op.or_parked))
+        # The shared request returns only ids. Now read this run, practically without waiting.
         return await self._queued(op.replace(timeout=0.001), READ)
 
     async def _poll_due(self, ids: list[str], seconds: float, *, or_parked: bool) -> list[str]:
+        """Wait up to ``seconds`` in one request for many runs, and return the ids of those that have probably ended."""
         op, started_at = runs.WaitForAny([], seconds, or_parked).replace(ids=ids), time.monotonic()
         due: list[str] = op.result_of(await self.response(op, seconds))
         if not due and (unused := min(seconds, 1.0) - (time.monotonic() - started_at)) > 0:
-            await self.http.sleep(unused)  # A node with too many waits responds early.
+            # A node with too many waits responds early. Pause, or the next request would follow at once.
+            await self.http.sleep(unused)
         return due
 
     async def response(self, op: Call, extra_s: float) -> Any:
@@ -176,6 +188,8 @@ class HttpTransport:
             extra_s=extra_s,
             exact=op.exact,
             headers={**self._headers, **{k: str(v) for k, v in request.header.items()}},
+            # A retry that does not name the failed history (`generation`) could, if sent twice, retry a later failure
+            # too.
             is_idempotent=not (isinstance(op, runs.Retry) and op.generation is None),
         )
 
@@ -199,6 +213,7 @@ class HttpTransport:
 
 
 def _pass_on_warnings(body: dict[str, Any]) -> None:
+    """Show the caller the node's warnings about the input that it has sent."""
     for warning in body.get(INPUT_WARNINGS, ()):
         warn_caller(warning)
 

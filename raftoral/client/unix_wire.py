@@ -1,7 +1,10 @@
-"""The blocking `Wire` for Unix sockets, through which web processes and commands call the node of their machine.
+"""Sends blocking HTTP requests over a Unix socket, by which web processes and commands call their machine's node.
 
-A view that starts a job pays for that request itself, and httpx2 takes several times the CPU time of the rest of the
-call. A Unix socket needs no TLS and no proxy, so the standard library's parser of responses is enough.
+A *wire* is the small interface through which the clients use an HTTP library. Its methods are async, so that the
+blocking and the async client can share their code, but those of this wire block and never suspend.
+
+A web request that starts a job pays for the call of the node itself, and httpx2 takes several times the CPU time of the
+rest of that call. A Unix socket needs no TLS and no proxy, so the standard library's parser of responses is enough.
 `http.client.HTTPConnection` is not used, because error trackers patch it to export URLs, which may hold values.
 """
 
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
 IDLE_MAX: Final = 20
 """How many connections to one node are kept between requests."""
 _CHUNK_BYTES: Final = 64 * 1024
+# With this flag, writing to a closed connection raises an error, and sends the process no SIGPIPE.
 _NO_SIGPIPE: Final = getattr(socket, "MSG_NOSIGNAL", 0)
 
 
@@ -40,10 +44,12 @@ class _Pool:
     def __init__(self) -> None:
         self.process = os.getpid()
         self.is_closed = False
+        # The connections that can be reused, by the path of their socket, and those that a request is using.
         self.idle: dict[str, list[socket.socket]] = {}
         self.busy: set[socket.socket] = set()
 
     def take(self, path: str) -> socket.socket | None:
+        """Return an idle connection, now marked as busy, or None. A list's `pop` is atomic, so this needs no lock."""
         try:
             sock = self.idle[path].pop()
         except LookupError:
@@ -72,7 +78,8 @@ class _Pool:
             sock.close()
             return
         idle.append(sock)
-        if self.is_closed:  # By another thread, which may have missed this connection.
+        # Another thread has closed the pool, perhaps just before this connection was added.
+        if self.is_closed:
             self.close()
 
     def discard(self, sock: socket.socket) -> None:
@@ -86,12 +93,17 @@ class _Pool:
             while (sock := self.take(path)) is not None:
                 self.discard(sock)
         for sock in self.busy.copy():
+            # Its thread may have closed the socket meanwhile.
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
 
 
 class UnixWire(BlockingWire):
-    """A `BlockingWire` that leaves only TCP, and a ``transport`` of the application, to httpx2."""
+    """A wire with its own code for Unix sockets.
+
+    The base class, which uses httpx2, handles TCP addresses, and everything if the application supplies a
+    ``transport``.
+    """
 
     def __init__(self, nodes: list[Address], transport: httpx2.BaseTransport | None = None) -> None:
         super().__init__([each for each in nodes if transport or each.path is None], transport)
@@ -102,6 +114,7 @@ class UnixWire(BlockingWire):
         """Send a request, and return the response once its headers have arrived."""
         if to.path is None or self._transport is not None:
             return await super().send(to, request)
+        # After a fork, the connections belong to the parent.
         if (pool := self._pool).process != os.getpid():
             pool = self._pool = _Pool()
         data = _encode(request)
@@ -109,10 +122,12 @@ class UnixWire(BlockingWire):
             idle = pool.take(to.path)
             sock = idle or pool.connect(to.path, request.timeout)
             try:
-                # Only now: `abort` sets the event before it looks at the busy connections.
+                # Check this only after the connection is marked as busy. `abort` sets the event and then shuts down the
+                # busy connections, so a concurrent call is stopped by one or the other.
                 if self._aborted.is_set():
                     raise WireAborted  # noqa: TRY301
-                # A node that has refused a body may have closed the connection after its response.
+                # If the write fails on a new connection, read the response all the same: the node may have refused the
+                # body, responded, and closed the connection.
                 if _write(sock, data, request.timeout) or idle is None:
                     return _Response(pool, to.path, sock, request)
             except BaseException as error:
@@ -120,7 +135,7 @@ class UnixWire(BlockingWire):
                 if isinstance(error, OSError | HTTPException):
                     raise _wire_error(error) from error
                 raise
-            pool.discard(sock)  # The node has closed it while it was idle.
+            pool.discard(sock)  # The node has closed this idle connection. Try another.
 
     async def sleep(self, seconds: float) -> None:
         """Sleep between retries."""
@@ -169,13 +184,16 @@ class _Response:
         try:
             while chunk := self._response.read1(_CHUNK_BYTES):
                 yield chunk
-                if self._pool.process != os.getpid():  # The stream reconnects, as after any break.
+                # The process has forked in the middle of a stream, and must not read its parent's socket. The caller
+                # reconnects, as after any break.
+                if self._pool.process != os.getpid():
                     raise WireError("broken", OSError("it was opened before a fork"))
         except (OSError, HTTPException) as error:
             raise _wire_error(error) from error
 
     async def close(self) -> None:
         self._response.close()
+        # Reuse a connection only if all of its response was read, or the next request would get the rest.
         if self._is_complete and not self._response.will_close:
             self._pool.put_back(self._path, self._sock)
         else:
@@ -187,6 +205,7 @@ def _encode(request: Request) -> bytes:
     lines += [f"{name}: {value}" for name, value in request.headers.items()]
     if request.body is not None:
         lines.append(f"content-length: {len(request.body)}")
+    # A line break in an argument would otherwise start another header.
     if not "".join(lines).isprintable():
         raise InvalidInput("an argument does not fit into the request's URL or headers")
     return "\r\n".join([*lines, "", ""]).encode() + (request.body or b"")

@@ -1,6 +1,7 @@
-"""The defaults of a workflow's parameters, as its source writes them.
+"""Finds the defaults of a workflow's parameters in its source, for the web console's form that starts a run.
 
-They are not evaluated, since a value may come from the environment, and the page's viewer may see only the source.
+For ``def order(region: str = os.environ["REGION"])``, the form shows that expression as it is written. It is not
+evaluated, since the value may be a secret from the environment, and the page's viewer may see only the source.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ if TYPE_CHECKING:
 
 @lru_cache(32)
 def parameter_defaults(kind: str, text: str, name: str) -> Mapping[str, str]:
-    """Return the text of each default by its parameter; nothing if ``text`` does not define the workflow."""
+    """Return the text of each default by its parameter; nothing if ``text`` does not define the workflow ``name``.
+
+    ``kind`` is the language. For Python, ``text`` is the source of the workflow's function, and for `.rwf`, that of its
+    file.
+    """
     return _in_python(text) if kind == "python" else _in_rwf(text, name)
 
 
@@ -34,6 +39,8 @@ def _in_python(text: str) -> dict[str, str]:
     if function is None:
         return {}
     given = function.args
+    # The positional defaults belong to the last parameters, so pair them from the end. A keyword-only parameter without
+    # a default has None.
     pairs = [
         *zip(reversed([*given.posonlyargs, *given.args]), reversed(given.defaults), strict=False),
         *zip(given.kwonlyargs, given.kw_defaults, strict=True),
@@ -43,10 +50,12 @@ def _in_python(text: str) -> dict[str, str]:
 
 def _in_rwf(text: str, name: str) -> dict[str, str]:
     source = Source("", text)
+    # This is None after a syntax error, which needs no explanation here.
     file = parse(source, Diagnostics(), explain=False)
     return {
         parameter.name.text: source.text[slice(*parameter.default.span)]
         for item in (file.items if file else ())
+        # A workflow without a block is only a declaration.
         if isinstance(item, WorkflowDef) and item.block and item.name.text == name
         for parameter in item.params
         if parameter.default is not None

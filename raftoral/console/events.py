@@ -1,4 +1,9 @@
-"""The rows of a run's table of events. They come from pages of its history, so they need no replay."""
+"""Builds the rows of the web console's table of a run's events.
+
+The table is read from the stored history, a page at a time. So unlike the run's main page, it needs no replay, and
+works even if the run's code is missing. A run has one history for each *generation*: it starts a new one when it is
+retried or continues as new.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,8 @@ _SHOWN: Final = (
     "target",
     "id",
 )
-"""The fields of events that the table shows. `raftoral history --json` has the others."""
+"""The fields that the table shows, for each kind of event that has them. `raftoral history --json` has the others."""
+# The events whose `value` is either a result or an error, depending on their outcome.
 _WITH_RESULT: Final = (
     history.ActivityEnded,
     history.ChildEnded,
@@ -46,7 +52,11 @@ _WITH_RESULT: Final = (
 
 @dataclass(frozen=True, slots=True)
 class EventRow:
-    """One event. ``number`` counts from 0, as in `raftoral history`, and ``values`` holds JSON by name."""
+    """One event. ``number`` counts from 0, as in `raftoral history`, and ``values`` holds JSON by name.
+
+    ``at`` is its time in milliseconds since 1970, and ``path`` identifies its step. A `Secret` field is emptied
+    (redacted) for a viewer who may not see values.
+    """
 
     number: Public[int]
     at: Public[int]
@@ -68,6 +78,8 @@ async def read_rows(node: Any, run_id: str, generation: int, position: int) -> l
     """Return some rows from ``position`` on; none if the generation has no more. At a live run's end, this waits."""
     async with aclosing(node.follow(run_id, generation=generation, position=position)) as pages:
         steps = await anext(pages)
+    # Past the end of a generation, `follow` continues with the next one. Decoding runs in a thread, off the node's
+    # loop.
     return await asyncio.to_thread(_rows, steps) if steps.generation == generation else []
 
 
@@ -81,11 +93,13 @@ def _row(number: int, at: int, event: history.Event) -> EventRow:
     values: dict[str, Any] = {key: fields[key] for key in _SHOWN if key in fields}
     name, outcome = fields.get("name", ""), fields.get("status", "")
     if "error" in fields or fields.get("ok") is False:
+        # An AI agent's attempt that stops to ask a person is stored like a failure, but is shown as waiting.
         outcome = "waits" if is_wait(fields.get("value")) else "failed"
     if isinstance(event, _WITH_RESULT):
         values = {"result" if outcome in ("", "completed") else "error": event.value}
     if isinstance(event, history.CallbackEnded) and event.by:
         values["by"] = event.by
+    # This signal is an event that a topic has delivered.
     if isinstance(event, history.SignalReceived) and is_delivered_id(event.signal_id):
         values["event"] = event.signal_id
     if outcome == "waits":
@@ -95,14 +109,17 @@ def _row(number: int, at: int, event: history.Event) -> EventRow:
     if type(event) is history.ActivityEnded:
         name, values = step_name(event), _arguments(event.call) | values
     texts = {key: to_json(each).decode() for key, each in values.items()}
+    # Users know a cell as a checkpoint.
     kind = "CheckpointSet" if type(event) is history.CellSet else type(event).__name__
     return EventRow(number, at, kind, fields.get("path", ""), name, outcome, texts)
 
 
 def _arguments(call: bytes) -> dict[str, Any]:
     """Return what a history has of a call's arguments. Of long ones, it has only a digest."""
+    # A call that cannot be decoded is shown without arguments.
     with suppress(CorruptionError):
         match unpack(call):
+            # A stored call is [name, args, kwargs], or if those are long, [name, digest, size].
             case [_, list(args), dict(kwargs)]:
                 return {
                     key: each for key, each in (("arguments", args), ("by name", kwargs)) if each

@@ -1,4 +1,11 @@
-"""Turns a JSON schema into the inputs of a form. `static/ask.js` builds the request's body from them."""
+"""Turns a JSON schema into the inputs of a form in the web console, such as the form that starts a run.
+
+For a workflow with the parameters ``id: str`` and ``to: Address``, the inputs are named ``input.id``, ``input.to.city``
+and so on. Each name is a path in the JSON body of the request. The browser (`static/ask.js`) starts from a prepared
+body, here ``{"input": {"to": {}}}``, and puts each value at its path.
+
+``components`` holds the named schemas that a ``$ref`` can refer to.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +18,9 @@ if TYPE_CHECKING:
 Schema: TypeAlias = "dict[str, Any]"
 
 DEPTH_MAX: Final = 5
-"""What is nested deeper is entered as JSON. A type may contain itself."""
+"""Anything that is nested deeper is entered as JSON. Without a limit, a recursive type would give an endless form."""
 ITEM: Final = "item"
-"""The path of the value in the body of a group's item."""
+"""Each item of a list or a map is a small form with a body of its own. This is the path of the item's value there."""
 _EXAMPLES: Final = {
     "date": "2030-01-31",
     "date-time": "2030-01-31T09:00:00Z",
@@ -33,6 +40,8 @@ class Field(NamedTuple):
 
     To a ``group``, the user adds items: any number to a list or a map, and at most one to an optional record. Each item
     is a small form with the inputs ``items`` and the body ``item_body``.
+
+    With ``is_text``, the input is sent as a string, and otherwise as JSON. ``choices`` has pairs of JSON and a label.
     """
 
     name: str
@@ -61,6 +70,7 @@ def form_fields(
     """
     resolved = _resolve(schema, components)
     if "properties" not in resolved:
+        # A schema without a type accepts anything, also no value.
         required = resolved.get("type", "null") != "null"
         field = _field(path, "value", schema, components, depth, required=required)
         return (_null_if_empty(field) if required and _is_nullable(schema) else field,)
@@ -70,20 +80,25 @@ def form_fields(
         required = name in resolved.get("required", ())
         inner = f"{path}.{name}"
         is_record = "properties" in _resolve(one, components) and not _is_nullable(one)
+        # A dot in the name would be misread as part of a path.
         if required and is_record and "." not in name and depth + 1 < DEPTH_MAX:
             fields += form_fields(one, components, inner, record, depth + 1)
             continue
+        # The label of "input.to.city" is "to.city".
         label = inner.partition(".")[2]
         field = _field(inner, label, one, components, depth + 1, required=required)
         if not required and "default" in one:
             field = field._replace(default=_default_text(one["default"], field))
-        elif not required and field.group:  # A factory makes it, so it need not be empty.
+        # The schema shows no default, as with a `default_factory`. So do not suggest that it is empty.
+        elif not required and field.group:
             field = field._replace(default="set by the code")
         fields.append(_null_if_empty(field) if required and _is_nullable(one) else field)
-        # An empty input selects the default, which may be another value than None.
+        # An empty input selects the default. If that may be another value than None, the user needs a checkbox to send
+        # None.
         defaults_to_none = "default" in one and one["default"] is None
         if not required and _is_nullable(one) and not defaults_to_none:
             fields.append(Field(field.name, f"no {field.label}", required=False, null="checkbox"))
+    # The whole record may be None, in which case none of its inputs is filled in.
     if fields and _is_nullable(schema):
         fields = [each._replace(required=False) for each in fields]
         fields.append(Field(path, "no value", required=False, null="checkbox"))
@@ -91,7 +106,10 @@ def form_fields(
 
 
 def _resolve(schema: Schema, components: Schema) -> Schema:
-    """Return a schema without its alternative None, and what it refers to in place of a reference."""
+    """Return the schema of a value that is not None.
+
+    For ``{"anyOf": [{"$ref": "#/$defs/Address"}, {"type": "null"}]}``, that is ``components["Address"]``.
+    """
     kinds = [each for each in schema.get("anyOf", ()) if each.get("type") != "null"]
     schema = kinds[0] if len(kinds) == 1 else schema
     resolved: Schema = components.get(schema.get("$ref", "").rpartition("/")[2], schema)
@@ -107,6 +125,7 @@ def _null_if_empty(field: Field) -> Field:
 
 
 def _default_text(default: object, field: Field) -> str:
+    """Return a default for display: the label of its choice, or else its JSON."""
     if default is None:
         return "none"
     return dict(field.choices).get(json.dumps(default)) or json.dumps(default, ensure_ascii=False)
@@ -115,6 +134,7 @@ def _default_text(default: object, field: Field) -> str:
 def _field(
     name: str, label: str, schema: Schema, components: Schema, depth: int, *, required: bool
 ) -> Field:
+    """Return the input for one value: a group if it is a list, a map or a record, and otherwise a single input."""
     resolved = _resolve(schema, components)
     field = _single_input(Field(name, label, required=required), resolved)
     field = field._replace(description=str(schema.get("description", "")))
@@ -122,11 +142,14 @@ def _field(
 
 
 def _single_input(field: Field, schema: Schema) -> Field:
+    """Return ``field`` with what the schema says about its value: text or JSON, its choices, and an example."""
     kind, choices = schema.get("type", "JSON"), _choices(schema)
+    # `kind` is the name of a type, or a list of names.
     is_text = "string" in kind and not choices
     form = schema.get("format") or schema.get("contentEncoding", "")
     example = _EXAMPLES.get(form, form) if is_text else kind
-    # Pydantic describes a `Decimal` just as `float | str`, so a number stays a number.
+    # Pydantic gives a `Decimal` the same schema as `float | str`. So an input that looks like a number is sent as one,
+    # and any other as a string.
     kinds = {str(each.get("type")) for each in schema.get("anyOf", ())} - {"null"}
     if or_text := kinds == {"number", "string"}:
         example = _EXAMPLES["decimal"]
@@ -139,6 +162,7 @@ def _choices(schema: Schema) -> tuple[tuple[str, str], ...]:
     if schema.get("type") == "boolean":
         return ("true", "yes"), ("false", "no")
     values = schema.get("enum", [schema["const"]] if "const" in schema else [])
+    # The names of an enum's members whose values are numbers, such as LOW and HIGH for 1 and 2.
     if names := schema.get("x-names"):
         return tuple(zip(map(json.dumps, values), names, strict=True))
     return tuple((json.dumps(each), str(each)) for each in values)
@@ -149,6 +173,7 @@ def _as_group(field: Field, schema: Schema, components: Schema, depth: int) -> F
     key: tuple[Field, ...] = ()
     if "properties" in schema:
         field, item = field._replace(group="optional"), schema
+    # "prefixItems" describes a tuple, which is entered as JSON.
     elif schema.get("items") and "prefixItems" not in schema:
         field, item = field._replace(group="list"), schema["items"]
     elif isinstance(values := schema.get("additionalProperties"), dict) and values:
@@ -157,7 +182,7 @@ def _as_group(field: Field, schema: Schema, components: Schema, depth: int) -> F
         return field
     body: dict[str, Any] = {}
     items = form_fields(item, components, ITEM, body, depth + 1)
-    # An item without a value would be no JSON.
+    # An item that the user has added must have a value, or the list would have a hole.
     items = tuple(
         each._replace(required=True) if each.name == ITEM and not each.null else each
         for each in items

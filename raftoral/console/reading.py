@@ -1,6 +1,6 @@
-"""Lays out a value for a person who decides by it, such as the request of an approval.
+"""Lays out a value in the web console for a person who decides by it, such as the request of an approval.
 
-A claim of 260.50 must not read as 26, nor the key "pay_7 " as pay_7. So a number keeps the digits of its JSON and is
+An amount of 260.50 must not read as 26, nor the key "pay_7 " as pay_7. So a number keeps the digits of its JSON and is
 never cut, and a string is quoted if it has anything that cannot be seen.
 """
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 DEPTH_MAX: Final = 5
 LENGTH_MAX: Final = 50_000
-"""What is nested deeper, or has longer JSON, is shown as that JSON."""
+"""A value that is nested deeper than `DEPTH_MAX`, or whose JSON is longer than this, is shown as plain JSON."""
 PREVIEW_FIELDS_MAX: Final = 6
 PREVIEW_TEXT_MAX: Final = 80
 
@@ -39,18 +39,22 @@ _BLANK: Final = re.compile(
 
 
 class _Number(NamedTuple):
+    """A number as its JSON spells it. As a float, 260.50 would lose its last digit."""
+
     digits: str
 
 
 def exact(text: str) -> str:
     """Return a string as it is if all of it can be seen, and otherwise in quotes, with the escapes of JSON."""
     is_visible = _is_visible(text.replace("\n", "")) and text == text.strip()
+    # Also quote an empty string, and one that starts with a quote, which could be mistaken for the quoted form.
     if text and is_visible and not text.startswith('"'):
         return text
     return _printable(json.dumps(text, ensure_ascii=False))
 
 
 def _printable(json_text: str) -> str:
+    """Return JSON in which each invisible character, such as a zero-width space, is replaced by its escape."""
     if _is_visible(json_text):
         return json_text
     return "".join(each if _is_visible(each) else json.dumps(each)[1:-1] for each in json_text)
@@ -61,7 +65,7 @@ def _is_visible(text: str) -> bool:
 
 
 def layout(value: Value) -> Part:
-    """Return the whole of a value."""
+    """Return the layout of a whole value, with nothing left out."""
     text = to_json(value).decode()
     return (
         Part(_printable(text), is_json=True)
@@ -75,8 +79,10 @@ def _parse(text: str) -> Any:
 
 
 def _part(data: Any, depth: int) -> Part:
+    """Return the layout of parsed JSON. The items of a list are named 1, 2 and so on."""
     if isinstance(data, str):
         return Part(exact(data))
+    # A number, a bool, null, an empty container, or a container that is nested too deeply.
     if not (data and isinstance(data, dict | list)) or depth == DEPTH_MAX:
         return Part(_printable(_json(data)), is_json=True)
     named = data.items() if isinstance(data, dict) else enumerate(data, 1)
@@ -85,6 +91,7 @@ def _part(data: Any, depth: int) -> Part:
 
 
 def _json(data: Any) -> str:
+    """Like `json.dumps`, but writes a `_Number` with its original digits."""
     if isinstance(data, _Number):
         return data.digits
     if isinstance(data, list):
@@ -95,7 +102,7 @@ def _json(data: Any) -> str:
 
 
 def preview(value: Value) -> list[tuple[str, str]]:
-    """Return the first fields of a value, each with a short text. What is no record has one field without a name."""
+    """Return the first fields of a record, as (name, short text). Any other value gives one pair with an empty name."""
     if not isinstance(value, dict) or not value:
         return [("", _brief(value))]
     named = [*value.items()]
@@ -106,6 +113,7 @@ def preview(value: Value) -> list[tuple[str, str]]:
 
 
 def _brief(value: object) -> str:
+    """Return a short text for a value: the size of a container, the start of a string, or all of a number."""
     if isinstance(value, dict | list | tuple):
         return plural(len(value), "field" if isinstance(value, dict) else "item")
     part = _part(_parse(to_json(value).decode()), DEPTH_MAX)

@@ -1,4 +1,7 @@
-"""Render the console's Jinja templates. All text is autoescaped, except the diagram, which is already escaped."""
+"""Render the web console's Jinja templates, and define the helpers that they call.
+
+All text is autoescaped, except the diagram of a workflow, which is already escaped.
+"""
 
 from __future__ import annotations
 
@@ -40,15 +43,18 @@ def load_assets() -> dict[str, bytes]:
 
 
 async def render_page(page: str, variables: Mapping[str, Any]) -> str:
-    """Render a page. Every page needs the variables ``base``, ``reader``, ``query``, ``now``, ``nodes`` and ``live``.
+    """Return the HTML of a page.
 
-    The variable ``template`` selects another template than that of the page's name. Rendering sleeps frequently to
-    release the GIL, which the committing thread needs many times per commit.
+    Every page needs the variables ``base`` (the prefix of URLs), ``reader`` (the viewer's permissions), ``query``,
+    ``now``, ``nodes`` and ``live`` (whether this updates an open page). The variable ``template`` selects another
+    template than that of the page's name.
     """
     parts, last_sleep = [], perf_counter()
     template = _environment().get_template(f"{variables.get('template', page)}.html")
     for part in template.generate(variables, page=page):
         parts.append(part)
+        # The console shares its process with the node, whose thread needs the GIL many times for each commit. So after
+        # each 0.3 ms of rendering, pause for 2 ms.
         if perf_counter() - last_sleep > 0.0003:
             await asyncio.sleep(0.002)
             last_sleep = perf_counter()
@@ -109,6 +115,7 @@ def bars(columns: str) -> Iterator[tuple[int, int, str]]:
     "r" a failed attempt, "x" a failure, and "b" any other event.
     """
     start = 0
+    # In a long timeline, neighbouring columns with the same letter merge into one bar.
     for letter, group in (
         groupby(columns) if len(columns) > 40 else zip(columns, columns, strict=True)
     ):
@@ -119,7 +126,11 @@ def bars(columns: str) -> Iterator[tuple[int, int, str]]:
 
 
 def functions(workflow: WorkflowView) -> list[WorkflowView | SourceView]:
-    """Return the sources to show. The whole function of a task, if the caller may see it, replaces its signature."""
+    """Return the sources to show for a workflow: its own, and those of its helper functions.
+
+    The source of a background task has only its signature. If the viewer may see the whole function, that is among the
+    helpers, at the same file and line, and so replaces the signature.
+    """
     sources: list[WorkflowView | SourceView] = [workflow, *workflow.helpers]
     return [*{(each.file, each.first_line): each for each in sources}.values()]
 
@@ -127,6 +138,7 @@ def functions(workflow: WorkflowView) -> list[WorkflowView | SourceView]:
 @lru_cache(32)
 def highlight(source: str, kind: str) -> list[list[tuple[str, str]]]:
     """Return the lines of a source for syntax highlighting, each as a list of (CSS class, text)."""
+    # First give each character its class. A token may span lines, so group the characters line by line afterwards.
     classes = [""] * len(source)
     for start, text, token_kind, _ in pieces(source, python=kind == "python"):
         classes[start : start + len(text)] = [_CSS_CLASSES.get(token_kind, "")] * len(text)

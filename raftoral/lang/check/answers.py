@@ -1,15 +1,17 @@
-"""Checks updates that respond later: each path through the rest of their block has one `answer`, or ends in an error.
+"""Checks that a `.rwf` workflow responds exactly once to each update that it answers in a later statement.
+
+An *update* is a message to a run whose sender waits for a response. Here the update `ask` is answered after a step:
 
     await ask as item
     compute left = stock.count(item.sku)
     if left > 0 { answer item with left }
 
-If nothing is left, the sender of `ask` gets no response (RWF0340). The check counts the answers along every path, and
-also reports a path with two (RWF0341). The IR is the compiled program, as nested lists, and a *slot* is a variable's
-index.
+If nothing is left, the sender of `ask` gets no response (RWF0340). The check counts the answers along every path
+through the rest of the block, and also reports a path with two (RWF0341). A path that ends in an error needs none.
 
-A wait for an update responds later if an `answer` statement names its variable. Its source in the IR then becomes
-``["accept", name, slot, handle]``, where the slot ``handle`` holds the open update.
+The IR is the compiled program, as nested lists, and a *slot* is a variable's index. In the IR, what a wait waits for is
+its *source*. That of an update starts as ``["update", name, slot, None]``. If an `answer` statement names the variable,
+the source becomes ``["accept", name, slot, handle]``, where the slot ``handle`` holds the open update.
 """
 
 from __future__ import annotations
@@ -33,15 +35,22 @@ ACCEPTS_MAX: Final = 100
 _Paths: TypeAlias = "dict[tuple[str, int], Span | None]"
 """The ways out of some code, each with its number of answers: 0, 1, or 2 for more.
 
-A way is "end", "error" or the keyword of a jump. The value is the last answer, or without one, the jump.
+A way is "end" (the code runs to its end), "error", or the keyword of a jump. The value is the location to report: the
+last answer, or without one, the jump. For ``if c { break } answer x with 1``, the keys include ``("break", 0)`` and
+``("end", 1)``.
 """
 
+# The paths of code that does nothing, and of code that fails, both without an answer.
 _EMPTY: Final[_Paths] = {("end", 0): None}
 _ERROR: Final[_Paths] = {("error", 0): None}
 
 
 class Taken(NamedTuple):
-    """A wait for an update that has no `answer` clause, the IR of its source, and the block of its variable."""
+    """A wait that has received (*taken*) an update, and leaves the response to a later `answer` statement.
+
+    ``source`` is the list in the IR, which `answer` changes in place. ``block`` is where the update's variable is in
+    scope.
+    """
 
     wait: ast.Await | ast.OnArm
     source: Node
@@ -54,9 +63,11 @@ def answer(checker: Body, node: ast.AnswerStmt) -> Node | None:
     variable = checker.scope.find(name.text)
     taken = None if variable is None else checker.taken.get(variable.slot)
     if variable is None or taken is None:
+        # The name is no open update. Still check the value, to report the errors inside it.
         checker.expr(node.value)
         if variable is None and name.text not in checker.updates:
             checker.scope.report_unknown(name.text, name.span)
+        # A variable of the type `UNKNOWN` already has an error, and gets no second one.
         elif variable is None or variable.type != UNKNOWN:
             label = "expected the name after `as` in a wait that has no `answer` clause"
             checker.error("RWF0341", f"`{name.text}` is not an open update", name.span, label)
@@ -69,9 +80,10 @@ def answer(checker: Body, node: ast.AnswerStmt) -> Node | None:
             labels=(Label(variable.name.span, "taken here"),),
             help=("let the branch `give` its result, and answer with that afterwards",),
         )
+        # This keeps `check_answered` from also reporting the update as unanswered.
         checker.misanswered.add(variable.slot)
     source = taken.source
-    # The source is [operation, update name, slot, ...]. The first `answer` turns it into an "accept".
+    # The first `answer` turns the source into an "accept". The list is already part of the IR, so change it in place.
     operation, update, slot, handle = source
     if operation == "update":
         handle = checker.scope.allocate_slot(NOTHING)
@@ -89,6 +101,7 @@ def check_answered(checker: Body) -> None:
     for slot, (wait, source, block) in checker.taken.items():
         operation, update, *_ = source
         result = checker.updates[update]
+        # The update must return a value, but no `answer` statement names it.
         if operation == "update" and result != NOTHING:
             message = f"update `{update}` needs an `answer` of type {show(result)}"
             later = (
@@ -108,9 +121,11 @@ def check_answered(checker: Body) -> None:
 
 
 def _check_paths(checker: Body, name: ast.Ident, block: ast.Block) -> None:
+    """Report the paths from the wait that binds ``name`` to the end of ``block`` that have no answer, or two."""
     rest = (each for each in block.statements if each.span.start > name.span.start)
     taken_here = (Label(name.span, "taken here"),)
     for (way, count), span in _Counter(name.text).sequence(rest).items():
+        # A path without an answer or a jump is reported at the block's closing brace.
         where = span or Span(block.span.end - 1, block.span.end)
         if count == 0 and way != "error":
             checker.diagnostics.error(
@@ -139,6 +154,7 @@ def _then(first: _Paths, second: _Paths, after: str = "end") -> _Paths:
     paths = {(way, count): span for (way, count), span in first.items() if way != after}
     for (way, count), span in first.items():
         for (next_way, more), next_span in second.items() if way == after else ():
+            # Point to the latest answer up to the second, which is the first wrong one. Without any, point to the jump.
             span_to_report = next_span if count < 2 and (more or not count) else span
             paths.setdefault((next_way, min(2, count + more)), span_to_report)
     return paths
@@ -161,6 +177,7 @@ class _Counter:
         return paths
 
     def _one_of(self, *blocks: ast.Block | None) -> _Paths:
+        """Return the paths of a statement that runs one of ``blocks``, or fails before that. None is an empty block."""
         paths = dict(_ERROR)
         for block in blocks:
             paths |= self.sequence(block.statements if block else ())
@@ -174,6 +191,7 @@ class _Counter:
             case ast.Break(span) | ast.Continue(span):
                 return {(word, 0): span}
             case ast.Return(span, value) | ast.Give(span, value):
+                # Evaluating anything but a name or a literal may fail.
                 is_plain = isinstance(value, ast.Name | ast.Literal)
                 return {(word, 0): span} if is_plain else _ERROR | {(word, 0): span}
             case ast.Restart(span):
@@ -192,18 +210,22 @@ class _Counter:
                 paths = self._one_of(
                     *(None if type(arm) is ast.Branch else arm.block for arm in ways)
                 )
+                # In a named race, `give` only supplies the race's value, and the code continues after the race.
                 return paths if name is None else _then(paths, _EMPTY, after="give")
             case ast.While() | ast.For(fan=None):
                 return self._loop(node)
             case ast.Try():
                 return self._try(node)
             case _:
+                # Any other statement either fails, or continues without an answer.
                 return _ERROR | _EMPTY
 
     def _loop(self, node: ast.While | ast.For) -> _Paths:
         once = _then(self._one_of(node.block), _EMPTY, after="continue")
+        # Zero, one and two iterations are enough, because the count stops at 2.
         paths = _EMPTY | once | _then(once, once)
         match node:
+            # `while true` never ends normally. Without a jump, it fails at its `max`.
             case ast.While(_, ast.Literal(_, True)):
                 paths = _then(paths, _ERROR)
             case _:
@@ -215,6 +237,7 @@ class _Counter:
         paths = _then(self._one_of(node.block), handlers, after="error")
         if node.final is None:
             return paths
+        # `restart` skips the `finally` block. Each other path runs that block, and then leaves as it was about to.
         final, after_final = self._one_of(node.final), _only(paths, "restart")
         for (way, count), span in paths.items():
             if way != "restart":

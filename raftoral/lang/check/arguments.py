@@ -1,6 +1,7 @@
-"""Matches positional and named arguments to parameters or fields.
+"""Matches the positional and named arguments of a `.rwf` call to parameters, or to the fields of a record.
 
-The result is IR: the intermediate representation, nested lists that the evaluator runs.
+For ``fn fee(amount: int, rate: int = 2)``, the call ``fee(amount: 10)`` gives the arguments 10 and 2, in that order.
+Each is returned as IR: the intermediate representation, nested lists that the evaluator runs.
 """
 
 from __future__ import annotations
@@ -43,11 +44,12 @@ def check_arguments(
     count_before = len(checker.diagnostics)
     for position, arg in enumerate(args):
         if arg.name is None and position >= len(names):
-            checker.expr(arg.value)
+            checker.expr(arg.value)  # To report the errors inside it too.
             message = f"{subject} takes {len(names)} argument{'s' if len(names) != 1 else ''}"
             checker.error("RWF0204", message, arg.span, "unexpected argument")
             continue
         name = names[position] if arg.name is None else arg.name.text
+        # `mention` looks the name up, and records the lookup for editors (completion, go to definition).
         param = params[name] if arg.name is None else checker.definitions.mention(arg.name, params)
         if param is None:
             checker.expr(arg.value)
@@ -56,12 +58,14 @@ def check_arguments(
             continue
         if name in given:
             checker.error("RWF0120", f"`{name}` is passed twice", arg.span, "duplicate")
+        # A diagnostic can point to the declaration only if that is in the same file.
         declared = param.name.span if param.origin is checker.definitions else None
         given[name] = checker.value(arg.value, param.type, f"`{name}` of {subject}", declared)
     # After a misspelt name, do not also report the intended argument as missing.
     has_misplaced = len(given) != len(args) and len(checker.diagnostics) != count_before
     if not partial and not has_misplaced:
         _fill_defaults(checker, given, params, subject, span)
+    # An argument that is still absent gets the constant none as a placeholder.
     return [given.get(name) or const(None) for name in names]
 
 
@@ -74,6 +78,7 @@ def _add_names(
         if arg.name is not None or position >= len(names):
             named_args.append(arg)
             continue
+        # In `Point(y, x)`, a variable with the name of a field is taken for that field, whatever its position.
         variable_name = arg.value.name if isinstance(arg.value, ast.Name) else ""
         name = ast.Ident(arg.span, variable_name if variable_name in names else names[position])
         named_args.append(ast.Arg(arg.span, name, arg.value))
@@ -97,11 +102,13 @@ def _fill_defaults(
         if name in given:
             continue
         if param.default is not None:
+            # A default is evaluated at compile time, and its value is copied into each call.
             given[name] = constants.inline(
                 checker, constants.evaluate_default(checker, param), span
             )
         else:
             given[name] = const(None)
+            # A parameter with an optional type may be omitted, and is then none.
             if param.required:
                 missing.append(f"`{name}: {show(param.type)}`")
     if missing:

@@ -1,7 +1,17 @@
-"""Checks concurrency and compensation: `parallel`, `race`, `saga` and `undo`.
+"""Checks the `.rwf` statements for concurrency and compensation: `parallel`, `race`, `saga` and `undo`.
 
-Each check reports errors to the checker and returns IR, the list form of a program (see `raftoral.lang.ir`). A
-branch produces its result with a `give` statement; a `GiveTarget` collects the types of those.
+    parallel as prices {
+      branch air { compute p = quote("air")  give p }
+      branch sea { compute p = quote("sea")  give p }
+    }
+
+A branch produces its result with `give`, and a `GiveTarget` collects the types of those statements. Here `prices`
+becomes a record with the fields `air` and `sea`. A *saga* is a block that undoes (*compensates*) its finished steps if
+it fails.
+
+Each check reports errors to the checker and returns IR, the compiled program as nested lists. In the IR of a statement
+with a result, the operation is followed by the *slot* (the index) of the result's variable and by the step's name. Both
+are None if the statement has no name. A `Checked` is the IR, and whether the statement always exits its block.
 """
 
 from __future__ import annotations
@@ -33,7 +43,11 @@ if TYPE_CHECKING:
 
 
 def check_limits(checker: Body, node: ast.Fan | ast.Parallel) -> list[Any]:
-    """Return the IR of ``limit``, ``min``, ``tolerate`` and ``outcomes``."""
+    """Return the IR of the options of concurrent branches: ``[limit, min, tolerate]``, and "outcomes" if given.
+
+    `limit` is how many branches run at once, `min` how many must succeed, and `tolerate` how many may fail. With
+    `outcomes`, the result says how each branch has ended.
+    """
     limit = None if node.limit is None else checker.value(node.limit, INT, "a limit")
     least = None if node.least is None else checker.value(node.least, INT, "a minimum")
     tolerate: Node | None = None
@@ -54,6 +68,7 @@ def entry_type(node: ast.Fan | ast.Parallel, kind: Type) -> Type:
     """Return the type of a branch's entry in the group's result, if the branch gives a ``kind``."""
     if node.outcomes is not None:
         return OutcomeType(kind)
+    # With `min` or `tolerate`, the group can succeed although this branch has not. Its entry is then none.
     return kind if node.least is None and node.tolerate is None else optional(kind)
 
 
@@ -90,12 +105,14 @@ def _check_unique(checker: Body, names: list[Ident], subject: str) -> None:
 def _check_branch(checker: Body, node: ast.Branch, *, races: bool) -> tuple[Node, Type, GiveTarget]:
     """Return a branch's IR, result type and `give` statements. ``races`` is true for an arm of a `race`."""
     with checker.concurrent_branch() as target:
-        checker.in_saga = checker.in_saga or races  # a losing branch can be compensated
+        # A branch that loses a race is compensated, so its steps may have `compensate` clauses, as in a saga.
+        checker.in_saga = checker.in_saga or races
         body, exits = checker.block(node.block)
     return ["branch", node.name.text, body], checker.branch_type(target, always=exits), target
 
 
 def _report_unused_give(checker: Body, target: GiveTarget, word: str = "as") -> None:
+    """Report the first `give` with a value in a branch whose group has no name under which to store it."""
     for kind, span in target.kinds:
         if kind != NOTHING:
             checker.error(
@@ -127,7 +144,8 @@ def parallel(checker: Body, node: ast.Parallel) -> Node:
     if node.name is None:
         report_unused_results(checker, node, given, "as")
         return ["parallel", None, None, bounds, arms]
-    checker.step(node.name)
+    checker.step(node.name)  # Reports a duplicate step name.
+    # No file defines this record type. The offset tells it from another `parallel` of the same name.
     shape = f"parallel {node.name.text} {node.span.start}"
     checker.shapes[shape] = Shape(node.name, fields)
     slot = checker.declare(node.name, RecordType(shape), "compute").slot
@@ -155,18 +173,23 @@ def race(checker: Body, node: ast.Race) -> Checked:
             timer.span,
             "the shorter one always wins",
         )
+    # In a named race, a `give` in an `on` or `after` block supplies the race's result. In one without a name, it ends
+    # the enclosing branch.
     outer = checker.give_target
     race_target = GiveTarget() if node.name is not None else None
     if race_target is not None:
         checker.give_target = race_target
+    # Only one `on` or `after` block runs, so these blocks may use the same step names.
     before, after = checker.steps, dict(checker.steps)
     arms: Node = []
+    # Whether some `on` or `after` block can reach its end.
     falls_through = False
     for arm in node.arms:
         ir, arm_exits = _check_arm(checker, arm, before, after, race_target)
         arms.append(ir)
         falls_through = falls_through or not (arm_exits or isinstance(arm, ast.Branch))
     branches = any(isinstance(arm, ast.Branch) for arm in node.arms)
+    # If a branch wins, the code continues after the race.
     exits = bool(node.arms) and not falls_through and not branches
     checker.steps, checker.give_target = after, outer
     if node.name is None or race_target is None:
@@ -174,6 +197,7 @@ def race(checker: Body, node: ast.Race) -> Checked:
     checker.step(node.name)
     kind = checker.branch_type(race_target, always=not falls_through)
     slot = checker.declare(node.name, kind, "compute").slot
+    # A `give` exits its arm, but the code then continues after the race.
     return ["race", slot, node.name.text, arms], exits and not race_target.kinds
 
 
@@ -204,6 +228,7 @@ def _check_arm(
             body, exits = checker.branch(block, before, after)
             return ["until" if arm.until else "after", delay, body], exits
         case ast.OnArm():
+            # This scope holds the variable after `as`, which only the arm's block can see.
             checker.scope.open()
             waited = waits.check_source(checker, arm)
             body, exits = checker.branch(arm.block, before, after)

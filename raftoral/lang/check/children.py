@@ -1,7 +1,11 @@
-"""Checks `call` and `start`, which start a child workflow, and `restart`, which continues a run as new.
+"""Checks the `.rwf` statements `call` and `start`, which start a child workflow, and `restart`.
 
-`call` waits for the child's result; `start` (``detached``) does not. The checks return IR, the intermediate
-representation: a list ``[operation, operands...]``, in which a slot is the index of the result's variable.
+``call total = invoice(order)`` waits for the child's result. `start` (``detached`` in the syntax tree) does not wait,
+and returns the child's id. `restart` continues the run as new: it begins again with a new input and an empty history.
+
+The checks return IR, the compiled program as nested lists. That of a child is ``[operation, slot, key, workflow,
+version, arguments, options...]``. ``slot`` is the index of the result's variable, and ``key`` is the step's name in the
+history. Both are None if the statement has no name.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ if TYPE_CHECKING:
     from raftoral.lang.check.nodes import Node
     from raftoral.lang.definitions import Child
 
+# What may happen to a started child when its parent ends.
 CLOSE_POLICIES: Final = ("abandon", "cancel", "terminate")
 
 
@@ -31,10 +36,12 @@ def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
         for arg in node.args:
             checker.expr(arg.value)
         if node.name is not None:
+            # `step` reports a duplicate step name. "compute" is the role of a variable that holds a step's result.
             checker.step(node.name)
             checker.declare(node.name, UNKNOWN, "compute")
         return None
     name = callee.name.text
+    # The compiled workflow will include the signature of each child.
     checker.children[name, callee.version] = callee
     given = check_arguments(checker, node.args, callee.params, f"workflow {name}", node.span)
     pairs = [[param, ir] for param, ir in zip(callee.params, given, strict=False)]
@@ -45,9 +52,11 @@ def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
         if node.detached:
             message = "`start` does not wait, so it has no timeout"
             checker.error("RWF0220", message, node.timeout.span, "`timeout` belongs to `call`")
+    # With a `limit` clause, the child first waits in a queue. This is [name of the queue, IR of its key or None].
     queue = None if node.limit is None else check_limit(checker, node.limit)
     slot = key = None
     if node.name is not None:
+        # `NOTHING` is the result type of a workflow that returns no value.
         if kind == NOTHING:
             message = f"workflow `{name}` returns no value"
             checker.error("RWF0210", message, node.name.span, "remove the name")
@@ -112,6 +121,7 @@ def resolve_workflow(checker: Body, node: ast.ChildStmt | ast.RunTarget) -> Chil
     candidates: list[Child] = checker.definitions.find("children", name.text) or []
     if not candidates:
         label = did_you_mean(name.text, checker.definitions.names("children"), "not declared")
+        # The label is either "did you mean ...?" or "not declared". With a suggestion, no further help is needed.
         help_ = () if label.startswith("did") else (
             f"declare it: `workflow {name.text} version 1 (...) -> ...`, without a block",
         )  # fmt: skip
@@ -123,6 +133,7 @@ def resolve_workflow(checker: Body, node: ast.ChildStmt | ast.RunTarget) -> Chil
         if len(candidates) > 1:
             message = f"`{name.text}` is ambiguous: it has versions {versions}"
             checker.error("RWF0203", message, name.span, "add `version n`")
+        # Even if the name is ambiguous, return a version, so that the arguments are still checked.
         return candidates[-1]
     for candidate in candidates:
         if candidate.version == node.version:
@@ -156,6 +167,8 @@ def restart(checker: Body, node: ast.Restart) -> Any:
             else "`restart` drops the compensations of the enclosing saga"
         )
         help_ = ("restart after the block, unless the next generation cleans up instead",)
+        # With `is_slip`, `raftoral check` and a deploy treat the warning as an error, unless a comment allows it.
         checker.diagnostics.warning("RWF0509", message, node.span, help=help_, is_slip=True)
+    # "restart" keeps the run's version of the workflow. "renew", for `on newest`, moves to the newest one.
     operation = "restart" if node.version is None else "renew"
     return [operation, [[name, ir] for name, ir in zip(checker.inputs, given, strict=False)]]

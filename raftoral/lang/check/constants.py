@@ -1,10 +1,13 @@
-"""Evaluates constant expressions at compile time.
+"""Evaluates the constant expressions of `.rwf` at compile time.
 
 Constants are inlined at each use, so both the size of a constant and the total inlined in a program are limited.
-This rejects a chain of constants that each double the previous one before it exhausts memory.
+Otherwise a few lines such as ``const B = A + A`` and ``const C = B + B`` could double a list until memory is exhausted.
 
 ``origin`` holds the definitions of the file in which an expression is written, ``target`` is the required type, and
 ``subject`` names the expression in diagnostics. IR is the compiled form of an expression, as nested lists.
+
+An invalid expression has the type `UNKNOWN`. ``checker.saw_invalid`` then tells an expression that uses it not to be
+evaluated either, since its value is only a placeholder.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ def evaluate_named(
         kind, _ = evaluated
         checker.saw_invalid = checker.saw_invalid or kind == UNKNOWN
         return evaluated
+    # `constant_stack` holds the constants that are being evaluated now, so this one is defined in terms of itself.
     if name in origin.constant_stack:
         cycle = " -> ".join((*origin.constant_stack[origin.constant_stack.index(name) :], name))
         checker.error("RWF0302", f"the constant depends on itself: {cycle}", span)
@@ -88,6 +92,8 @@ def evaluate(
 
     The type is ``target``, or the inferred type if ``target`` is `UNKNOWN`.
     """
+    # Collect the errors apart from the caller's. If the expression is in an imported file, their positions would be
+    # wrong in the caller's file, so they are not passed on.
     local = Diagnostics()
     inner = checker.constant_checker(origin, local, subject)
     try:
@@ -96,6 +102,7 @@ def evaluate(
         else:
             kind, ir = target, inner.value(node, target, subject)
     except TooManyErrors:
+        # The limit on errors ends the whole check. Keep those that were found.
         checker.diagnostics.extend(local)
         raise
     if inner.calls:
@@ -104,6 +111,7 @@ def evaluate(
             f"{subject} is evaluated at compile time, so it cannot call a `fn`",
             node.span,
         )
+    # To evaluate `decode(Order, ...)`, the evaluator needs the definition of `Order`.
     tables = _decoded_types(inner) if not local.has_errors else ([], [])
     value: Value = None
     if not local.has_errors and not inner.saw_invalid:
@@ -123,10 +131,11 @@ def evaluate(
 
 
 def _decoded_types(checker: Expressions) -> tuple[Node, Node]:
-    """Return the records and enums that a constant expression decodes to."""
+    """Return the IR of the records, and that of the enums, that the `decode` calls of a constant expression need."""
     if not checker.decoded:
         return [], []
-    if checker.definitions.diagnostics.has_errors:  # One of their fields may have no type.
+    # After an error in the file, a field of these types may be invalid, and could not be encoded.
+    if checker.definitions.diagnostics.has_errors:
         checker.saw_invalid = True
         return [], []
     return types_of(checker, checker.decoded)
@@ -145,6 +154,7 @@ def count_elements(value: Value) -> int:
     """Return the size of a value in the IR: one per nested value, plus one per 64 characters of a string."""
     count = 0
     todo = [value]
+    # Stop early at the limit. Values share their parts, so counting all of one could take very long.
     while todo and count <= PARTS_MAX:
         item = todo.pop()
         count += 1 + (len(item) >> 6 if isinstance(item, (str, bytes)) else 0)
@@ -157,6 +167,7 @@ def count_elements(value: Value) -> int:
 
 def inline(checker: Expressions, value: Value, span: Span) -> Node:
     """Return the IR that inlines a constant. Reports an error when the program exceeds `INLINED_MAX`."""
+    # All files of the program share `known`, and with it the total.
     known = checker.definitions.known
     reported = known.inlined_size > INLINED_MAX
     known.inlined_size += count_elements(value)

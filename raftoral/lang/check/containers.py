@@ -1,7 +1,10 @@
-"""Checks lists, maps, slices, comprehensions and ``{...base, field: value}`` copies.
+"""Checks the `.rwf` expressions for lists, maps, slices, comprehensions and ``{...base, field: value}`` copies.
 
 The checks return a type and IR, the intermediate representation: nested lists such as ``["list", items]``.
 ``wanted`` is the type that the context expects, if known. `NEVER` is the item type of an empty collection.
+
+`UNKNOWN` is the type of an expression that already has an error, and gets no second one. ``required(kind)`` is a type
+without its ``?``. `do` builds the IR of a built-in operation, and `const` that of a constant.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ def list_of(checker: Expressions, items: Sequence[ast.Expr], wanted: Type | None
         inner = target.item
     elif target == JSON:
         inner = JSON
+    # Items that are expected to be json may have mixed types, as in [1, "a"]. Otherwise the items decide the type.
     kind: Type = inner if inner == JSON else NEVER
     nodes = []
     for item in items:
@@ -67,6 +71,7 @@ def map_of(checker: Expressions, entries: Sequence[ast.Entry], wanted: Type | No
         inner = target.item
     elif target == JSON:
         inner = JSON
+    # As in a list, only json values may have mixed types.
     kind: Type = inner if inner == JSON else NEVER
     result: Node = ["map", []]
     for entry in _check_entries(checker, entries):
@@ -85,7 +90,9 @@ def map_of(checker: Expressions, entries: Sequence[ast.Entry], wanted: Type | No
 def _with_entry(checker: Expressions, result: Node, entry: ast.Entry, value: Node) -> Node:
     """Return the IR of a map with one more entry.
 
-    Fixed keys are appended to the literal's pairs. From the first computed key on, each entry is a ``put`` call.
+    ``result`` starts as ``["map", pairs]`` or ``["update", base, pairs]``, and a fixed key is appended to those pairs.
+    A computed key, such as ``"id-{n}"``, wraps the result in a call of ``put``. So does each entry after it, which
+    keeps their order.
     """
     if isinstance(entry.key, ast.Text):
         _, key = checker.expr(entry.key)
@@ -110,6 +117,7 @@ def _check_entries(checker: Expressions, entries: Sequence[ast.Entry]) -> Iterat
 def check_update(checker: Expressions, node: ast.Update) -> Typed:
     """Return the type and IR of ``{...base, field: value}``."""
     kind, base = checker.expr(node.base)
+    # The fields of a record; None for any other type.
     shape = checker.shape(kind)
     result: Node = ["update", base, []]
     for entry in _check_entries(checker, node.entries):
@@ -120,6 +128,7 @@ def check_update(checker: Expressions, node: ast.Update) -> Typed:
         elif isinstance(kind, MapType):
             ir = checker.value(entry.value, kind.item, "a value of this map")
         else:
+            # The base is invalid, which is reported below. Still look for errors in the value.
             _, ir = checker.expr(entry.value)
         result = _with_entry(checker, result, entry, ir)
     if isinstance(kind, OptionalType):
@@ -140,6 +149,7 @@ def _check_field(checker: Expressions, kind: Type, shape: Shape, entry: ast.Entr
         message = "a record field must be a fixed name"
         checker.error("RWF0203", message, entry.key.span, "this key is computed")
         return None
+    # `mention` looks the name up, and records the lookup for editors (completion, go to definition).
     field = checker.definitions.mention(entry.key, shape.fields)
     if field is None:
         checker.expr(entry.value)
@@ -147,6 +157,7 @@ def _check_field(checker: Expressions, kind: Type, shape: Shape, entry: ast.Entr
         label = did_you_mean(entry.key.text, shape.fields, "not a field")
         checker.error("RWF0203", message, entry.key.span, label)
         return None
+    # A diagnostic can point to the declaration only if that is in the same file.
     declared = field.name.span if field.origin is checker.definitions else None
     return checker.value(entry.value, field.type, f"field `{entry.key.text}`", declared)
 
@@ -158,6 +169,7 @@ def check_slice(checker: Expressions, node: ast.Slice) -> Typed:
         const(None) if end is None else checker.value(end, INT, "a slice bound")
         for end in (node.start, node.end)
     ]
+    # An optional variable that has passed a check for none may be used as a value.
     kind = checker.assume_present(node.base, kind)
     if isinstance(kind, OptionalType):
         return checker.error(
@@ -174,11 +186,14 @@ def check_comprehension(
     checker: Expressions, node: ast.Comprehension, wanted: Type | None
 ) -> Typed:
     """Return the type and IR of a comprehension."""
-    # Passing on any other type would change the IR of existing programs.
+    # Only json is passed on as the expected type of the items. Another type would change the IR that existing programs
+    # compile to.
     inner = JSON if wanted is not None and required(wanted) in (JSON, ListType(JSON)) else None
     index, kind, source = check_iterable(checker, node.index, node.source)
     checker.scope.open()
     try:
+        # A slot is the index of a variable at run time. In `for i, x in xs`, this one holds `i`. Neither variable is
+        # reported if it is unused.
         slot = None
         if node.index is not None:
             number = checker.scope.declare(node.index, index, "loop")
@@ -190,9 +205,11 @@ def check_comprehension(
         if node.condition is not None:
             condition = checker.value(node.condition, BOOL, "a condition")
             not_none, _ = checker.non_none_paths(node.condition)
+        # In `[x.id for x in xs if x is not none]`, the item may rely on the condition.
         with checker.narrowing(not_none):
             item_type, item = checker.expr(node.item, inner)
     finally:
+        # Close the scope of the comprehension's variables.
         checker.scope.blocks.pop()
         checker.scope.declared_later.pop()
     return ListType(item_type), ["each", slot, variable.slot, source, condition, item]

@@ -1,9 +1,9 @@
-"""Checks control flow: `if`, `match`, `try`, `return`, `give`, `break` and `continue`.
+"""Checks the control flow of `.rwf`: `if`, `match`, `try`, `return`, `give`, `break` and `continue`.
 
-The checks return IR, the intermediate representation (nested lists); `Checked` pairs it with whether the statement
-always exits. ``checker.steps`` holds the step names in use, which mutually exclusive blocks may share.
-``checker.narrowed`` holds the variables and fields known not to be none. For a `match`, ``rows`` holds the sets of
-values (spaces) that the earlier unguarded cases match.
+`give` ends a concurrent branch with a result, as `return` ends a function.
+
+The checks return IR, the compiled program as nested lists, in which a *slot* is the index of a variable. A `Checked` is
+the IR, and whether the statement always exits its block.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ def jump(checker: Body, node: ast.Return | ast.Give | ast.Break | ast.Continue) 
     word = type(node).__name__.lower()
     match node:
         case ast.Return(span, value):
+            # In a branch, the `return` itself is the error. `UNKNOWN` accepts any value, which avoids a second one.
             ir = checker.value(value, UNKNOWN if checker.in_branch else checker.output, RESULT)
             if checker.in_finally:
                 _report_jump_in_finally(checker, span, word)
@@ -51,6 +52,7 @@ def jump(checker: Body, node: ast.Return | ast.Give | ast.Break | ast.Continue) 
                 checker.give_target.kinds.append((kind, value.span))
             return ["give", ir]
         case ast.Break(span) | ast.Continue(span):
+            # `loop_depth` starts at 0 again in a `finally` or a branch, so it counts only the loops inside those.
             if not checker.loop_depth and checker.in_finally:
                 _report_jump_in_finally(checker, span, word)
             elif not checker.loop_depth:
@@ -66,7 +68,12 @@ def _report_jump_in_finally(checker: Body, span: Span, word: str) -> None:
 
 # ------------------------------------------------------------------ conditionals
 def if_statement(checker: Body, node: ast.If) -> Checked:
-    """Return the IR of an `if`."""
+    """Return the IR of an `if`.
+
+    It also updates ``checker.narrowed``, the variables and fields that are known not to be none. Each is a key such as
+    "3" or "3.address", which starts with the variable's slot.
+    """
+    # `checker.steps` has the step names in use. Only one arm runs, so each starts from `before` and adds to `after`.
     before, after = checker.steps, dict(checker.steps)
     # What is known not to be none at the end of each path that continues after the `if`.
     ends: list[frozenset[str]] = []
@@ -90,7 +97,8 @@ def if_statement(checker: Body, node: ast.If) -> Checked:
         ends += [] if exits else [checker.narrowed_at_end]
     else:
         ends.append(checker.narrowed)
-    # Keep a narrowing if every other path also tested or assigned the variable: `if x is none { x = 0 }`.
+    # After `if x is none { x = 0 }`, `x` is not none: one path has tested it, and the other has assigned a value, which
+    # the key "3.=" records. So keep a key if every path has it in one of these two forms.
     checker.narrowed = frozenset(
         key
         for branch_end in ends
@@ -104,12 +112,16 @@ def if_statement(checker: Body, node: ast.If) -> Checked:
 def match(checker: Body, node: ast.Match) -> Checked:
     """Return the IR of a `match`, which must be exhaustive and have no unreachable case."""
     kind, subject = checker.expr(node.subject)
+    # The subject is evaluated once, into a hidden variable.
     slot = checker.scope.allocate_slot(kind)
     before, after = checker.steps, dict(checker.steps)
+    # One row for each earlier case, with the set of values (the *space*) that it matches. A case with a guard may not
+    # match, so it has no row.
     rows: list[Row] = []
     exits = True
     cases: Node = []
     coverage = Coverage(checker.definitions.known)
+    # After an error, the spaces are unreliable, so the checks for unreachable and missing cases are skipped.
     has_error = kind == UNKNOWN
     for case in node.cases:
         count_before = len(checker.diagnostics)
@@ -140,19 +152,22 @@ def _bind(
 ) -> None:
     """Declare the variables that a pattern binds, and fill their slots into its IR.
 
-    A name for the whole subject loses its optional type if earlier cases match none. ``cover`` is None after an
-    error.
+    After ``case none``, the `x` of a later ``case x`` cannot be none, so it loses its optional type. ``cover`` is None
+    after an error.
     """
     for name, bound, ir in checked.bound:
         is_optional_subject = ir is checked.ir and bound != required(kind)
         if is_optional_subject and not _is_none_unmatched(cover, rows, kind):
             bound = required(kind)
+        # `ir` is ["bind", slot]. Variables of patterns have the same role as those of loops: they cannot be assigned
+        # to.
         ir[1] = checker.declare(name, bound, "loop").slot
 
 
 def _is_none_unmatched(cover: Coverage | None, rows: list[Row], kind: Type) -> bool:
     """Return whether `none` may still be unmatched after ``rows``."""
     try:
+        # A pattern is *useful* if it matches a value that no row matches.
         return cover is None or cover.is_useful(rows, (Constructor("none"),), [kind])
     except TooComplex:
         return True
@@ -189,6 +204,7 @@ def _check_exhaustive(
     if missing is None:
         return
     keyword = Span(node.span.start, node.span.start + len("match"))
+    # A pattern for a value that no case matches, such as "Color.Red", or "_" if there is none to name.
     example = missing[0]
     checker.diagnostics.error(
         "RWF0230",
@@ -215,6 +231,7 @@ def try_statement(checker: Body, node: ast.Try) -> Checked:
     checker.before_finally = before_finally
     final: Node | None = None
     if node.final is not None:
+        # No jump may leave a `finally`, so hide the enclosing loops from `break` and `continue`.
         loops, before = checker.loop_depth, checker.in_finally
         checker.loop_depth, checker.in_finally = 0, True
         final, block_exits = checker.block(node.final)
@@ -228,6 +245,7 @@ def catch(checker: Body, node: ast.Catch, parent: ast.Try) -> tuple[Node, bool]:
     names = checker.definitions.error_names(node.names)
     earlier = [other for other in parent.catches if other.span.start < node.span.start]
     for name in node.names:
+        # A `catch` without names counts as catching every error, so a named one must come before it.
         if any(not other.names or name.text in {n.text for n in other.names} for other in earlier):
             checker.error(
                 "RWF0231", f"`{name.text}` is already caught above", name.span, "unreachable"
@@ -236,6 +254,7 @@ def catch(checker: Body, node: ast.Catch, parent: ast.Try) -> tuple[Node, bool]:
     slot = None
     if node.variable is not None:
         kind: Type = ErrorType(names[0]) if len(names) == 1 else ErrorType(None, tuple(names))
+        # An undefined name was reported and left out of `names`. The variable's uses then get no further errors.
         kind = kind if len(names) == len(node.names) else UNKNOWN
         slot = checker.declare(node.variable, kind, "catch").slot
     block, exits = checker.block(node.block)

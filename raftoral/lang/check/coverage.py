@@ -1,12 +1,16 @@
-"""Exhaustiveness and reachability analysis for `match`, on sets of values instead of syntax.
+"""Finds the missing and the unreachable cases of a `match` in `.rwf`. It works on sets of values, not on syntax.
 
-A space is the set of values that a pattern matches: all values (`WILD`), one constructor with a space for each
-field (`Constructor`), or a union (a tuple). The analysis is exponential in the worst case, so it has a step limit.
+For a subject of the type ``bool?``, the cases `true` and `none` leave `false` unmatched, and a second `true` could
+never be reached. The algorithm is from Luc Maranget, "Warnings for pattern matching", Journal of Functional Programming
+17 (2007). It is exponential in the worst case, so it has a step limit.
 
-Source: Luc Maranget, "Warnings for pattern matching", Journal of Functional Programming 17 (2007).
+A *constructor* is one of the forms that a type's values can have: an enum case, `true`, `false`, a record, or "none"
+and "some" for an optional type. A *space* is the set of values that a pattern matches: all values (`WILD`), one
+constructor with a space for each field (`Constructor`), or a union (a tuple). So the `true` above is ``some(true)``.
 
-A row has one space for each column, and ``kinds`` holds the type of each column. Specializing a row for a
-constructor replaces its first column with that constructor's fields.
+A *row* has one space for each column, and ``kinds`` holds the type of each column. At first there is one row for each
+case, and one column. *Specializing* a row for a constructor replaces its first column with that constructor's fields.
+For "some", the row ``(some(true),)`` becomes ``(true,)``, and the row ``(none,)`` is dropped.
 """
 
 from __future__ import annotations
@@ -48,6 +52,11 @@ class Wild:
 Space: TypeAlias = "Wild | Constructor | tuple[Space, ...]"
 Row: TypeAlias = "tuple[Space, ...]"
 Constructors: TypeAlias = "dict[str, tuple[str, list[Type]]] | None"
+"""The constructors of a type, each with a template for diagnostics and the types of its fields.
+
+For example, ``{"Paid": ("Status.Paid(amount: {})", [INT])}``. None stands for a type such as int, whose values cannot
+all be listed.
+"""
 
 WILD: Final = Wild()
 
@@ -60,6 +69,7 @@ class Coverage:
     """Analyzes a pattern matrix: rows of spaces, with one column per type."""
 
     def __init__(self, known: ProgramTypes) -> None:
+        # The definitions of the program's records and enums.
         self._known = known
         self._cache: dict[Type, Constructors] = {}
         self._steps = 0
@@ -67,6 +77,7 @@ class Coverage:
     def find_unmatched(self, rows: Sequence[Row], kinds: Sequence[Type]) -> list[str] | None:
         """Return an example that no row matches, as one pattern per column, or None if the rows are exhaustive."""
         self._spend_steps(len(rows))
+        # With no column left, any remaining row matches.
         if not kinds:
             return None if rows else []
         kind, rest = kinds[0], kinds[1:]
@@ -75,6 +86,7 @@ class Coverage:
         constructors = self._constructors(kind)
         if constructors is not None and set(constructors) <= heads:
             return self._missing_constructor(rows, constructors, rest)
+        # The first column lacks some constructor. A value with that one can match only the rows that start with `WILD`.
         example = self.find_unmatched([row[1:] for row in rows if isinstance(row[0], Wild)], rest)
         if example is None:
             return None
@@ -91,6 +103,7 @@ class Coverage:
             inner = [each for row in rows for each in _specialize(row, name, len(parts))]
             example = self.find_unmatched(inner, [*parts, *rest])
             if example is not None:
+                # The first patterns of the example are the constructor's fields. Fold them back into one column.
                 template = template.format(*example[: len(parts)]) if parts else template
                 return [template, *example[len(parts) :]]
         return None
@@ -101,6 +114,7 @@ class Coverage:
         if not kinds:
             return not rows
         head = new[0]
+        # A union is useful if one of its alternatives is.
         if isinstance(head, tuple):
             seen = list(rows)
             for option in head:
@@ -112,8 +126,11 @@ class Coverage:
         kind, rest = kinds[0], kinds[1:]
         constructors = self._constructors(kind)
         if isinstance(head, Constructor):
+            # The types of the constructor's fields. A literal, such as 7, is a constructor without fields.
             parts = constructors[head.name][1] if constructors and head.name in constructors else []
             return self._is_useful_for(rows, new, head.name, parts, rest)
+        # `new` starts with `WILD`. If the rows name every constructor, it must be useful for one of those. Otherwise it
+        # competes only with the rows that start with `WILD` too.
         heads = {row[0].name for row in rows if isinstance(row[0], Constructor)}
         if constructors is not None and set(constructors) <= heads:
             return any(
@@ -149,6 +166,7 @@ class Coverage:
                     )
                     for case, shape in cases.items()
                 }
+            # The built-in enum that says how a concurrent branch has ended.
             case OutcomeType(item):
                 return {
                     case: (_template(f"outcome.{case}", fields), [*fields.values()])

@@ -1,8 +1,9 @@
-"""Checks expressions that construct enum cases.
+"""Checks the `.rwf` expressions that construct enum cases, such as ``Status.Open`` and ``Status.Paid(amount: 5)``.
 
-A case without fields is stored as its name, and a case with fields as ``[name, fields]``.
+A case without fields is stored as its name, ``"Open"``, and one with fields as ``["Paid", {"amount": 5}]``. The checks
+return the expression's type and its IR, the compiled form that builds this value.
 
-`outcome` is the built-in enum that describes how a parallel branch ended. IR is the compiled form of an expression.
+`outcome` is the built-in enum that describes how a parallel branch ended. Code can match it, but not construct it.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 def enum_of(checker: Expressions, node: ast.Member) -> Enum | None:
     """Return the enum that ``Enum.Case`` refers to, or None. The case itself need not exist."""
+    # The file and the name for `Status` or `shop.Status`. `node.optional` is set for `?.`, which no enum case has.
     path = checker.type_path(node.base)
     if path is None or node.optional:
         return None
@@ -37,6 +39,7 @@ def is_outcome(checker: Expressions, node: ast.Member) -> bool:
     """Return whether ``node`` names a case of `outcome`, which expressions cannot construct."""
     match node:
         case ast.Member(_, ast.Name(_, "outcome"), ast.Ident(_, name), optional=False):
+            # A program may have a variable named `outcome`, and `outcome.total` is then one of its fields.
             return name[0].isupper() and checker.scope.find("outcome") is None
         case _:
             return False
@@ -53,8 +56,10 @@ def case(
 ) -> Typed:
     """Return the type and IR of an enum case. ``args`` is None if it is written without parentheses."""
     kind = EnumType(enum.name.text)
+    # `mention` looks the name up, and records the lookup for editors (completion, go to definition).
     shape = checker.definitions.mention(name, enum.cases)
     if shape is None:
+        # Still check the arguments, to report the errors inside them.
         for arg in args or ():
             checker.expr(arg.value)
         label = did_you_mean(name.text, enum.cases, f"it has {', '.join(enum.cases)}")

@@ -1,4 +1,4 @@
-"""The rules on failures that the source of a workflow shows: steps in races, and handlers that no error reaches.
+"""Reports two mistakes about failures in a `.rwf` workflow: unprotected steps in races, and useless handlers.
 
 A step in a race may finish its work just as it loses. Here the card may be charged although the run logs the opposite
 (RWF0350):
@@ -8,9 +8,11 @@ A step in a race may finish its work just as it loses. Here the card may be char
       after 5m { log "not paid" }
     }
 
-A step raises only the errors that its activity lists under `raises`, and its deadline. Any other error is retried, or
-*holds* the step until an operator decides. So a `catch` around steps that declare nothing never runs (RWF0351). A
-`best_effort` step raises every failure instead, and its work may stay if it loses.
+Such a step needs a `compensate` clause, which undoes its work, or `best_effort`, which says that the work may stay.
+
+A step raises only the errors that its activity lists under `raises`, and that of its deadline. Any other error is
+retried, or *holds* the step: the run waits until an operator decides. So a `catch` around steps that declare nothing
+never runs (RWF0351). A `best_effort` step raises every failure instead.
 """
 
 from __future__ import annotations
@@ -34,16 +36,19 @@ _NEVER_FAILING: Final = (
 )  # fmt: skip
 """The syntax that raises nothing itself, short of a limit on sizes."""
 
+# If a handler covers one of these, it is taken to be reachable.
 _MAY_RAISE_ANYTHING: Final = (
     ast.Await, ast.AwaitRun, ast.BestEffort, ast.Cancel, ast.ChildStmt, ast.Fail, ast.OnArm, ast.Require, ast.Send,
     ast.Subscribe, ast.Unsubscribe,
 )  # fmt: skip
 
+# The clause that the diagnostics recommend.
 _RETRY: Final = "retry 20 backoff 1s..1m"
 
 
 def check_failure_rules(checker: Body, workflow: ast.WorkflowDef) -> None:
     """Report a workflow's undeclared races and unreachable handlers."""
+    # An edition is a generation of the language's rules. Only programs from before release 2.0 have edition 1.
     if workflow.edition not in (None, 2):
         message = f"`edition {workflow.edition}` is not supported"
         label = "delete it; deployed versions continue from their stored code"
@@ -52,9 +57,12 @@ def check_failure_rules(checker: Body, workflow: ast.WorkflowDef) -> None:
 
 
 def _check(checker: Body, block: ast.Block | None) -> None:
+    """Walk a workflow's syntax tree, and check each step and each handler."""
     # Each node comes with whether it may lose a race, and whether something around it handles its errors.
     pending: list[tuple[Any, bool, bool]] = [(block, False, False)]
     for node, may_lose, is_handled in pending:  # The list grows during iteration.
+        # `group` has the options of concurrent branches, such as `min` (`least`) and `tolerate`. A `for` keeps them in
+        # `fan`, which is None if it is sequential. Most other nodes have no such attributes.
         group = node.fan if isinstance(node, ast.For) else node
         match node:
             case ast.ComputeStmt():
@@ -73,9 +81,11 @@ def _check(checker: Body, block: ast.Block | None) -> None:
                 _check_reachable(checker, [*body], [], group.tolerate.span, "`tolerate`")
             case _:
                 pass
+        # With `min 2`, the remaining branches are cancelled once two have succeeded, like the losers of a race.
         has_losers = getattr(group, "least", None) is not None
         for child in _children(node):
             is_racing = has_losers or (isinstance(node, ast.Race) and isinstance(child, ast.Branch))
+            # A `finally` or a `catch Cancelled` is clean-up, which the lost race does not interrupt.
             is_cleanup = isinstance(node, ast.Try) and (
                 child is node.final or _catches_cancel(child)
             )
@@ -86,6 +96,7 @@ def _check(checker: Body, block: ast.Block | None) -> None:
 def _handles_errors(node: object, group: object, child: object) -> bool:
     """Return whether a statement may continue after an error in its ``child``. ``group`` has a group's clauses."""
     if isinstance(node, ast.Try):
+        # A `catch Cancelled` must end the run, so a `try` with no other `catch` handles nothing.
         return child is node.block and not all(map(_catches_cancel, node.catches))
     return any(getattr(group, name, None) for name in ("least", "tolerate", "outcomes"))
 
@@ -95,12 +106,15 @@ def _catches_cancel(node: object) -> bool:
 
 
 def _check_compute(checker: Body, node: ast.ComputeStmt, *, may_lose: bool) -> None:
+    """Report a step that may lose a race without `compensate` or `best_effort`, and a step that has both."""
     clause = next((each for each in node.clauses if isinstance(each, ast.BestEffort)), None)
     if clause is not None and node.compensate is not None:
         message = "a step with a compensation cannot be `best_effort`"
         checker.error("RWF0220", message, clause.span, "its saga must know whether it was done")
     activity = checker.definitions.find("activities", node.activity.text)
     if may_lose and activity is not None and clause is None and node.compensate is None:
+        # `best_effort` without `retry` makes a single attempt, so the advice depends on whether the step can be
+        # repeated.
         if _has_retry(node):
             effort = "`best_effort` if its work may stay"
         elif activity.definition.idempotent:
@@ -138,6 +152,7 @@ def _warn_of_single_attempt(checker: Body, node: ast.ComputeStmt) -> None:
 
 
 def _check_child(checker: Body, node: ast.ChildStmt, *, may_lose: bool) -> None:
+    """Report a `call` that may be cancelled halfway without `best_effort`. ``node.detached`` means `start`."""
     if node.detached and node.best_effort is not None:
         message = "`start` does not wait, so it has no `best_effort`"
         checker.error("RWF0220", message, node.best_effort.span)
@@ -157,6 +172,7 @@ def _check_reachable(
     checker: Body, body: list[Any], caught: list[str], span: Span, word: str
 ) -> None:
     """Report a handler of steps if none of the ``caught`` errors can reach it. Without names, it catches all."""
+    # Collect the errors that the body may raise. Give up where they are not known exactly.
     raised, has_steps = set[str](), False
     for node in (each for part in body for each in _descendants(part)):
         if isinstance(node, _MAY_RAISE_ANYTHING) or _may_call_function(checker, node):
@@ -165,11 +181,14 @@ def _check_reachable(
             activity = checker.definitions.find("activities", node.activity.text)
             has_steps |= activity is not None
             if activity is not None and activity.definition.raises:
-                return  # A subclass of a declared error has a name of its own.
+                # The activity may raise a subclass of a declared error, under a name that is not known here.
+                return
         elif isinstance(node, ast.Deadline):
             raised |= {"DeadlineExceeded", "CompensationFailed"}
+        # An expression, such as a division or an index, or a loop with its limit.
         elif not isinstance(node, _NEVER_FAILING):
             raised |= {*EXPRESSION_ERRORS, "Failed"}
+    # A handler that names `Cancelled` or `CompensationFailed` counts as reachable, whatever the body has.
     is_reachable = {*caught} & {*raised, "Cancelled", "CompensationFailed"} if caught else raised
     if has_steps and not is_reachable:
         checker.diagnostics.error(
@@ -189,6 +208,7 @@ def _may_call_function(checker: Body, node: object) -> bool:
     if not isinstance(node, ast.Ident | ast.Name):
         return False
     name, definitions = node.text if isinstance(node, ast.Ident) else node.name, checker.definitions
+    # The alias of an import counts too, since it may start a call such as `shop.fee(...)`.
     return bool(definitions.find("functions", name)) or name in definitions.imports
 
 
@@ -200,9 +220,11 @@ def _descendants(root: object) -> Iterator[Any]:
 
 
 def _children(node: object) -> Iterator[Any]:
+    """Yield the syntax nodes directly inside a node. Its dataclass lists its fields in ``__match_args__``."""
     values = [getattr(node, name) for name in getattr(node, "__match_args__", ())]
     for value in values:
         if type(value) is tuple:
+            # The loop reaches the tuple's items later, since the list grows during iteration.
             values += value
         elif type(value).__module__.startswith(ast.__name__):
             yield value

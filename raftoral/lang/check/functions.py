@@ -1,6 +1,10 @@
-"""Checks functions, which must be pure, non-recursive and of bounded depth, and generates their IR.
+"""Checks the functions (`fn`) of a `.rwf` program, and generates their IR.
 
-IR is the intermediate representation, nested lists that the evaluator runs. A function's key is (file, name).
+Functions run again on every replay of a workflow, so they must be pure. They must also be non-recursive and of bounded
+depth. The IR is the intermediate representation, nested lists that the evaluator runs.
+
+`check_function` checks one body, and `check_calls` the calls between functions. At that stage, a call names its
+function by a key, (file, name). `link_functions` then numbers the functions that one workflow or test needs.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ def check_function(
     name = function.name
     scope = Scope(diagnostics, f"fn {name.text}")
     body = Body(definitions, diagnostics, scope, pure=f"fn {name.text}")
+    # An error about an effect in the body points to this name.
     body.pure_at = name.span
     body.output = function.result
     if function.definition.result is None:
@@ -64,13 +69,17 @@ def check_function(
             name.span,
             "add `-> type` after the parameters",
         )
+        # This type accepts any `return`, which avoids follow-on errors.
         body.output = UNKNOWN
     for param in function.params.values():
+        # An unused parameter gets no warning.
         scope.declare(param.name, param.type, "input").used = True
+    # With `new=False`, the body shares the scope of the parameters.
     node, exits = body.block(function.definition.block, new=False)
     if not exits:
         body.report_missing_return(function.definition.block)
     body.finish()
+    # The deepest expression, plus two levels for each nested block and two for the function itself.
     height = body.depth_seen + 2 * body.block_depth_seen + 2
     return Compiled(
         function,
@@ -89,6 +98,7 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
 
     ``functions`` also holds those of the imported files, which have already passed this check.
     """
+    # The keys of the functions that each function calls.
     uses = {
         key: {called.key for _, called in compiled.calls} for key, compiled in functions.items()
     }
@@ -98,12 +108,14 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
         help_ = ("use a loop: `for x in xs` or `while c max n`",)
         message = f"functions cannot be recursive: {chain}"
         diagnostics.error("RWF0302", message, at, help=help_)
+    # The heights are defined only if there is no recursion.
     if diagnostics.has_errors:
         return
     heights: dict[tuple[str, str], int] = {}
     for key in in_call_order(functions, functions):
         inner = max((heights[called.key] for _, called in functions[key].calls), default=0)
         heights[key] = functions[key].height + inner
+        # The first part of a key is the file. These diagnostics can point only into `path`.
         if heights[key] > STACK_MAX and key[0] == path:
             at = functions[key].function.name.span
             message = f"function calls are nested deeper than {STACK_MAX} levels in total"
@@ -114,7 +126,11 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
 def link_functions(
     calls: Iterable[tuple[Node, Function]], functions: Functions
 ) -> tuple[dict[tuple[str, str], int], Node]:
-    """Number the functions that are reachable from ``calls``. Returns the numbers and the functions' IR."""
+    """Number the functions that are reachable from ``calls``. Returns the numbers and the functions' IR.
+
+    Callees get lower numbers than their callers. Each function becomes ``[number of parameters, number of variables,
+    body]``.
+    """
     order = in_call_order([function.key for _, function in calls], functions)
     numbers = {key: number for number, key in enumerate(order)}
     reachable = [functions[key] for key in order]

@@ -1,8 +1,11 @@
-"""Checks loops: `while`, and sequential and parallel `for`.
+"""Checks the loops of `.rwf`: `while`, and sequential and parallel `for`.
 
-The checks return IR, the intermediate representation: a list ``[operation, operands...]``. A loop's name is that of
-its variable, or ``while``. It becomes part of the paths that identify the loop's steps in a run's history, so loops
-of the same name in one scope are numbered.
+A run's history identifies each step by a path. In ``for item in items { compute ship(item) }``, the paths start with
+``item[0]``, ``item[1]`` and so on. So a loop has a name: that of its variable, or ``while``. A second loop over `item`
+in the same scope would repeat these paths, so loops of one name are numbered, and it becomes ``item#1``.
+
+The checks return IR, the compiled program: a list ``[operation, operands...]``. In it, a *slot* is the index of a
+variable.
 """
 
 from __future__ import annotations
@@ -23,8 +26,10 @@ if TYPE_CHECKING:
 
 def loop_body(checker: Body, block: ast.Block, key: str) -> tuple[Node, int]:
     """Return the IR of a loop's body, and the loop's number among the loops named ``key``."""
+    # Each iteration has its own paths, so the body starts with no step names and no loop numbers in use.
     steps, loop_counts, effects = checker.steps, checker.loop_counts, checker.effects
     checker.steps, checker.loop_counts = {}, {}
+    # `loop_depth` counts the loops that a `break` can leave. `path_depth` counts concurrent branches too.
     checker.loop_depth += 1
     checker.path_depth += 1
     body, _ = checker.block(block)
@@ -32,7 +37,9 @@ def loop_body(checker: Body, block: ast.Block, key: str) -> tuple[Node, int]:
     checker.loop_depth -= 1
     checker.steps, checker.loop_counts = steps, loop_counts
     if checker.effects == effects:
-        return body, 0  # a pure loop leaves no trace in the history
+        # The body has no step, so the loop leaves no trace in the history. It uses up no number, and adding it to a
+        # workflow changes no path.
+        return body, 0
     return body, next_loop_number(checker, key)
 
 
@@ -49,6 +56,7 @@ def loop_while(checker: Body, node: ast.While) -> Node:
     # be none again when the next iteration starts.
     checker.reset_narrowing(node.block)
     condition = checker.value(node.condition, BOOL, "a condition")
+    # A placeholder, in case `max` is missing.
     limit = const(0)
     if node.limit is None:
         end = node.condition.span.end
@@ -71,12 +79,15 @@ def loop_while(checker: Body, node: ast.While) -> Node:
 
 def loop_for(checker: Body, node: ast.For) -> Node:
     """Return the IR of a `for`."""
+    # The types of `i` and `x` in `for i, x in xs`, and the IR of `xs`.
     index, kind, source = containers.check_iterable(checker, node.index, node.source)
     checker.reset_narrowing(node.block)
     checker.scope.open()
     index_slot = None if node.index is None else checker.declare(node.index, index, "loop").slot
     variable = checker.declare(node.variable, kind, "loop")
+    # With `by x.id`, that value replaces the iteration's number in the paths.
     by = None if node.by is None else _check_key(checker, node.by)
+    # `fan` has the options after the keyword `parallel`.
     if node.fan is not None:
         return _check_parallel_for(checker, node, node.fan, [index_slot, variable.slot, source, by])
     body, number = loop_body(checker, node.block, node.variable.text)
@@ -105,6 +116,7 @@ def _check_parallel_for(checker: Body, node: ast.For, fan: ast.Fan, head: list[A
     limits = branches.check_limits(checker, fan)
     with checker.concurrent_branch() as target:
         body, exits = checker.block(node.block)
+    # Each iteration is a concurrent branch. This is the type of the value that it produces with `give`.
     kind = checker.branch_type(target, always=exits)
     checker.close_block()
     if fan.collect is None:
@@ -112,6 +124,7 @@ def _check_parallel_for(checker: Body, node: ast.For, fan: ast.Fan, head: list[A
         number = next_loop_number(checker, node.variable.text)
         stem = node.variable.text if number == 0 else f"{node.variable.text}#{number}"
         return ["fan", None, stem, *head, limits, body]
+    # `collect name` stores the values in a list. That name is also the loop's name in the paths, and must be unique.
     checker.step(fan.collect)
     slot = checker.declare(fan.collect, ListType(branches.entry_type(fan, kind)), "compute").slot
     return ["fan", slot, fan.collect.text, *head, limits, body]

@@ -1,4 +1,4 @@
-"""Warns where concurrent branches wait for one signal, and the `where` of one discards what another needs.
+"""Warns where concurrent `.rwf` branches wait for one signal, and the `where` of one discards what another needs.
 
     for app in apps by app parallel limit 10 {
       await approve as yes where yes.app == app
@@ -23,13 +23,17 @@ if TYPE_CHECKING:
 
 def warn_of_discarded_signals(body: ast.Block, diagnostics: Diagnostics) -> None:
     """Report each filtered wait that competes with another branch for its mailbox."""
+    # Most workflows have no `where`, and need no further search.
     if all(wait.where is None for wait in _waits_in(body)):
         return
     for node in _walk(body):
         branches = _concurrent_waits(node)
+        # For each signal's name, the number of branches that wait for it.
         readers = Counter(name for waits in branches for name in {w.source.text for w in waits})
         for wait in (wait for waits in branches for wait in waits):
             if wait.where is not None and readers[wait.source.text] > 1:
+                # With `is_slip`, `raftoral check` and a deploy treat the warning as an error, unless a comment allows
+                # it.
                 diagnostics.warning(
                     "RWF0511",
                     f"this branch discards the `{wait.source.text}` signals that other branches wait for",
@@ -45,6 +49,7 @@ def warn_of_discarded_signals(body: ast.Block, diagnostics: Diagnostics) -> None
 def _concurrent_waits(node: object) -> list[list[ast.Await | ast.OnArm]]:
     """Return the waits of each branch that a statement runs at the same time."""
     match node:
+        # With `limit 1`, only one branch runs at a time. A `for` has a `fan` if it is parallel.
         case ast.For(fan=ast.Fan(limit=ast.Literal(_, 1))) | ast.Parallel(limit=ast.Literal(_, 1)):
             return []
         # The iterations of a parallel `for` compete with each other, so its body counts as two branches.
@@ -72,4 +77,5 @@ def _walk(root: object) -> Iterator[object]:
             todo += node
         elif type(node).__module__.startswith(ast.__name__):
             yield node
+            # A node is a dataclass, and `__match_args__` lists its fields.
             todo += (getattr(node, name) for name in node.__match_args__)

@@ -1,8 +1,9 @@
-"""Checks unary and binary operators, and selects the primitive for their operand types.
+"""Checks the unary and binary operators of `.rwf`, and selects the primitive for their operand types.
 
 A primitive is an operation of the evaluator, such as ``"add.int"``; `do` builds the IR (intermediate representation)
 that applies one. In the checks, ``left`` and ``right`` are the operands' types, and ``a`` and ``b`` their IR.
 `UNKNOWN` is the type of an expression that already has an error, and `NOTHING` is the type of none.
+`checker.error` reports an error, and returns `UNKNOWN` with placeholder IR.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
+# The operators that compare by order, with the names of their primitives.
 _ORDER: Final = {"<": "lt", "<=": "le", ">": "gt", ">=": "ge"}
 
 
@@ -73,13 +75,16 @@ def binary(checker: Expressions, node: ast.Binary) -> Typed:
         return coalesce(checker, node)
     left, a = checker.expr(node.left)
     right, b = checker.expr(node.right)
+    # An operand has an error already. The IR is only a placeholder, since such a program never runs.
     if UNKNOWN in (left, right):
         return (BOOL if operator in _COMPARISONS else UNKNOWN), do("eq", a, b)
     if operator in ("==", "!="):
         return check_equality(checker, node, left, right, a, b)
     if operator == "in":
         return check_membership(checker, node, left, right, a, b)
+    # The remaining operators need values. An optional variable that has passed a check for none counts as one.
     left, right = checker.assume_present(node.left, left), checker.assume_present(node.right, right)
+    # Enum cases are stored as their names, but are ordered as they are declared. So compare their positions.
     if operator in _ORDER and left == right and (ranks := _ranks(checker, left)):
         return BOOL, do(_ORDER[operator], do("at.map", ranks, a), do("at.map", ranks, b))
     resolved = resolve_operator(operator, left, right)
@@ -102,6 +107,7 @@ def check_logical(checker: Expressions, node: ast.Binary) -> Typed:
     subject = f"each operand of `{node.operator}`"
     left = checker.value(node.left, BOOL, subject)
     yes, no = checker.non_none_paths(node.left)
+    # In `x is not none and x > 0`, the right side may treat `x` as not none. So may that of `x is none or x > 0`.
     with checker.narrowing(yes if node.operator == "and" else no):
         right = checker.value(node.right, BOOL, subject)
     return BOOL, [node.operator, left, right]
@@ -109,8 +115,10 @@ def check_logical(checker: Expressions, node: ast.Binary) -> Typed:
 
 def coalesce(checker: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of ``a ?? b``."""
+    # A `var` keeps its optional type here even after a check for none, so that a redundant `??` is accepted.
     left, a = checker.expr_without_narrowing(node.left)
     right, b = checker.expr(node.right, required(left))
+    # json may be none without being an optional type.
     if left not in (UNKNOWN, JSON, NOTHING) and not isinstance(left, OptionalType):
         message = f"{show(left)} is never none, so `??` has no effect"
         return checker.error("RWF0217", message, node.left.span)
@@ -133,6 +141,8 @@ def check_equality(
         return BOOL, placeholder
     if check_currencies(checker, node, left, right):
         return BOOL, const(None)
+    # An int and a decimal have no common type, but can be compared. Errors and callbacks, which a history cannot store,
+    # cannot be compared.
     both_numbers = is_number(left) and is_number(right)
     kind = left if both_numbers else common_type(left, right)
     if kind is None or not is_storable(kind):
@@ -140,6 +150,7 @@ def check_equality(
         advice = mismatch_advice((node.left, left), (node.right, right))
         return checker.error("RWF0213", message, node.span, advice=advice)
     check_json_number(checker, node.span, left, right)
+    # "eq.plain" is Python's `==`, for which 1 equals 1.0. "eq" also compares the types, at every level.
     is_scalar = both_numbers or (isinstance(kind, Simple) and kind != JSON)
     primitive = ("eq" if node.operator == "==" else "ne") + (".plain" if is_scalar else "")
     return BOOL, do(primitive, a, b)
@@ -164,12 +175,17 @@ def check_membership(
 
 
 def check_json_number(checker: Expressions, span: Span, left: Type, right: Type) -> None:
-    """Warn of a comparison of json with a number or json, which depends on how a JSON text has spelled a number."""
+    """Warn of a comparison of json with a number, or with other json.
+
+    In json, ``0`` is an int and ``0.00`` a decimal, and the two differ. So the result depends on how the sender has
+    spelled the number.
+    """
     sides = [*map(_innermost, (left, right))]
     if sides == [JSON, JSON] or (JSON in sides and any(map(is_number, sides))):
         advice = ["compare `decode(decimal, ...)` instead"]
         if sides == [JSON, JSON]:
             advice.append("for other values, decode one side, as in `decode(string, ...)`")
+        # With `is_slip`, `raftoral check` and a deploy treat the warning as an error, unless a comment allows it.
         checker.diagnostics.warning(
             "RWF0515",
             "a number in json equals only a number of the same type",
@@ -189,6 +205,7 @@ def check_currencies(checker: Expressions, node: ast.Binary, left: Type, right: 
     """Report two amounts whose currencies are known to differ. Returns whether they do."""
     if not isinstance(left, MoneyType) or not isinstance(right, MoneyType):
         return False
+    # Plain `money` has no currency at compile time. A mismatch is then found at run time.
     if not left.currency or not right.currency or left.currency == right.currency:
         return False
     checker.diagnostics.error(
@@ -220,9 +237,11 @@ def report_unsupported(checker: Expressions, node: ast.Binary, left: Type, right
             return UNKNOWN, const(None)
     message = f"`{operator}` is not supported for {show(left)} and {show(right)}"
     label = f"{show(left)} {operator} {show(right)}"
+    # If one side is a timestamp and the other a string or an int, this advises how to write a timestamp.
     advice, fixes = mismatch_advice((node.left, left), (node.right, right))
     if operator not in _ORDER and not (operator == "-" and fixes):
-        advice, fixes = (), ()  # The other operand may be meant as a duration or a text.
+        # In `t + 5`, the 5 is more likely meant as a duration or a text, so that advice would mislead.
+        advice, fixes = (), ()
     help_ = (
         advice
         or _likely_fix(operator, left, right)
@@ -296,7 +315,11 @@ def literal_type(value: Value) -> Type:
 
 
 def resolve_operator(operator: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
-    """Return the result type, the primitive and whether to swap the operands, or None if unsupported."""
+    """Return the result type, the primitive and whether to swap the operands, or None if unsupported.
+
+    Operands are swapped where one primitive serves both orders: ``3 * price`` runs as ``price * 3``. For two amounts,
+    ``a`` and ``b`` are their currencies, each None if it is not known.
+    """
     if operator in _ORDER:
         return _resolve_comparison(_ORDER[operator], left, right)
     if is_number(left) and is_number(right):
@@ -342,6 +365,7 @@ def _resolve_numeric(operator: str, left: Type, right: Type) -> tuple[Type, str,
     both_ints = left == right == INT
     if operator in ("//", "%"):
         return (INT, f"{name}.int", False) if both_ints else None
+    # `/` gives a decimal even for two ints.
     if both_ints and operator != "/":
         return INT, f"{name}.int", False
     return DECIMAL, f"{name}.decimal", False

@@ -1,12 +1,15 @@
-"""Checks patterns against a type, and computes their IR, their bindings and the values that they match.
+"""Checks the patterns of a `.rwf` `match` or `is` against a type, and compiles them.
 
-The cases of a `match` form the rows of a pattern matrix. `coverage` specializes that matrix by one constructor at
-a time, to find unmatched values and unreachable cases.
+For ``case Status.Paid(amount: n)``, the result has three parts:
 
-Source: Luc Maranget, "Warnings for pattern matching", Journal of Functional Programming 17 (2007).
+- The IR, the compiled form as nested lists: ``["case", "Paid", [["amount", ["bind", slot]]]]``. A *slot* is the index
+  of a variable.
+- The names that the pattern binds, here `n`.
+- Its *space*, the set of values that it matches: all values (`WILD`), a `Constructor` with a space for each field, or a
+  tuple of alternatives. `raftoral.lang.check.coverage` uses spaces to find missing and unreachable cases.
 
-A space is the set of values that a pattern matches: all values (`WILD`), a `Constructor`, or a tuple of
-alternatives. IR is the pattern's compiled form, as nested lists. A shape pattern matches a record or an enum case.
+A *shape* pattern matches a record or an enum case. `UNKNOWN` is the type of a value that already has an error, and
+`NOTHING` is the type of none.
 """
 
 from __future__ import annotations
@@ -43,7 +46,10 @@ if TYPE_CHECKING:
     from raftoral.lang.definitions import Definitions, Enum, Shape
 
 Bound: TypeAlias = "list[tuple[ast.Ident, Type, Node]]"
-"""The names that a pattern binds. The slot in each node is filled in when the name is declared."""
+"""The names that a pattern binds, each with its type and its node ``["bind", 0]``.
+
+The 0 is replaced by the slot when the name is declared.
+"""
 
 DEPTH_MAX: Final = 16
 
@@ -103,6 +109,8 @@ def _check_literal(checker: Expressions, node: ast.LiteralPattern, kind: Type) -
         )
     check_json_number(checker, node.span, kind, literal_type)
     plain = encode_value(node.literal.value)
+    # Each literal is a constructor of its own, named by its type and value. But `coverage` lists all values of a bool
+    # and both forms of an optional, under the names true, false, none and some.
     space: Space = Constructor(
         "none" if literal_type == NOTHING else repr((type(plain).__name__, plain))
     )
@@ -121,6 +129,7 @@ def _check_alternatives(
         for name, _, _ in alternative.bound:
             message = f"cannot bind `{name.text}` in a pattern with `|`"
             checker.error("RWF0234", message, name.span, "write two cases, or `_`")
+    # A literal is ["is", [value]]. Alternatives that are all literals merge into one such list.
     if all(alternative.ir[0] == "is" for alternative in checked):
         values = [value for alternative in checked for value in alternative.ir[1]]
         return CheckedPattern(
@@ -144,15 +153,18 @@ def _recover_as_wildcard(
 def _check_shape(
     checker: Expressions, node: ast.ShapePattern, kind: Type, depth: int
 ) -> CheckedPattern:
+    """Check a pattern with a dotted name: ``Order``, ``Status.Paid``, ``shop.Status.Paid`` or ``outcome.Failed``."""
     parts = node.name.text.split(".")
     inner = required(kind)
     origin = checker.definitions
     enum: Enum | None = None
     pattern_type: Type
+    # `outcome` is the built-in enum that says how a concurrent branch has ended, unless an import has that name.
     if parts[0] == "outcome" and "outcome" not in origin.imports:
         item = inner.item if isinstance(inner, OutcomeType) else UNKNOWN
         enum, pattern_type = origin.outcome(item), OutcomeType(item)
     else:
+        # Types are capitalized, so a lowercase name is the alias of an import.
         if parts[0][0].islower():
             imported = checker.imported(parts[0])
             if imported is None:
@@ -193,6 +205,7 @@ def _check_case(
         return None
     enum_name, case_name, *_ = parts
     end = node.name.span.end
+    # `mention` looks the name up, and records the lookup for editors (completion, go to definition).
     case = checker.definitions.mention(
         ast.Ident(Span(end - len(case_name), end), case_name), enum.cases
     )
@@ -243,7 +256,10 @@ def _check_type(
 def _check_failed_outcome(
     checker: Expressions, node: ast.ShapePattern, case: Shape, depth: int
 ) -> tuple[Node, tuple[Space, ...], Bound]:
-    """Like `_check_fields`, for `outcome.Failed`. A pattern that names the error can also match that error's fields."""
+    """Like `_check_fields`, for `outcome.Failed`, whose own fields are `name` and `message`.
+
+    A pattern that names the error can also match that error's fields: ``outcome.Failed(name: "Declined", code: 51)``.
+    """
     outcome_fields = tuple(sub for sub in node.fields or () if sub.name.text in case.fields)
     error_fields = tuple(sub for sub in node.fields or () if sub not in outcome_fields)
     error = None
@@ -262,7 +278,9 @@ def _check_failed_outcome(
         checker, replace(node, name=error.name, fields=error_fields), error, depth
     )
     if any(space != WILD for space in spaces):
-        message = Constructor(repr(inner))  # matches only some failures with that name
+        # The pattern matches only some failures with this name, but the space has no column for the error's fields. So
+        # put a made-up literal into the column of the message, which keeps the case from covering them all.
+        message = Constructor(repr(inner))
     fields.append(["details", ["error_fields", error.name.text, inner]])
     return fields, (name, message), bound + error_bound
 
@@ -283,6 +301,7 @@ def _check_fields(
             checker.error(
                 "RWF0203", f"`{node.name.text}` has no field `{name}`", sub.name.span, label
             )
+            # Still bind the names inside it, so that their uses cause no follow-on errors.
             bound += pattern(checker, sub.pattern, UNKNOWN, depth + 1).bound
             continue
         if name in seen:
@@ -291,6 +310,7 @@ def _check_fields(
         checked = pattern(checker, sub.pattern, field.type, depth + 1)
         spaces[name] = checked.space
         bound += checked.bound
+        # A field that is matched with `_` needs no test.
         if checked.ir != ["any"]:
             fields.append([name, checked.ir])
     return fields, tuple(spaces.values()), bound

@@ -25,6 +25,7 @@ class RealChildren:
 
     def __init__(self, definitions: Definitions, diagnostics: Diagnostics) -> None:
         self._definitions, self._diagnostics = definitions, diagnostics
+        # For the path of each imported file, its checked workflows and their errors.
         self._checked: dict[str, tuple[list[Workflow], Diagnostics]] = {}
 
     def of(self, test: ast.TestDef) -> list[Workflow]:
@@ -33,6 +34,7 @@ class RealChildren:
         for step in test.steps:
             if isinstance(step, ast.MockReal) and (child := self._resolve(step, test)):
                 bodies = self._bodies(child.origin, step)
+                # Start with all versions of the named workflow, and add the workflows of that file that they start.
                 todo = [each for each in bodies if each.node.name.text == child.name.text]
                 while todo:
                     if (body := todo.pop()) not in found:
@@ -43,7 +45,11 @@ class RealChildren:
         return found
 
     def _resolve(self, step: ast.MockReal, test: ast.TestDef) -> Child | None:
-        """Return the imported workflow that a step names, or report why it cannot run."""
+        """Return the imported workflow that a ``mock NAME real`` line names, or None.
+
+        Reports why it cannot run, if so. A workflow of the test's own file needs no such line, and gives None without
+        an error.
+        """
         name, find, error = step.name, self._definitions.find, self._diagnostics.error
         versions: list[Child] = find("children", name.text) or []
         mocks = (each for each in test.steps if isinstance(each, ast.Mock | ast.MockTakes))
@@ -52,12 +58,14 @@ class RealChildren:
             error("RWF0220", "a test block cannot run an activity", name.span, label)
         elif not versions:
             known = self._definitions.names("children")
+            # For `payment`, suggest the imported `shop.payment`.
             same = (Suggestion(each) for each in known if each.endswith(f".{name.text}"))
             label = next(same, None) or did_you_mean(name.text, known, "not declared")
             error("RWF0203", f"cannot find workflow `{name.text}`", name.span, label)
         elif all(each.definition.block is None for each in versions):
             label = "import the file that has its body, or mock it with `returns`"
             error("RWF0220", f"`{name.text}` is only a contract", name.span, label)
+        # `find` returns the same list object for the same workflow, however it is spelled.
         elif other := next((m for m in mocks if find("children", m.name.text) is versions), None):
             error(
                 "RWF0220",
@@ -70,9 +78,12 @@ class RealChildren:
         return None
 
     def _bodies(self, origin: Definitions, step: ast.MockReal) -> list[Workflow]:
+        """Return the checked workflows of an imported file, and report at ``step`` if they have errors."""
         if origin.path not in self._checked:
             bodies, local = self._checked[origin.path] = [], Diagnostics()
+            # The file's definitions report errors themselves, such as an undefined type in a body. Collect those too.
             origin.diagnostics = local
+            # The limit on errors only ends the check early. One error is enough for the report below.
             with suppress(TooManyErrors):
                 bodies += (Workflow(each, origin, local) for each in origin.workflows)
         bodies, local = self._checked[origin.path]

@@ -1,4 +1,4 @@
-"""Checks `send`, `cancel` and `await workflow(id)`, the steps whose target is another run.
+"""Checks `send`, `cancel` and `await workflow(id)`, the `.rwf` steps whose target is another run.
 
 For example, ``send total = counter("c").add(3)`` sends the update `add` to the run "c" of the workflow `counter`, and
 binds its response. The message and its arguments are checked against the declaration of `counter`. The result is IR,
@@ -8,6 +8,9 @@ history.
 All three compile to ``["ask", slot, key, request, timeout, compensation, else block]``. A request is ``[verb, workflow,
 id, message, payload, result type, start]``, where the verb is signal, update, cancel or result, and ``start`` is None
 or ``[version, input]``.
+
+A *compensation* undoes the step if its saga fails. The `else` block runs after a timeout. `NOTHING` is the type of no
+value, and `UNKNOWN` that of a value that already has an error.
 """
 
 from __future__ import annotations
@@ -55,8 +58,11 @@ def await_run(checker: Body, node: ast.AwaitRun) -> Node:
     workflow, run_id = _target(checker, node.target)
     _reject_own_id(checker, node.target, run_id, "result")
     timeout = _timeout(checker, node.timeout)
+    # Without an `else`, a timeout fails. If an `else` does not exit, the code continues without a result, so the
+    # variable's type is optional.
     block, exits = (None, True) if node.otherwise is None else checker.block(node.otherwise)
     name, result = ("", UNKNOWN) if workflow is None else (workflow.name.text, workflow.result)
+    # The compiled workflow must include the result's type, to validate it. `asked` has the names that tests can mock.
     checker.decoded.append(result)
     checker.asked[name] = result
     binding = _bind(checker, node.name, result if exits else optional(result), f"workflow `{name}`")
@@ -65,11 +71,15 @@ def await_run(checker: Body, node: ast.AwaitRun) -> Node:
 
 
 def _as_signal_wait(checker: Body, node: ast.AwaitRun) -> ast.Await | None:
-    """Report ``await signal(name)``, and return the wait that it means. Returns None for anything else."""
+    """Report ``await approve(x)`` where `approve` is a signal, and return the ``await approve as x`` that it means.
+
+    The parser takes the first form for a wait on the run `x` of a workflow `approve`. Returns None for anything else.
+    """
     source, value = node.target.workflow, node.target.id
     is_signal = f"signal {source.text}" in checker.shapes
     if not (is_signal and isinstance(value, ast.Name)) or node.name is not None:
         return None
+    # A workflow has the same name, so the statement is valid as it is.
     if checker.definitions.find("children", source.text):
         return None
     head = node.span._replace(end=node.target.span.end)
@@ -101,6 +111,7 @@ def _message_request(checker: Body, node: ast.Send) -> Typed:
     workflow, run_id = _target(checker, node.target)
     message = None if workflow is None else _find_message(checker, workflow, node.message)
     if workflow is None or message is None:
+        # The error is reported. Still check the arguments, to report the errors inside them.
         for arg in (*node.args, *(node.start.args if node.start else ())):
             checker.expr(arg.value)
         return UNKNOWN, []
@@ -109,6 +120,7 @@ def _message_request(checker: Body, node: ast.Send) -> Typed:
         _reject_own_id(checker, node.target, run_id, "response")
     given = check_arguments(checker, node.args, message.params, f"{verb} {name}", node.message.span)
     pairs = [[*pair] for pair in zip(message.params, given, strict=True)]
+    # The payload of a bare message is its only argument itself, and not a map of its arguments.
     if message.is_bare:
         payload = given[0]
     elif pairs:
@@ -117,6 +129,7 @@ def _message_request(checker: Body, node: ast.Send) -> Typed:
         payload = const(None)
     start = None if node.start is None else _start(checker, workflow, node.start)
     origin = workflow.origin
+    # The messages of an imported workflow are resolved on first use, so their errors in that file appear only now.
     if origin is not checker.definitions and origin.diagnostics.has_errors:
         where = node.target.workflow.span
         checker.error("RWF0132", f"`{origin.path}` has errors", where, "fix that file first")
@@ -128,6 +141,7 @@ def _message_request(checker: Body, node: ast.Send) -> Typed:
 
 
 def _start(checker: Body, workflow: Child, node: ast.WithStart) -> Node:
+    """Return ``[version, input]`` for a `send` that starts its target if no such run exists."""
     name = workflow.name.text
     checker.children[name, workflow.version] = workflow
     given = check_arguments(checker, node.args, workflow.params, f"workflow {name}", node.span)
@@ -144,9 +158,12 @@ def _target(checker: Body, node: ast.RunTarget) -> tuple[Child | None, Node]:
 
 
 def _find_message(checker: Body, workflow: Child, name: ast.Ident) -> Message | None:
+    """Return the declaration of a workflow's signal or update, or report that it has none of that name."""
     messages = messages_of(workflow)
+    # `mention` looks the name up, and records the lookup for editors (completion, go to definition).
     found = checker.definitions.mention(name, messages)
     if found is None:
+        # A contract is the declaration of a workflow without its body.
         advice = f"list it in the contract: `workflow ... takes {{ signal {name.text}(...) }}`"
         checker.diagnostics.error(
             "RWF0203",
@@ -159,6 +176,7 @@ def _find_message(checker: Body, workflow: Child, name: ast.Ident) -> Message | 
 
 
 def _reject_own_id(checker: Body, target: ast.RunTarget, run_id: Node, what: str) -> None:
+    """Report a step that waits for the run `self.id`, which is the waiting run itself."""
     if run_id == ["self", "id"]:
         message = f"a run cannot wait for its own {what}"
         checker.error("RWF0342", message, target.id.span, "use the id of another run")
@@ -176,5 +194,6 @@ def _bind(checker: Body, name: ast.Ident | None, kind: Type, subject: str) -> No
         checker.error("RWF0210", f"{subject} returns no value", name.span, "remove the name")
     checker.step(name)
     variable = checker.declare(name, kind, "compute")
+    # An unused result gets no warning here.
     variable.used = True
     return [variable.slot, name.text]

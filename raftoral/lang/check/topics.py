@@ -1,8 +1,8 @@
-"""Checks `subscribe` and `unsubscribe`, whose IR is ``["subscribe", topic, key, since]`` and the like.
+"""Checks the `.rwf` statements `subscribe` and `unsubscribe`, which connect a run to a topic.
 
 A *topic* passes each published event to the runs that have subscribed to its key, such as the id of one order. The
-events arrive as signals with the topic's name, so the workflow must declare that signal. The IR is the compiled
-program, as nested lists.
+events arrive as signals with the topic's name, so the workflow must declare that signal. The checks return IR,
+the compiled program as nested lists: ``["subscribe", topic, key, since]`` or ``["unsubscribe", topic, key]``.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 def subscription(checker: Body, node: ast.Subscribe | ast.Unsubscribe) -> Node:
     """Return the IR of a `subscribe` or an `unsubscribe`."""
     name = node.signal
+    # `shapes` has the fields of each declared signal, under a key such as "signal shipped", among other entries.
     signals = [
         each.removeprefix("signal ") for each in checker.shapes if each.startswith("signal ")
     ]
@@ -37,6 +38,7 @@ def subscription(checker: Body, node: ast.Subscribe | ast.Unsubscribe) -> Node:
         )
     key = check_key(checker, node.key)
     if isinstance(node, ast.Unsubscribe):
+        # `asked` has the result type of each step that involves another run, here the one that manages the topic's key.
         checker.asked["unsubscribe"] = NOTHING
         return ["unsubscribe", name.text, key]
     checker.asked["subscribe"] = NOTHING

@@ -1,4 +1,4 @@
-"""Encodes the records and enums that a workflow, a test or a constant needs, as the tables of `ir.Unit`.
+"""Encodes the records and enums that a `.rwf` workflow, a test or a constant needs, as two tables.
 
 A stored workflow must run without its source, so it carries the definition of every type that it can reach. If its
 input is an `Order` with a list of `Item`, the table of records is, in the nested lists of the compiled form (IR):
@@ -47,12 +47,14 @@ class TypeTables:
 
     def __init__(self, checker: Expressions) -> None:
         self.checker = checker
+        # The definitions of all records and enums of the program.
         self.known = checker.definitions.known
         self.kinds: list[Type] = []
+        # The errors whose fields some `outcome.Failed` pattern reads.
         self.errors_read: set[str] = set()
 
     def type(self, kind: Type) -> Node:
-        """Encode a type for the IR, and include its records and enums in the unit."""
+        """Encode a type for the IR, and note it, so that the tables include its records and enums."""
         self.kinds.append(kind)
         return to_ir(kind)
 
@@ -66,7 +68,7 @@ class TypeTables:
         return [encode_value(self.checker.default_value(field))]
 
     def types(self) -> tuple[Node, Node]:
-        """Return the IR of the records and enums that are reachable from the unit's types."""
+        """Return the IR of the records and enums that are reachable from ``kinds``, sorted by name."""
         known = self.known
         records: dict[str, Node] = {}
         enums: dict[str, Node] = {}
@@ -84,13 +86,16 @@ class TypeTables:
                         name,
                         [[n, self.fields(member.fields)] for n, member in cases.items()],
                     ]
+                # An outcome says how a concurrent branch has ended. It is stored as an ordinary enum, such as
+                # "outcome<int>".
                 case OutcomeType(item) as kind if show(kind) not in enums:
                     todo.append(item)
                     rows = [
                         [case, [[name, to_ir(member), []] for name, member in fields.items()]]
                         for case, fields in outcome_cases(item).items()
                     ]
-                    # Outcomes store the fields of errors only in a program whose `outcome.Failed` patterns read some.
+                    # Only if the program reads an error's fields does the case `Failed` get a field for them, which
+                    # defaults to none.
                     if self.errors_read:
                         _completed, (_, failed_fields), _unfinished = rows
                         failed_fields.append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]

@@ -1,13 +1,17 @@
-"""Compile the updates that respond later, after further steps.
+"""Compile the `.rwf` updates that respond later, after further steps.
+
+An *update* is a message to a run whose sender waits for a response:
 
     await ask as item
     compute left = stock.count(item.sku)
     answer item with left
 
-The variable `item` holds only the payload. The open update, through which `answer` responds, is kept in a hidden
-variable, at the index ``handle`` of the *frame*, the list of a run's variables. Each statement becomes a closure over
-that frame (`Pure`), or a generator function that yields effects (`Flow`). `raftoral.lang.check.answers` has checked
-every path.
+The run's variables are in a list, the *frame*. The variable `item`, at the index ``slot``, holds only the payload. The
+open update, through which `answer` responds, is kept in a hidden variable at the index ``handle``.
+
+Each statement becomes a function of the frame (`Pure`) that returns an *effect*, a request to the engine, or a
+generator function that yields effects (`Flow`). The checker has made sure that every path answers once, or ends in an
+error.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ def accept_update(
 ) -> tuple[Pure, Callable[[Frame, Any], None]]:
     """Return the closure that waits for an update, and the one that stores it."""
     kind: Any = Payload(compiler.unit, "update", name)
+    # An enclosing `try` finds the update there, for `abandon_first`.
     compiler.handles.append(handle)
 
     def store(frame: Frame, update: AcceptedUpdate[Any]) -> None:
@@ -48,7 +53,9 @@ def answer(handle: int, value: Pure, *, fails: bool) -> Pure:
         update: AcceptedUpdate[Any] = frame[handle]
         given = value(frame)
         if fails:
+            # `answer item fails ...` takes an error, or a string that becomes the message of one.
             return update.refuse(WorkflowFailed("Failed", given) if type(given) is str else given)
+        # This fails with `TooLarge` if the history could not store the response.
         check_size(given)
         return update.respond(given)
 
@@ -62,6 +69,7 @@ def abandon_first(handles: list[int], handler: Flow) -> Flow:
     """
 
     def run(frame: Frame) -> Steps:
+        # A handle is None if the `try` has failed before its `await`.
         taken = filter(None, (frame[handle] for handle in handles))
         if still_open := [update for update in taken if update.is_open]:
             yield AbandonUpdates(still_open)

@@ -1,18 +1,16 @@
-"""Opens an `approval`, and takes it out of the inbox once the code can no longer wait for it.
+"""Opens a `.rwf` `approval`, and takes it out of the approvers' inbox once the code can no longer wait for it.
 
-A permit is granted by default after ten days: ``race { on fire as verdict { ... } after 10d { ... } }``. The run then
-goes on for a month. If the request stayed in the inbox, an officer could refuse the permit on day 12, and would believe
-that the decision counts. So an approval is withdrawn before the first step that no `await` or `on` of it can follow,
-and at the latest when its block ends.
+A building permit is granted if the fire department does not object in ten days: ``race { on fire as decision { ... }
+after 10d { ... } }``. The run then goes on for a month. If the request stayed in the inbox, an officer could refuse the
+permit on day 12, and would believe that the decision counts. So an approval is *withdrawn* before the first step that
+no `await` or `on` of it can follow, and at the latest when its block ends.
 
 An approval opens before its race, so that a step can send its id. Suppose that the race also waits for the signal
-`withdraw`, and that this signal and then a decision arrive during that step. The decision must not overtake the signal,
-so the approval names the other arms' waits, its *rivals* (`raftoral.replay.rivalry`).
+`withdraw`, and that this signal and then a decision arrive during that step. The decision must not overtake the signal.
+So the approval tells the engine what the other arms of its race wait for, its *rivals*.
 
-A *frame* is the list of a run's variables, and a *slot* an index in it. ``frame[0]`` has the budget of pure operations,
-which each effect refills.
-
-The events are those of `raftoral.replay.effects.approvals.Approval`, so both languages share one inbox.
+A *frame* is the list of a run's variables, and a *slot* an index in it. A *flow* is a generator function that takes the
+frame and yields effects, which are requests to the engine. The compiler of a block calls the functions below.
 """
 
 from __future__ import annotations
@@ -38,16 +36,23 @@ if TYPE_CHECKING:
 
 
 def opening(compiler: Compiler, node: nodes.Approval, block: nodes.Block) -> Flow:
-    """Return the flow that opens an approval of ``block``, and records its request."""
+    """Return the flow that opens an approval of ``block``, and records its request.
+
+    ``block`` holds the statements from the `approval` to the end of its block. The events are those of Python's
+    `Approval`, so both languages share one inbox.
+    """
     timeout, request = compiler.maybe(node.timeout), compiler.expr(node.request)
     kind = DecisionType(compiler.unit, node.result_type)
     arms = _rival_waits(node.slot, block)
+    # Of each other arm, only the waits after which that arm can end, and so win, count.
     rival_waits = [wait for arm in arms for wait in branch_ends.last_waits(arm)]
 
     def run(frame: Frame) -> Steps:
         approval = Approval(node.name, request(frame), kind)
         approval.within = require_positive(timeout(frame)) if timeout else None
+        # `frame[0]` has the budget of pure operations, which each effect refills.
         frame[0].left = frame[0].limit
+        # The signals, updates and callbacks from which those waits get their messages.
         rivals = branch_ends.inlets(rival_waits, frame)
         with scope(node.name):
             opened: Any = yield DecisionCallback(approval, rivals)
@@ -64,6 +69,7 @@ def last_waits(block: nodes.Block) -> dict[int, int]:
 
 
 def _awaited(node: object) -> set[int]:
+    """Return the slots of the callbacks and approvals that any code inside ``node`` waits for."""
     return {each.callback_slot for each in parts(node) if isinstance(each, nodes.CallbackSource)}
 
 
@@ -76,11 +82,15 @@ def _rival_waits(slot: int, block: nodes.Block) -> Iterator[nodes.Block]:
             if not isinstance(arm, nodes.TimerArm)
         ]
         if slot in _awaited(arms):
+            # An arm that itself waits for a callback or an approval is left out.
             yield from (each for each in arms if not _awaited(each))
 
 
 def runs_one_block(statement: nodes.Statement) -> bool:
-    """Return whether at most one of a statement's blocks runs, once, and after the statement's own wait."""
+    """Return whether at most one of a statement's blocks runs, once, and after the statement's own wait.
+
+    Inside such a block, a wait in the statement's other blocks cannot follow, so it keeps no approval open.
+    """
     if isinstance(statement, nodes.Race):
         return not any(isinstance(arm, nodes.Branch) for arm in statement.arms)
     return isinstance(
@@ -99,7 +109,7 @@ def withdraw_before(run: Callable[[Frame], Any], slots: Collection[int]) -> Call
 
 
 def withdraw_after(block: Flow, slots: Collection[int], raises: Collection[str]) -> Flow:
-    """Return a block that withdraws its own approvals when it ends. ``raises`` is that of the workflow."""
+    """Return a block that withdraws its own approvals when it ends. ``raises`` has the workflow's declared errors."""
 
     def run(frame: Frame) -> Steps:
         try:

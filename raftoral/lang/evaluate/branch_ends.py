@@ -1,12 +1,14 @@
-"""Determines which messages can end a branch of a race, as `raftoral.replay.bytecode.lookahead` does for Python.
+"""Determines which messages can end a branch of a `.rwf` race.
 
 If messages for two branches of a race have arrived, the earlier one must win. So a message that would end its branch
-first waits for the earlier messages of the other branches, its *rivals*. But suppose that one branch does the work, and
-another only takes notes, with ``while true { await note ... }``. No note can win that race, so none has to wait.
+first waits for the earlier messages of the other branches. But suppose that one branch does the work, and another only
+takes notes, with ``while true { await note ... }``. No note can win that race, so none has to wait.
 
-This module reads a branch's statements to find the waits after which it can end without blocking again. An *inlet* is
-where such a wait gets its message: a signal, an update or a callback. An error that leaves the branch, such as that of
-a step or of a loop's limit, does not count as an end.
+`last_waits` reads a branch's statements to find the waits after which it can end without blocking again. An error that
+leaves the branch, such as that of a step or of a loop's limit, does not count as an end. At run time, `inlets` turns
+those waits into *inlets*: the signals, updates and callbacks from which they get their messages.
+
+`raftoral.replay.bytecode.lookahead` does the same for Python workflows.
 """
 
 from __future__ import annotations
@@ -22,7 +24,9 @@ if TYPE_CHECKING:
 
     from raftoral.lang.evaluate.frames import Frame
 
+# The statements that can end a branch in the middle. `give` does so with a result.
 _EXITS = (nodes.Give, nodes.Return, nodes.Fail, nodes.Require, nodes.ContinueAsNew)
+# The statements that continue at once, without waiting for a message, a timer or an activity.
 _NOT_BLOCKING = (
     nodes.Let,
     nodes.Log,
@@ -37,6 +41,7 @@ _NOT_BLOCKING = (
 
 def last_waits(body: nodes.Block) -> list[object]:
     """Return the waits after which a branch can end without another statement that blocks."""
+    # Besides at its own end, the branch can end in a nested block that finishes with an exit: `if c { give 1 }`.
     leaving = (
         block
         for statement in body
@@ -47,16 +52,18 @@ def last_waits(body: nodes.Block) -> list[object]:
 
 
 def inlets(waits: list[object], frame: Frame) -> frozenset[Inlet]:
-    """Return where some `last_waits` get their messages. A callback counts only if it is open in ``frame``."""
+    """Return where some `last_waits` get their messages. ``frame`` has the branch's variables."""
     found = set()
     for wait in waits:
         match wait:
             case (
                 nodes.SignalSource(name) | nodes.Receive(name=name) | nodes.ReceiveWhere(name=name)
             ):
+                # `outbox`: the signal may also come through a table in the application's database.
                 found.add(Inlet(SIGNAL, name, outbox=True))
             case nodes.UpdateSource(name) | nodes.AcceptSource(name):
                 found.add(Inlet(UPDATE, name))
+            # A callback that is not open yet can have no message.
             case nodes.CallbackSource(callback_slot=slot) if isinstance(frame[slot], OpenCallback):
                 found.add(Inlet(CALLBACK, frame[slot].pending.path))
             case _:
@@ -65,6 +72,7 @@ def inlets(waits: list[object], frame: Frame) -> frozenset[Inlet]:
 
 
 def _at_end(block: nodes.Block) -> Iterator[object]:
+    """Yield the waits after which a block can reach its end without blocking again, going backwards from that end."""
     for statement in reversed(block):
         match statement:
             case nodes.Await():
@@ -99,7 +107,8 @@ def _blocks(statement: nodes.Statement) -> list[nodes.Block]:
         case nodes.Match(cases=arms) | nodes.Race(arms=arms):
             return [arm.body for arm in arms]
         case nodes.Parallel(limits=limits, branches=branches):
-            # If it needs several branches that block, a message for one of them does not end it.
+            # If the group needs several branches that block, a message for one of them does not end it. With `min`
+            # (`least`), it may.
             waiting = [each.body for each in branches if not all(map(_may_pass, each.body))]
             return waiting if len(waiting) == 1 or limits.least is not None else []
         case nodes.For(body=body) | nodes.While(body=body) | nodes.Saga(body):
@@ -111,6 +120,7 @@ def _blocks(statement: nodes.Statement) -> list[nodes.Block]:
 
 
 def _blocks_within(statement: nodes.Statement) -> Iterator[nodes.Block]:
+    """Yield the `_blocks` of a statement, and those of the statements in them, at any depth."""
     for block in _blocks(statement):
         yield block
         for each in block:
@@ -133,8 +143,10 @@ def _is_endless(statement: nodes.Statement) -> bool:
         # `while true`, whose condition is ["const", True].
         case nodes.While(condition=[_, True], body=body):
             return not _breaks(body)
+        # A `try` counts only without a `catch`, which could continue after an error.
         case nodes.Saga(body) | nodes.Try(body, []):
             return any(map(_is_endless, body))
+        # Without `min` (`least`), the group needs all its branches.
         case nodes.Parallel(limits=nodes.Limits(least=None), branches=branches):
             return any(_is_endless(each) for branch in branches for each in branch.body)
         case _:
@@ -153,7 +165,7 @@ def _breaks(node: object) -> bool:
 
 
 def parts(node: object) -> Iterator[object]:
-    """Yield a node, and all nodes inside it."""
+    """Yield a node, and all nodes inside it. Nodes are named tuples, and blocks are lists."""
     if isinstance(node, tuple | list):
         yield node
         for part in node:

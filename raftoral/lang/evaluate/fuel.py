@@ -1,10 +1,15 @@
-"""What the primitives cost in fuel, the budget of pure operations between two effects.
+"""What the built-in operations (*primitives*) of `.rwf` cost in *fuel*, the budget of pure code between two steps.
 
-A primitive costs what it touches. Values are immutable and share their parts, so copying a list does not touch
-what its items contain. Runs whose rules lack ``charges_touched_parts`` pay for whole values instead.
+Fuel stops a program that would block its node. Counting statements is not enough, because one ``sort(xs)`` can take as
+long as thousands of them. So a primitive costs in proportion to its values. The elements of a value, at any depth, are
+its *parts*.
 
-Invariants: a cost depends only on the values, and not on their identity or the order of a map's keys. No
-primitive costs more than its whole values would, so a program that had enough fuel still has.
+Early releases charged for whole values (`by_whole_values`), and their runs must still replay that way. But then ``xs =
+xs + [x]`` pays for everything inside every item, although values are immutable and the copy shares them. Newer runs pay
+only for what a primitive touches (`by_touched_parts`).
+
+Invariants: a cost depends only on the values, and not on their identity or the order of a map's keys. No primitive
+costs more than its whole values would, so a program that had enough fuel still has.
 """
 
 from __future__ import annotations
@@ -49,6 +54,7 @@ def by_touched_parts(name: str, function: Callable[..., Any]) -> Metered:
             return lambda meter, a, b: not _is_same(meter, a, b)
         case "in.list":
             return _contains
+        # Converting a string to text does nothing, and is free.
         case "text":
             return lambda meter, value: value if type(value) is str else whole(meter, value)
         case _:
@@ -96,14 +102,17 @@ def _copy_cost(*containers: Any) -> int:
 
 
 def _slice_cost(value: Any, start: int | None, end: int | None) -> int:
+    # The length of the slice, without making it.
     length = len(range(len(value))[start:end])
     return length // (_CHARACTERS_COPIED if type(value) is str else _ITEMS_COPIED)
 
 
 def _shorter_cost(a: Any, b: Any) -> int:
+    """Return the cost of comparing two values, which reads no more than the shorter one."""
     return min(_read_cost(a), _read_cost(b))
 
 
+# For the name of a primitive, a function that takes the same arguments and returns the cost.
 _COSTS: Final[dict[str, Callable[..., int]]] = {
     **dict.fromkeys(("concat.list", "merge", "reverse"), _copy_cost),
     **dict.fromkeys(("eq.plain", "ne.plain", "lt", "le", "gt", "ge", "starts"), _shorter_cost),
@@ -119,11 +128,13 @@ _COSTS: Final[dict[str, Callable[..., int]]] = {
 
 # ------------------------------------------------------------------ comparisons, which may end early
 def _is_same(meter: Meter, a: Any, b: Any) -> bool:
-    """Like `raftoral.lang.primitives.same`, at the cost of the parts up to the first difference."""
+    """Return whether two values and their types are equal, at the cost of the parts up to the first difference."""
+    # A number or a short string is compared for free.
     if type(a) is not list and type(a) is not dict and not _read_cost(a):
         return same(a, b)
     parts, is_same = 0, True
-    # The pairs that are left at each level, and the cost of one. A map is paid at once, as all its keys are read.
+    # A stack with an entry for each open list or map: the pairs that are left to compare, and the cost of each. A map
+    # is paid for at once, since all its keys are read, so its pairs cost 0.
     todo: list[tuple[Iterator[tuple[Any, Any]], int]] = [(iter([(a, b)]), 0)]
     while todo and is_same:
         pairs, cost = todo[-1]
@@ -139,6 +150,7 @@ def _is_same(meter: Meter, a: Any, b: Any) -> bool:
             todo.append((zip(x, y, strict=True), 1))
         elif kind is dict:
             parts += len(x)
+            # Compare in the order of the sorted keys, so that the cost does not depend on the map's own order.
             is_same, keys = x.keys() == y.keys(), sorted(x)
             todo.append((zip(map(x.get, keys), map(y.get, keys), strict=True), 0))
         else:
@@ -155,7 +167,8 @@ def _contains(meter: Meter, item: Any, items: list[Any]) -> bool:
     parts = 1 + _read_cost(item)
     meter.spend(parts - 1)
     if parts <= _PARTS_SEARCHED:
-        # Python's own search reads no more of each candidate than `item` has. It takes 1 for true, though.
+        # A small item can use Python's fast search, which reads no more of each candidate than `item` has. But that
+        # takes 1 and true for equal, so verify its result. After a false match, use the exact loop below.
         try:
             position = items.index(item)
         except ValueError:

@@ -1,4 +1,4 @@
-"""Numbers loops as if a program had no `log` statements, so that adding one changes the path of no step.
+"""Numbers `.rwf` loops as if a program had no `log` statements, so that adding one changes no step's path.
 
 A history finds a step by its *path*, which includes the name of each enclosing loop. The compiler numbers the loops of
 one name that have any effect: `item`, `item#1` and so on. Suppose that a developer adds a `log` to the first of these
@@ -29,7 +29,10 @@ _Loop: TypeAlias = nodes.For | nodes.While | nodes.ParallelFor
 
 
 def renumber_loops(stored: Node) -> nodes.Block | None:
-    """Return a workflow's body with those numbers, or None if every step has its path already."""
+    """Return a workflow's body with the loops renumbered, or None if that would change the path of no step.
+
+    ``stored`` is the compiled body, as nested lists.
+    """
     body = read_block(stored)
     statements = (block[at] for block, at in _walk(body))
     if not any(_is_loop(each) and _effects_of(each) == {nodes.Log} for each in statements):
@@ -38,7 +41,11 @@ def renumber_loops(stored: Node) -> nodes.Block | None:
 
 
 def _renumber_scope(scope: nodes.Block) -> bool:
-    """Renumber a scope and those inside it, in place. Return whether a loop with steps has moved."""
+    """Renumber a scope and those inside it, in place. Return whether a loop with steps has moved.
+
+    A *scope* is a block whose loops are numbered together: the workflow's body, a loop's body, or a concurrent branch.
+    """
+    # `log_loops` counts, for each name, the loops so far whose only effect is `log`.
     has_moved, log_loops = False, Counter[str]()
     for block, at in _walk(scope, enters_scopes=False):
         statement = block[at]
@@ -57,7 +64,10 @@ def _renumber_scope(scope: nodes.Block) -> bool:
 
 
 def _is_loop(statement: nodes.Statement) -> TypeGuard[_Loop]:
-    """Return whether a statement is a numbered loop. A parallel `for` that collects has a name of its own."""
+    """Return whether a statement is a numbered loop.
+
+    A parallel `for` with `collect results` is not. It has a variable (``slot``) for its results, and takes that name.
+    """
     if isinstance(statement, nodes.ParallelFor):
         return statement.slot is None
     return isinstance(statement, nodes.For | nodes.While)
@@ -66,6 +76,7 @@ def _is_loop(statement: nodes.Statement) -> TypeGuard[_Loop]:
 def _name_and_number(loop: _Loop) -> tuple[str, int]:
     if isinstance(loop, nodes.While):
         return "while", loop.number
+    # The key is "item" for number 0, and otherwise like "item#1".
     name, _, number = loop.key.partition("#")
     return name, int(number) if number.isdecimal() else 0
 
@@ -77,7 +88,7 @@ def _with_number(loop: _Loop, name: str, number: int) -> _Loop:
 
 
 def _effects_of(statement: nodes.Statement) -> set[type]:
-    """Return the kinds of statement that make the compiler number a loop."""
+    """Return the classes of the statements with an effect in a loop. The compiler numbers a loop that has any."""
     inside = (block[at] for block, at in _walk([statement]))
     return {type(each) for each in inside if not isinstance(each, nodes.Control)}
 

@@ -1,6 +1,10 @@
-"""Coverage instrumentation: record the statements that runs reach, and the branches that they take.
+"""Coverage instrumentation for `.rwf`: record the statements that runs reach, and the branches that they take.
 
-A statement's branches are numbered in the order in which `raftoral.lang.branches` lists them.
+A program is compiled to closures over a *frame*, the list of its variables. With coverage on, the compiler wraps these
+closures in ones that also write to a `Notes`. With coverage off, nothing is wrapped, so it costs nothing.
+
+Statements are numbered in source order. A *branch* here is one of the ways through a statement: for ``if c { ... } else
+{ ... }``, branch 0 is the first block and branch 1 the `else`. `raftoral.lang.branches` lists them in the same order.
 """
 
 from __future__ import annotations
@@ -97,8 +101,10 @@ class Instrumentation:
         first = self.record_condition(test)
 
         def recording(frame: Frame) -> Any:
+            # `frame[0].left` is the run's remaining budget of operations. The test is pure, so evaluating it a second
+            # time changes only that budget. Restore it.
             fuel = frame[0].left
-            first(frame)  # The test is pure, so evaluating it twice only affects the fuel.
+            first(frame)
             frame[0].left = fuel
             return run(frame)
 

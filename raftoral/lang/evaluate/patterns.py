@@ -1,7 +1,9 @@
-"""Compile patterns to closures that test a value and bind names in a frame.
+"""Compile the patterns of a `.rwf` `match` or `is` to closures that test a value, and bind names.
 
-A frame is a list with one slot per variable. An enum value is its case's name, or ``[name, fields]`` if the case
-has fields.
+The stored form of ``Status.Paid(amount: n)`` is ``["case", "Paid", [["amount", ["bind", 3]]]]``. If it matches, it puts
+the amount into ``frame[3]``. A *frame* is the list of the program's variables, and a *slot* is an index in it.
+
+An enum value is its case's name, such as ``"Open"``, or ``[name, fields]`` if the case has fields. A record is a dict.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ def compile_pattern(node: Node) -> Test:
             return lambda frame, value: True
         case ["bind", slot]:
             return _bind(slot)
+        # One literal, or below, any of several. Unlike `==`, `same` also compares types, so 1 does not match true.
         case ["is", [plain]]:
             literal = decode_value(plain)
             return lambda frame, value: same(value, literal)
@@ -37,6 +40,7 @@ def compile_pattern(node: Node) -> Test:
         case ["or", options]:
             tests = tuple(compile_pattern(option) for option in options)
             return lambda frame, value: any(test(frame, value) for test in tests)
+        # A pattern without fields matches the case whether or not that has any.
         case ["case", name, []]:
             return lambda frame, value: value == name or (type(value) is list and value[0] == name)
         case ["case", name, fields]:
@@ -46,10 +50,14 @@ def compile_pattern(node: Node) -> Test:
             )
         case ["record", fields]:
             within = _fields(fields)
+            # The subject may have an optional type.
             return lambda frame, value: value is not None and within(frame, value)
+        # The fields of the error in a failed branch's outcome, as `code` in `outcome.Failed(name: "Declined", code:
+        # 51)`.
         case ["error_fields", name, fields]:
             return _error_fields(name, fields)
         case _:
+            # Stored programs are validated when they are decoded.
             raise AssertionError(f"decode admits no pattern {node!r:.40}")
 
 

@@ -1,4 +1,4 @@
-"""Compile statements without effects to closures over a frame.
+"""Compile the `.rwf` statements without effects to closures over a frame.
 
 A frame is a list: the fuel meter at index 0, then one slot per variable. A closure returns None to go on with the
 next statement, or a jump code (`BREAK`, `CONTINUE`, `RETURN`, `GIVE`) that the enclosing statements act on.
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.ir import Node
 
+# The attribute that marks an error from `fail` or `require`, so that `fail OutOfRange()` is not taken for a bug.
 _DELIBERATE: Final = "_is_deliberate"
 
 
@@ -171,7 +172,10 @@ def case(pattern: Node, slot: int, guard: Pure | None) -> Pure:
 
 
 def is_bug(error: BaseException, raises: Collection[str]) -> bool:
-    """Return whether an error parks the run of a workflow that declares ``raises``."""
+    """Return whether an error is a bug, which blocks the run until its code is fixed, instead of failing it.
+
+    An expression's error is no bug if the workflow declares it in ``raises``, or if it is on its way to a `catch`.
+    """
     if not isinstance(error, WorkflowFailed):
         return not isinstance(error, Cancelled)
     if isinstance(error, ResultMismatch) or error.name == FUEL_EXHAUSTED:

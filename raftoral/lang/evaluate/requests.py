@@ -1,9 +1,9 @@
-"""Compile what a step or a compensation asks of another run.
+"""Compile the requests that a `.rwf` workflow sends to another run.
 
 ``send total = counter("c").add(3)`` has a `Request` with the verb "update", the workflow `counter`, the id "c" and the
 name `add`. The other verbs are "signal", "cancel" and "result". The id and the payload are expressions, so the result
-here is a closure that evaluates them on a *frame*, the list of a run's variables, and builds the effect: an `Ask`.
-`raftoral.lang.evaluate.runs` yields it.
+here is a closure that evaluates them on a *frame*, the list of a run's variables, and builds an `Ask`. That is the
+effect which tells the engine to send the request, and to wait for its outcome.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ if TYPE_CHECKING:
 
 
 class DeclaredAsk(Ask[Any]):
-    """An ask of a `.rwf` workflow. Mocks name its ``subject``: ``workflow.message``, ``workflow`` or ``cancel``."""
+    """An `Ask` with two facts that test blocks need.
+
+    ``subject`` is the name under which a test mocks it: ``workflow.message``, ``workflow`` or ``cancel``. ``is_void``
+    says that its declaration has no result.
+    """
 
     __slots__ = ("is_void", "subject")
     subject: str
@@ -38,24 +42,30 @@ def subject_of(request: Request) -> str:
 
 
 def ask(compiler: Compiler, key: str | None, request: Request) -> Callable[[Frame], Ask[Any]]:
-    """Return the closure that builds the effect of a request."""
+    """Return the closure that builds the effect of a request. ``key`` is the step's name in the history, if any."""
     verb, name, start = request.verb, request.name, request.start
     make_id, make_payload = compiler.expr(request.run_id), compiler.expr(request.payload)
+    # `start` is set if the request starts its target where no such run exists. This builds that run's input.
     make_input = None if start is None else compiler.expr(["map", start.arguments])
     subject = subject_of(request)
 
     def step(frame: Frame) -> Ask[Any]:
         target, value, begin = _check_id(make_id(frame)), make_payload(frame), None
+        # This fails with `TooLarge` if the history could not store the value.
         check_size(value)
         if start is not None and make_input is not None:
+            # Only the id of a child has a slash.
             if "/" in target:
                 message = f"run {target} is a child, which only its parent starts"
                 raise WorkflowFailed("InvalidInput", message)
             begin = TargetStart(request.workflow, start.version, make_input(frame))
             check_size(begin.given)
+        # The payload of a cancellation is its reason, here none. The result has the type `Any`, because the program
+        # checks it against its own types afterwards.
         effect = DeclaredAsk(key, verb, target, name, "" if verb == "cancel" else value, Any, begin)
         effect.subject, effect.is_void = subject, request.result_type == ["none"]
-        # The errors that the enclosing `catch` blocks name. `frame[0]` keeps track of those.
+        # The target may refuse the request, for example because it has ended. Declare the errors that the enclosing
+        # `catch` blocks name, which `frame[0]` keeps track of, so that the workflow gets such a refusal.
         effect.refusals = tuple(name for names in frame[0].catches for name in names)
         return effect
 

@@ -1,12 +1,11 @@
-"""Compile `send`, `cancel` and `await workflow(id)`, with their timeouts and compensations, and `subscribe`.
+"""Compile the `.rwf` steps on another run: `send`, `cancel`, `await workflow(id)`, `subscribe` and `unsubscribe`.
 
-Each is a step on another run, an *ask*; `raftoral.lang.evaluate.requests` builds its effect. With a timeout, that
-effect races against a sleep. If the sleep wins, the statement's `else` block runs, or without one, it fails with
-``Timeout``.
+For ``await invoice(id) timeout 1h else { ... }``, `raftoral.lang.evaluate.requests` builds the *effect*, the request to
+the engine. With a timeout, that effect races against a sleep. If the sleep wins, the statement's `else` block runs, or
+without one, it fails with ``Timeout``.
 
 A statement becomes a *flow*: a generator function that yields effects. It takes the *frame*, the list of a run's
-variables. ``frame[0]`` has the budget of pure operations, which each effect refills. A subscription goes to the *hub*,
-the built-in run for one key of a topic.
+variables, whose indexes are *slots*. ``frame[0]`` has the budget of pure operations, which each effect refills.
 """
 
 from __future__ import annotations
@@ -33,14 +32,17 @@ def statement(compiler: Compiler, node: nodes.Ask) -> Flow:
     """Return the flow of a step on another run. With a timeout, the step races against a timer."""
     slot, key, request = node.slot, node.key, node.request
     verb, subject, instrument = request.verb, requests.subject_of(request), compiler.instrument
+    # `key` is the step's name in the history. With a timeout, the race gets that name instead.
     step = requests.ask(compiler, key if node.timeout is None else None, request)
-    # A contract may omit the type of a result that it does not need.
+    # The target's declaration may omit the type of a result that this workflow does not need, so accept any value.
     kind = ["json"] if request.result_type == ["none"] else request.result_type
+    # This validates the result, and stores it in `slot`.
     accept = effects.decode_into(compiler, slot, kind, subject)
     if node.compensation is not None:
         step = effects.compensated(compiler, step, node.compensation, slot, accept)
     limit, in_time, otherwise = compiler.maybe(node.timeout), noop, None
     if node.otherwise is not None:
+        # For test coverage, record whether the step ended in time (0) or the `else` ran (1).
         in_time = instrument.record_branch(0, noop)
         otherwise = instrument.record_branch(1, compiler.flow(node.otherwise))
 
@@ -59,6 +61,7 @@ def statement(compiler: Compiler, node: nodes.Ask) -> Flow:
         if otherwise is None:
             raise WorkflowFailed("Timeout", f"{subject} did not end in time")
         if slot is not None:
+            # If the `else` does not exit, the code after it reads none.
             frame[slot] = None
         jump: int | None = yield from otherwise(frame)
         return jump
@@ -67,7 +70,10 @@ def statement(compiler: Compiler, node: nodes.Ask) -> Flow:
 
 
 def subscription(compiler: Compiler, node: nodes.Subscribe | nodes.Unsubscribe) -> Flow:
-    """Return the flow of a `subscribe` or an `unsubscribe`."""
+    """Return the flow of a `subscribe` or an `unsubscribe`.
+
+    Both are requests to the *hub*, the built-in run that passes on the events of one key of a topic.
+    """
     key = compiler.expr(node.topic_key)
     since = compiler.maybe(node.since) if isinstance(node, nodes.Subscribe) else None
 
@@ -88,12 +94,17 @@ def subscription(compiler: Compiler, node: nodes.Subscribe | nodes.Unsubscribe) 
 
 
 def _outcome(effect: Effect[Any]) -> Generator[Effect[Any], Any, Any]:
-    """Yield a step. Its target's cancellation is ``RunCancelled``, since `catch Cancelled` must end the run."""
+    """Yield a step and return its result.
+
+    If the other run was cancelled, raise ``RunCancelled``. The name ``Cancelled`` is for the cancellation of this run,
+    and a `catch` of that must end the run.
+    """
     try:
         return (yield effect)
     except WorkflowFailed as error:
         if error.name != "Cancelled":
             raise
         renamed = WorkflowFailed("RunCancelled", error.message)
+        # Keep the engine's notes on which step has caused the error.
         copy_marks(error, renamed)
         raise renamed from None
