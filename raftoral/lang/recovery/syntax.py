@@ -1,5 +1,8 @@
 """Diagnoses syntax errors: one diagnostic per cause, with the corrected line.
 
+An author who knows Python writes ``if a == 1:``. The parser could only say that it did not expect ``:``, and would
+then stumble over the following lines too. This module reports "a block needs braces", and offers ``if a == 1 {``.
+
 At each error it tries the repairs from `guesses` and continues with the repaired text, so that the rest is parsed as
 the author intended. No repair adds or removes a line. If none works, the statement is blanked out, which is called a
 *cut*.
