@@ -35,7 +35,10 @@ def cursor_of(run: RunView) -> str:
 def parse_cursor(after: str) -> Place | None:
     """Parse a cursor. Returns None if ``after`` is a run id instead."""
     match = _CURSOR.fullmatch(after)
-    return None if match is None else Place(Millis(int(match[1])), RunId(match[2]))
+    if match is None:
+        return None
+    started_at, run_id = match.groups()
+    return Place(Millis(int(started_at)), RunId(run_id))
 
 
 class Page(list[V]):

@@ -321,7 +321,11 @@ def _check_value(value: object, check: Callable[[bytes], bytes] = check_items) -
 
 def _check_large(stored: object, data: bytes, check: Callable[[bytes], bytes]) -> object:
     data = member_names.fit(data)
-    return Checked(stored, True) if len(check(data)) > VALUE_BYTES_MAX else unpack_trusted(data)
+    return (
+        Checked(stored, is_large=True)
+        if len(check(data)) > VALUE_BYTES_MAX
+        else unpack_trusted(data)
+    )
 
 
 def _check_payload(value: object) -> object:
@@ -332,12 +336,14 @@ def _check_payload(value: object) -> object:
 
         data = fast.pack_untyped(value)
     if data is not None and SMALL_BYTES_MAX < len(data) <= VALUE_BYTES_MAX:
-        return Checked(unpack_trusted(data), False, data)
+        return Checked(unpack_trusted(data), is_large=False, packed_payload=data)
     stored = EXACT_VALUES.encode(value)
     data = pack_value(stored)
     if len(data) > VALUE_BYTES_MAX:
         return _check_large(stored, data, check_items)
-    return Checked(stored, False, data) if len(data) > SMALL_BYTES_MAX else stored
+    if len(data) > SMALL_BYTES_MAX:
+        return Checked(stored, is_large=False, packed_payload=data)
+    return stored
 
 
 def _check_plain(value: object) -> object:

@@ -90,9 +90,10 @@ class Field(NamedTuple):
         """Validate a value and return it. None selects the default, if the default is empty or False."""
         if value is REQUIRED and self.default is REQUIRED:
             raise InvalidInput(f"{label} is missing")
-        if value is REQUIRED or (
-            value is None and (self.default is False or self.default in (None, "", {}))
-        ):
+        selects_default = value is None and (
+            self.default is False or self.default in (None, "", {})
+        )
+        if value is REQUIRED or selects_default:
             return self.default
         return check_argument(label, check, value)
 
@@ -312,7 +313,7 @@ class Call:
 
     def to_request(self) -> Request:
         """Convert to a request. Defaults are omitted, so that a node needs to know only the fields in use."""
-        request, values = Request([], {}, {}, {}), vars(self)
+        request, values = Request(path=[], query={}, body={}, header={}), vars(self)
         for field in self.spec.fields:
             value = values[field.name]
             if field.place == "path":

@@ -52,7 +52,7 @@ def _check_narrow(grant: str) -> None:
         targeted = ", ".join(each for each, kind in BY_NAME.items() if kind.spec.target)
         raise UsageError(f"the scope {name} takes no target; these do: {targeted}")
     else:
-        similar = similar_names(name, [*SCOPES, *BY_NAME], 0.6)[:1]
+        similar = similar_names(name, [*SCOPES, *BY_NAME], cutoff=0.6)[:1]
         raise UsageError(
             f"name some of the scopes {', '.join(SCOPES)}, or all, or operations such as publish_event:TOPIC; "
             f"not {grant!r:.60}" + "".join(f". Did you mean {each}?" for each in similar)

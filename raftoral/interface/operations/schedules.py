@@ -166,12 +166,12 @@ class TriggerTimes:
 
     def take(self, schedule: str, now: int) -> int:
         """Return the first millisecond from ``now`` on that no recent trigger of the schedule has got."""
-        for key in self._taken.copy():
-            if key[1] < now - 1_000:
-                self._taken.pop(key, None)
-        claim = object()
+        for other, taken_at in self._taken.copy():
+            if taken_at < now - 1_000:
+                self._taken.pop((other, taken_at), None)
+        own_mark = object()
         return next(
-            at for at in count(now) if self._taken.setdefault((schedule, at), claim) is claim
+            at for at in count(now) if self._taken.setdefault((schedule, at), own_mark) is own_mark
         )
 
 
