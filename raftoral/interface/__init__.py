@@ -9,6 +9,7 @@ Nothing here imports the node (`raftoral.runtime`). The modules of each item imp
 - `explanations`, `pagination`: the state of a run in words; pages of runs and their cursors.
 - `views`, `canary_views`, `worker_views`: results as plain values.
 - `call_views`: the callers of a version, and warnings about their calls.
-- `secrecy`, `park_codes`, `peer_records`: which fields are secret; why a run is parked; reading and writing responses
-  across releases.
+- `secrecy`: which fields of a view are secret.
+- `park_codes`: stable words for why a run is *parked*, that is, blocked until code or a person changes something.
+- `peer_records`: reading and writing the messages between nodes of different releases.
 """

@@ -2,7 +2,8 @@
 
 A canary is a version that receives a percentage (its *share*) of the new runs. Its baseline is the version before it.
 
-A run is *parked* if it is stuck until its code is fixed or a node can continue it.
+A run is *parked* if it is stuck until its code is fixed or a node can continue it. It is *held* if a step has failed
+and waits for an operator's decision. Both count against a canary. The *verdict* is the result of the comparison.
 """
 
 from __future__ import annotations
@@ -93,6 +94,7 @@ class ComparisonView:
 def verdict_line(view: ComparisonView) -> str:
     """Format the verdict of a comparison."""
     canary = view.canary
+    # The cluster has acted on this verdict, so show the reason that it stored then.
     if view.rolled_back_at and view.verdict == "beyond":
         at = instant_of(view.rolled_back_at)
         return f"rolled back at {at:%Y-%m-%d %H:%M:%S} UTC: {view.rollback}"
@@ -108,6 +110,8 @@ def verdict_line(view: ComparisonView) -> str:
     if view.verdict == "outage":
         return f"{line}. There is no rollback, since {baseline} fails too: {_failures_text(view.baseline)}"
     if view.verdict == "beyond" and canary.failure_percent <= view.max_failed:
+        # The rate over all runs is within the limit only because many are still live. Those that have come far enough
+        # fail, so say why the verdict differs from the percentage.
         line += f". Runs fail where those of {baseline} complete"
     return f"{line}. It was rolled back" if view.rolled_back else line
 
@@ -129,7 +133,11 @@ def rollback_line(view: DefinitionView) -> str:
 def planned_shares(
     views: Iterable[DefinitionView], name: str, drafts: Container[int] = ()
 ) -> dict[int, int]:
-    """Return the shares of a workflow's versions once the nodes have the code of all active ones, and of ``drafts``."""
+    """Return the share of each version of a workflow, once the nodes have the code of all active versions.
+
+    Versions in the state "draft" count as active if their numbers are in ``drafts``. If version 4 is set to 10 % and
+    version 3 to 100 %, the result is ``{4: 10, 3: 90}``.
+    """
     from raftoral.registry.catalog import resolve_shares
 
     return resolve_shares(
@@ -148,8 +156,10 @@ def skipped_versions(views: Sequence[DefinitionView]) -> Iterator[str]:
     for view in views:
         by_name.setdefault(view.name, {})[view.version] = view
     for name, versions in by_name.items():
-        has_shares = any(each.share for each in versions.values())  # Early releases report none.
+        # Early releases report no shares. Every version would then look skipped.
+        has_shares = any(each.share for each in versions.values())
         for version, share in planned_shares(versions.values(), name).items():
+            # The version should get new runs, but the responding node gives it none.
             if has_shares and share and not versions[version].share:
                 yield (
                     f"{name}@{version} is active, but this node has older code. It takes new runs "
@@ -161,16 +171,19 @@ def skipped_versions(views: Sequence[DefinitionView]) -> Iterator[str]:
 def pinned_callers(
     views: Sequence[DefinitionView], name: str, callers: Iterable[CallerView] | None = None
 ) -> Iterator[str]:
-    """Yield a line for each caller of a version of ``name`` whose share is below 100 %.
+    """Yield a line for each workflow that calls a version of ``name`` whose share is below 100 %.
 
-    The default ``callers`` are the versions with a share.
+    A `.rwf` workflow is bound to the versions that it calls. If `order@3` calls `payment@2`, a rollback of `payment@2`
+    does not stop those calls, and the operator must be told. By default, ``callers`` are the versions with a share.
     """
     if callers is None:
+        # None: the number of live runs is unknown. A view lists `calls` only if its version has a share.
         callers = (CallerView(each.name, each.version, None, each.calls) for each in views)
     has_share = {(each.name, each.version) for each in views if each.share}
     shares = {f"{each.name}@{each.version}": each.share for each in views if each.name == name}
     for caller in callers:
         for called in caller.calls:
+            # Skip the workflow's calls of itself. Calls of other workflows are not in `shares`, and so are skipped too.
             if caller.name == name or (share := shares.get(called, 100)) == 100:
                 continue
             relation = (

@@ -1,8 +1,12 @@
 """The caller's side of ``start_many``: reads any number of starts, and passes them on in batches.
 
 An import that starts 10,000 jobs one by one waits for 10,000 requests and syncs, and one that starts them all at once
-holds them all in memory. Here one batch is in flight, and the next is read only after its response. Every start has an
-id of the caller's, because a call that was interrupted can only be repeated as a whole.
+holds them all in memory. Here one batch is in flight, and the next is read only after its response. The caller must
+give every start an id: an interrupted call can only be repeated as a whole, and the ids keep that from starting a run
+twice.
+
+`ManyStarts` forms the batches. `start_here` executes one on a node of this process, and `send_batch` sends it to
+another process. Both return the *refusal* of each start: its error, or None if it was accepted.
 """
 
 from __future__ import annotations
@@ -62,7 +66,8 @@ class NewRun:
 class ManyStarts:
     """One call of ``start_many``.
 
-    ``build`` returns the operation of a start, with its ids. ``send`` executes a batch, and returns each one's refusal.
+    ``build`` returns the operation of a start, with its ids. ``send`` executes a batch, and returns the refusal of each
+    start.
     """
 
     def __init__(
@@ -72,13 +77,15 @@ class ManyStarts:
         on_refusal: Callable[[NewRun, Exception], object] | None,
     ) -> None:
         self._build, self._send, self._on_refusal = build, send, on_refusal
+        # Each start with its operation, or with the error that building it has raised. Errors wait here, so that
+        # refusals are reported in the caller's order.
         self._batch: list[tuple[NewRun, Start | Exception]] = []
         self._batch_bytes = 0
         self._accepted = self._refused = 0
         self._first_refusal: tuple[NewRun, Exception] | None = None
 
     async def start(self, runs: Iterable[NewRun] | AsyncIterable[NewRun]) -> int:
-        """Start all ``runs``, and return how many were accepted. It suspends only where they or ``send`` do."""
+        """Start all ``runs``, and return how many were accepted. This suspends only if ``runs`` or ``send`` do."""
         if not isinstance(runs, Iterable | AsyncIterable):
             raise _wrong_type_error(runs)
         try:
@@ -108,12 +115,14 @@ class ManyStarts:
                 "a blocking call cannot read an async iterable; use `Node` or `AsyncClient`"
             )
         try:
+            # A coroutine that never suspends runs to its end in this one step.
             self.start(runs).send(None)
         except StopIteration:
             return self._accepted
         raise AssertionError("`send` has waited for an event loop")
 
     async def _add(self, run: object) -> None:
+        """Add a start to the batch. Send the batch first if the start does not fit, and afterwards if it is full."""
         if not isinstance(run, NewRun):
             raise _wrong_type_error(run)
         entry: Start | Exception
@@ -138,6 +147,7 @@ class ManyStarts:
         return op.replace(input=unpack_trusted(data)), len(data) + len(str(op.labels))
 
     async def _flush(self) -> None:
+        """Send the batch, and count or report the outcome of each start."""
         batch, self._batch, self._batch_bytes = self._batch, [], 0
         valid = [entry for _, entry in batch if not isinstance(entry, Exception)]
         refusals = iter(await self._send(valid) if valid else ())
@@ -165,9 +175,11 @@ async def start_here(
     """Execute a batch on a node of this process, and return each start's refusal."""
 
     def subjects(op: Start) -> list[Hashable]:
+        """Return what a start may share with others whose order it must keep, such as its id or its queue's key."""
         return subjects_of(loader, op.id, op.code or op.workflow, op.queue, op.key, op.queue_limits)
 
-    # The tasks of the starts do not know the caller's line.
+    # A warning should name the caller's line, but the starts run in tasks that lack the caller's frames. So collect the
+    # warnings, and report them from here.
     warnings: list[str] = []
     token = caller_warnings.set(warnings)
     try:
@@ -181,7 +193,11 @@ async def start_here(
 async def send_batch(
     caller: RunCalls, transport: Transport, batch: list[Start]
 ) -> list[Exception | None]:
-    """Send a batch to another process, within the caller's own checks and interceptors. Return each refusal."""
+    """Send a batch to another process, within the caller's own checks and interceptors. Return each refusal.
+
+    *Interceptors* are the application's hooks around each start, as for tracing. One request carries all starts, so
+    their hooks are entered one by one before it, and left in reverse order after it.
+    """
     refusals: dict[Start, Exception | None] = {}
     entered: dict[Start, _Intercepted] = {}
     try:
@@ -191,6 +207,7 @@ async def send_batch(
                     await caller._check_code(op.code, op.version)  # noqa: SLF001
                 if caller._interceptors():  # noqa: SLF001
                     entered[op] = _Intercepted(caller._intercepting(op))  # noqa: SLF001
+            # An outage is no fault of this start. It ends the whole call.
             except Unavailable:
                 raise
             except Exception as error:
@@ -216,17 +233,21 @@ async def _request(
                 start_batches.StartMany([*map(start_batches.item_of, batch)])
             )
         except RaftoralError as error:
+            # A node of release 2.0 has no route for batches. The loop below then sends each start alone.
             if not lacks_path(error):
                 raise
         else:
             for op, result in zip(batch, results, strict=True):
                 refusals[op] = None if result.error is None else from_fields(result.error)
+    # Also resend alone the starts with an error that the caller can explain or overcome for a single start.
     for op in batch:
         if op in refusals and not isinstance(refusals[op], caller._refusals_to_repeat):  # noqa: SLF001
             continue
         refusals[op] = None
         try:
+            # `send_batch` has entered the interceptors already.
             await caller._perform(op, intercept=False)  # noqa: SLF001
+        # These are no faults of this start, so they end the whole call.
         except Unavailable, Unauthenticated:
             raise
         except RaftoralError as error:
@@ -235,7 +256,10 @@ async def _request(
 
 
 class _Intercepted:
-    """The interceptors around one start of a request. They get a context of their own, as in a task."""
+    """The entered interceptors of one start of a batch.
+
+    They may set context variables, such as the current span. So each start has its own context, as it would in a task.
+    """
 
     def __init__(self, manager: AbstractContextManager[object]) -> None:
         """Enter ``manager``."""

@@ -17,7 +17,7 @@ V = TypeVar("V", bound=RunView)
 CURSORS_MAX: Final = 256
 
 _CURSOR: Final = re.compile(r"([0-9]{1,15})/at/(.+)")
-"""Cannot match a run id: the second segment of a child's id is a number."""
+"""Such as ``1790000000000/at/order-1``. No run id matches: the second segment of a child's id is a number."""
 
 
 class Place(NamedTuple):
@@ -54,6 +54,7 @@ class Cursors:
     """The cursors of a caller's most recent pages, for code that passes the last run's id as ``after``."""
 
     def __init__(self) -> None:
+        # Maps the filters of a list (as text) and the id of a page's last run to that page's cursor, oldest first.
         self._cursors: dict[tuple[str, str], str] = {}
 
     def find(self, filters: str, after: str) -> str:
@@ -62,9 +63,11 @@ class Cursors:
 
     def record(self, filters: str, page: Page[RunView]) -> None:
         """Record where a page ends, and drop older cursors for its runs."""
+        # A run that is listed again may have been restarted, and its earlier cursor would then mark another position.
         for run in page:
             self._cursors.pop((filters, run.id), None)
         if page:
             self._cursors[filters, page[-1].id] = cursor_of(page[-1])
+        # Keep the newest `CURSORS_MAX`.
         for key in [*self._cursors][:-CURSORS_MAX]:
             self._cursors.pop(key, None)

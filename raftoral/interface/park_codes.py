@@ -16,6 +16,7 @@ from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner.obstacles import WITHHELD
 from raftoral.replay.transactional import NOT_ATTEMPTED
 
+# The kinds whose names are codes.
 _ALWAYS_PUBLIC: Final = {
     *park_kinds.AFTER_RESTORE,
     *park_kinds.HARMFUL_TO_REPLAY,
@@ -27,18 +28,25 @@ _ALWAYS_PUBLIC: Final = {
     Kind.MISSING_ACTIVITY,
     Kind.REFUSED_START,
 }
+# Two more count if a node has accepted the run, and so is its owner.
 _PUBLIC_WITH_OWNER: Final = {*_ALWAYS_PUBLIC, Kind.BUG_AFTER_CLEANUP, Kind.INTERRUPTED_STEP}
 _MISSING_ROWS: Final = re.compile(
     rf"activity [^`]+ \(step `.+?`\) {NOT_ATTEMPTED}(the|its) database "
 )
-"""A lost commit has no stored kind of its own, which would need a format."""
+"""The reason of a run whose committed row the application's database has lost.
+
+It is recognized by its text, because a new stored kind would need a new cluster format.
+"""
 
 
 def park_code(reason: str, kind: Kind | None = None, *, is_refused: bool) -> str:
     """Return the code of a parked run's reason. ``is_refused`` means that no member has accepted the run."""
     if is_refused and _MISSING_ROWS.match(reason):
         return "missing_rows"
+    # Older records have no stored kind, so it is derived from the sentence.
     kind = kind or park_kinds.of_sentence(reason, is_refused=is_refused)
+    # An encrypted run stores the placeholder `WITHHELD` instead of a reason that may quote values. It gets one of the
+    # two general codes.
     if reason != WITHHELD and kind in (_ALWAYS_PUBLIC if is_refused else _PUBLIC_WITH_OWNER):
         return kind.value
     return "missing_code" if is_refused else "bug"

@@ -38,8 +38,10 @@ Secret: TypeAlias = Annotated[T, Mark.SECRET]
 
 def without_values(error: RaftoralError, placeholder: str) -> RaftoralError:
     """Return an error with its class and explanation, and ``placeholder`` for whatever it quotes from a run."""
+    # The message and the details of a workflow's failure come from the run, so only its name is kept.
     if isinstance(error, WorkflowFailed):
         return from_fields({"code": error.code, "name": error.name, "quoted": placeholder})
+    # `quoted` is the part of the message that is marked as run data.
     if not error.quoted:
         return error
     fields = {"code": error.code, "message": error.explanation, "temporary": error.temporary}

@@ -1,7 +1,10 @@
 """Messages for a caller that waits for a result: why it still waits, or why the run is stuck and how to go on.
 
-The caller is often a script that holds the only node. Once it has ended, no command finds a node. So each way on is a
-call in Python, which the script can make at its next start.
+The caller is often a script that holds the only node. Once the script has ended, a command such as `raftoral resolve`
+finds no node. So the messages advise calls in Python, which the script can make at its next start.
+
+A *parked* run is stuck until its code is fixed or a node can continue it. A *held* step has failed, and waits for an
+operator's *verdict*. ``RunView.standing`` lists the steps that a run is waiting for.
 """
 
 from __future__ import annotations
@@ -19,17 +22,23 @@ if TYPE_CHECKING:
     from raftoral.interface.views import HoldView, RunView, StandingView
 
 LONG_SLEEP_MS: Final = 60_000
+# The kinds of step with which a run is at work: an activity, a child, and a request to another run.
 _BUSY: Final = ("compute", "call", "ask")
 
 
 class Reason(NamedTuple):
-    """Why a run does not end yet. ``text`` quotes none of its data, and ``subject`` is the same for its like."""
+    """Why a run does not end yet. ``text`` quotes none of the run's data, so it may be logged.
+
+    ``subject``, such as ``("order", "signal", "paid")``, is equal for runs that wait for the same thing. The caller
+    logs each subject only once.
+    """
 
     subject: tuple[str, str, str]
     text: str
 
 
 def _call(method: str, *arguments: str, last: str = "") -> str:
+    """Format a call such as ``node.resume("o-1")``. ``arguments`` are quoted, and ``last`` is appended as it is."""
     texts = [json.dumps(each, ensure_ascii=False) for each in arguments]
     return f"`node.{method}({', '.join(filter(None, [*texts, last]))})`"
 
@@ -39,6 +48,7 @@ def why_waiting(run: RunView, now: int) -> Reason | None:
     if run.status == "parked":
         text = f"is parked until its cause is fixed; `raftoral show {shlex.quote(run.id)}` says why"
         return Reason((run.name, "parked", ""), text)
+    # A run also has this status while it waits for a queue, for its place after a hold, or for its start time.
     if run.status == "paused" and not (run.queue or run.turn or run.delayed):
         return Reason((run.name, "paused", ""), f"is paused until {_call('resume', run.id)}")
     if step := next((each for each in run.standing if each.error and not each.held), None):
@@ -67,6 +77,7 @@ def why_waiting(run: RunView, now: int) -> Reason | None:
 
 
 def _retry_text(step: StandingView, now: int) -> str:
+    """Describe a step that is being retried. ``step.of`` is its maximum number of attempts, or 0."""
     when = f"starts in {duration_text(step.due - now)}" if step.due > now else "has started"
     if step.of:
         attempt = f"Attempt {step.attempt:,} of at most {step.of:,} {when}"
@@ -101,6 +112,7 @@ def parked_error(run: RunView) -> RunParked:
             f"To give it up, call {_call('cancel', run.id)}"
         )
     else:
+        # The advice for a parked run does not depend on the current time, so 0 will do.
         then = explanations.why(run, 0).then
     reason = "\n".join(filter(None, [run.reason, then]))
     return RunParked(f"run {run.id} is parked").quoting(reason)
@@ -110,6 +122,8 @@ def held_error(run: RunView, holder: RunView) -> RunHeld:
     """Return the error for a held run. ``holder`` has the held step: the run itself, or a descendant."""
     hold = next((each for each in holder.holds if not each.ended), None)
     if hold is None:
+        # Either the step has ended in doubt, so that it may have done its work, or the descendant's view could not be
+        # read.
         text = explanations.held_text(run)
         if not holder.holds:
             return RunHeld(text)
@@ -131,6 +145,8 @@ def held_error(run: RunView, holder: RunView) -> RunHeld:
 
 
 def _verdicts(run: RunView, hold: HoldView) -> list[str]:
+    """Return the calls that resolve a held step, each with the case in which it is right."""
+
     def resolve(verdict: str, last: str = "") -> str:
         return _call("resolve", run.id, hold.path, verdict, last=last)
 

@@ -1,4 +1,11 @@
-"""The operations on approvals."""
+"""The operations on approvals: steps at which a run waits for a person's decision.
+
+Each class declares one API call: its route, the token permission (``scope``) that it needs, and its arguments as
+fields. Its docstring is the call's description in OpenAPI.
+
+A token may be limited to one *target*, here a workflow: ``decide:refund`` decides only the approvals of `refund`. An
+approval's id does not show the workflow, so `targets` names none, and `find_targets` looks it up.
+"""
 
 from raftoral.interface import views
 from raftoral.interface.operations import responses, runs
@@ -7,7 +14,11 @@ from raftoral.interface.operations.base import Operation, Perform
 
 
 async def _workflow_of(approval_id: str, perform: Perform) -> list[str]:
-    """Return the workflow of an approval's run. Another run under that id would not have the approval."""
+    """Return the workflow of an approval's run, as a list of one; empty if the id names no run.
+
+    An approval's id is its run's id, a colon and a digest. If the run's id is reused after this lookup, the new run
+    does not have the approval, so the token gains nothing.
+    """
     run_id = approval_id.rpartition(":")[0]
     return [(await perform(runs.Show(run_id))).name] if run_id else []
 

@@ -5,6 +5,10 @@ appended to the argument's name. Checks that depend on the cluster's state belon
 
 A *checkpoint* is a replicated variable of a workflow; the code and the stored form call it a *cell*. A search's
 ``attributes`` map checkpoint names to required values.
+
+An operation declares a field as ``limit: Limit``. The aliases at the end of this file, such as `Limit`, attach a `Kind`
+to the type, and `raftoral.interface.operations.base` calls its functions. A value's *stored form* is plain data with
+tags that name its Python types, and *packed* means encoded as MessagePack.
 """
 
 import math
@@ -57,10 +61,11 @@ QUERY_BYTES_MAX: Final = 12_000
 """The maximum size of a search's ``attributes``, which are sent in a URL."""
 
 _PARAMETERS_SPARE: Final = 100
-"""The items by which an input may exceed a value, so that it can hold one."""
+"""An input wraps its arguments. So it may have this many more items than the limit for a single value."""
 
 LABELS_MAX: Final = 16
 _LABEL_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,62}")
+# Matches a fraction after the hour or the minute, as in "T09.30".
 _EARLY_FRACTION: Final = re.compile(r"[Tt +-][0-9]{2}(:?[0-9]{2})?[.,][0-9]")
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -89,6 +94,7 @@ def check_argument(name: str, check: Callable[[Any], Any], value: object) -> Any
     except ValueError as error:
         raise InvalidInput(f"{name} {error}") from None
     except UsageError as error:
+        # Keep a more specific class, such as `LimitExceeded`.
         kind = InvalidInput if type(error) is UsageError else type(error)
         raise kind(f"{name}: {error}") from None
     except RecursionError:
@@ -122,6 +128,7 @@ def text(value: object) -> str:
             plain.encode()
         except UnicodeEncodeError:
             raise expected("a string without lone surrogates", value) from None
+    # This returns an exact `str` even for a subclass, whose own `__str__` may give another text.
     return str.__str__(plain)
 
 
@@ -139,6 +146,7 @@ def short(maximum: int) -> Callable[[Any], str]:
 def name(value: object) -> str:
     """Check a name that can be one segment of a URL path."""
     string = text(value)
+    # In a URL, "." and ".." would be read as folders.
     if string in ("", ".", "..") or len(string) > NAME_LENGTH_MAX or not string.isprintable():
         raise expected(f"1 to {NAME_LENGTH_MAX:,} printable characters other than . and ..", value)
     return string
@@ -171,6 +179,7 @@ def _check_run_id(value: object) -> str:
 
 
 def _check_request_id(value: object) -> str:
+    # `fit_id` shortens a long id with a digest.
     if not (string := fit_id(text(value))):
         raise ValueError("must not be empty; omit it to have one generated")
     return string
@@ -236,6 +245,7 @@ def whole(minimum: int = 0, maximum: int = INT_MAX) -> Kind:
         if isinstance(value, bool) or not hasattr(value, "__index__"):
             raise expected("a whole number", value)
         if not minimum <= (number := operator.index(value)) <= maximum:
+            # Do not print a huge number. Python even refuses to convert one with thousands of digits.
             shown = number if number.bit_length() < 100 else math.inf
             raise ValueError(f"must be from {minimum} to {maximum:,}, not {shown}")
         return int(number)
@@ -305,7 +315,11 @@ def _check_duration(value: Any) -> timedelta:
 
 # ------------------------------------------------------------------ the application's values
 class Checked(NamedTuple):
-    """What a check returns for a long value: its stored form, and what its operation keeps beside that."""
+    """What a check returns for a long value: its ``stored`` form, and two facts for its operation.
+
+    ``is_large`` means over `VALUE_BYTES_MAX`; a node admits only a few such requests at once. ``packed_payload`` has
+    the bytes of a payload that is long but not large. For a short value, a check returns just the stored form.
+    """
 
     stored: object
     is_large: bool
@@ -320,6 +334,10 @@ def _check_value(value: object, check: Callable[[bytes], bytes] = check_items) -
 
 
 def _check_large(stored: object, data: bytes, check: Callable[[bytes], bytes]) -> object:
+    """Finish the check of a value whose packed ``data`` exceeds `VALUE_BYTES_MAX`.
+
+    Dropping the names of its enum members may bring it within that size. Otherwise ``check`` limits its items.
+    """
     data = member_names.fit(data)
     return (
         Checked(stored, is_large=True)
@@ -331,6 +349,7 @@ def _check_large(stored: object, data: bytes, check: Callable[[bytes], bytes]) -
 def _check_payload(value: object) -> object:
     """Like `_check_value`, but keep the bytes of a long payload, so that the node need not pack it again."""
     data = None
+    # Try to pack an object or a container in one pass. The result is None if the fast path cannot do that.
     if type(value) not in PRIMITIVE_TYPES and not isinstance(value, Tagged):
         from raftoral.convert import fast  # Most commands send no payload.
 
@@ -349,6 +368,7 @@ def _check_payload(value: object) -> object:
 def _check_plain(value: object) -> object:
     """Convert a value that is only displayed or searched for to plain data."""
     plain = PLAIN_VALUES.encode(value)
+    # Only for its errors: such a value may not be large.
     without_large(pack_value, plain)
     return plain
 
@@ -360,6 +380,7 @@ def arguments_of(given: object) -> object:
     if given is None:
         return {}
     check_argument("input", check_size, given)
+    # An object such as a dataclass becomes a map, which may hold all arguments. It is left for the node to decide.
     return given if isinstance(check_argument("input", to_plain, given), dict | list) else [given]
 
 
@@ -378,6 +399,7 @@ def _check_fields(value: object) -> dict[str, Any]:
 
 def _check_attributes(value: object) -> dict[str, Any]:
     if isinstance(value, Mapping):
+        # A file name that is not UTF-8 has lone surrogates. It is stored escaped, so it is searched for in that form.
         value = {path: escape_surrogates(PLAIN_VALUES.encode(each)) for path, each in value.items()}
     if len(pack_message(cells := _check_fields(value), INT_MAX)) > QUERY_BYTES_MAX:
         raise ValueError(f"must take at most {QUERY_BYTES_MAX:,} bytes")
@@ -386,10 +408,12 @@ def _check_attributes(value: object) -> dict[str, Any]:
 
 def _check_filter(value: Any) -> str:
     """Validate a filter, and write ``checkpoints.NAME`` and ``parent == none`` as every release accepts them."""
+    # The first group of each pattern matches a string literal, which is kept as it is.
     string_or_alias = r"""("(?:\\.|[^"\\])*")|(?<![\w.])checkpoints(?=\s*\.)"""
     where = re.sub(string_or_alias, lambda found: found[1] or "cells", short(2_000)(value))
     string_or_none = r"""("(?:\\.|[^"\\])*")|(?<![\w.])parent\s*([=!])=\s*none\b"""
-    by_sign = {"=": 'parent<=""', "!": 'parent>""'}  # `== ""` would draw a warning.
+    # A top-level run has the parent "". But `parent == ""` would draw a warning about an empty variable.
+    by_sign = {"=": 'parent<=""', "!": 'parent>""'}
     return re.sub(string_or_none, lambda found: found[1] or by_sign[found[2]], where)
 
 
@@ -413,6 +437,7 @@ def _check_queue(value: object) -> str:
 
 
 # ------------------------------------------------------------------ the types
+# A server recognizes some of these by identity. The lambdas keep equal checks apart, since a `Kind` is a tuple.
 TEXT: Final = Kind(text)
 NUMBER: Final = whole()
 REQUEST: Final = Kind(_check_request_id)
@@ -428,6 +453,7 @@ FILTER: Final = Kind(_check_filter)
 ATTRIBUTES: Final = Kind(_check_attributes, str, _write_attributes, _read_attributes)
 """`FILTER` and `ATTRIBUTES` require the scope ``values`` if they refer to a checkpoint."""
 
+# For a field that is annotated with a plain type.
 DEFAULT_KINDS: Final = {str: TEXT, int: NUMBER, bool: Kind(_check_flag, bool)}
 
 
@@ -457,6 +483,7 @@ Limit: TypeAlias = Annotated[int, whole(1, 1_000)]
 Time: TypeAlias = Annotated[datetime, Kind(check_time, str, datetime.isoformat)]
 CalendarTime: TypeAlias = Annotated[datetime, Kind(_check_calendar_time, str, datetime.isoformat)]
 Duration: TypeAlias = Annotated[timedelta | str, Kind(_check_duration, str, format_span)]
+# Seconds in Python, and whole milliseconds in a request.
 Timeout: TypeAlias = Annotated[
     Any,
     Kind(seconds, int, lambda s: math.ceil(s * 1000), lambda ms: NUMBER.check(ms) / 1000),

@@ -1,5 +1,15 @@
 """Base classes of operations: validated arguments, a route, a scope, and conversion to and from requests.
 
+Without a common declaration, each call's checks would be written once for nodes, once for clients and once for HTTP,
+and would drift apart. Here one class is enough:
+
+    class Resume(Operation[None], route="POST /v1/runs/{id}/resume", scope="act"):
+        id: RunId
+        request: RequestId = None
+
+``Resume("o-1")`` validates its arguments. A client sends its `Call.to_request`, and a server rebuilds it with
+`Call.from_request`, by the same checks.
+
 An *operation* is one API call, declared as a class. A *scope* is a permission that the caller's token must have. "Wire"
 means the form in an HTTP request: `Field.wire` is an argument's name there. *Packed* values use the binary format of
 `raftoral.codec`, which preserves types that JSON lacks.
@@ -48,6 +58,7 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
+# The default of a field that has none. It also stands for a value that a request omits.
 REQUIRED: Any = object()
 
 CLUSTER_CLOSED: Final = "the cluster is closed after a restore"
@@ -58,13 +69,14 @@ SENDER: Final = "raftoral-sender"
 
 
 BY_NAME: Final[dict[str, type[Call]]] = {}
-"""The operations that a grant can name, by `Spec.name`."""
+"""The operations by `Spec.name`. Instead of a broad scope, a token may have a *grant* of one of these."""
 
 
 class Need(NamedTuple):
     """A permission that a request needs: all of its ``scopes``, or else a grant of the operation ``name``.
 
-    A grant with a target counts only for that ``target``; see `raftoral.interface.operations.grants`.
+    A grant may be limited to one ``target``: ``start:refund`` starts only the workflow `refund`. See
+    `raftoral.interface.operations.grants`.
     """
 
     scopes: str
@@ -78,7 +90,10 @@ class Need(NamedTuple):
 
 
 class Field(NamedTuple):
-    """One argument of an operation. Its ``place`` is path, query, body or header; empty if it is not sent."""
+    """One argument of an operation. Its ``place`` is path, query, body or header; empty if it is not sent.
+
+    ``kind`` has the functions that validate and convert it, and ``wire`` is its name in a request.
+    """
 
     name: str
     kind: Kind
@@ -103,6 +118,7 @@ class Field(NamedTuple):
             if self.kind.wire is bool:
                 value = value not in ("", "0", "false")
             elif not value and self.place == "query":
+                # `?limit=` counts as omitted.
                 value = REQUIRED
             elif self.kind.wire is int:
                 value = check_argument(self.wire, arguments.digits, value)
@@ -149,6 +165,7 @@ class Spec:
         """The arguments, in order. Protobuf fields are numbered in this order, so add new arguments last."""
         hints: dict[str, Any] = {}
         for base in reversed(self.kind.__mro__):
+            # The annotations of these two classes declare settings of the class, not fields.
             if base not in (Call, Stream):
                 hints |= inspect.get_annotations(base)
         segments = iter(re.findall(r"{(\w+)}", self.path))
@@ -163,6 +180,7 @@ class Spec:
     def _field(self, name: str, hint: Any, segment: str) -> Field:
         """Build a `Field` from an annotation. ``segment`` is the route placeholder that it fills, or empty."""
         metadata: list[Any] = []
+        # Unwrap hints such as `Annotated[str, Kind(...)] | None` down to `str`, and collect their metadata.
         while (origin := get_origin(hint)) in (Annotated, Union, UnionType):
             hint, *more = (each for each in get_args(hint) if each is not NoneType)
             metadata += more if origin is Annotated else []
@@ -216,21 +234,22 @@ class Call:
     These are not dataclasses, because compiling the methods of sixty classes would slow down every CLI command.
     """
 
+    # In the attributes below, "no field" means that a caller cannot pass it, and that it is not sent.
     spec: ClassVar[Spec]
     exact: ClassVar[bool] = True
     """Whether a client requests the response as packed values rather than as JSON."""
     slow: ClassVar[bool] = False
     """Whether the response may take a minute longer than others."""
     screening = Screening()
-    """The checks of the caller's values. This is no field: a server sets it, with `replace`."""
+    """How strictly the caller's values are validated, and where warnings go. No field: a server sets it."""
     is_command = False
     """Whether an operator sends this, by a command or the console. This is no field either."""
     is_whole = False
-    """Whether a client of release 2.0 sends this, which omits the defaults that it states. This is no field."""
+    """Whether this is a `Put` from a client of release 2.0, for which an omitted setting is a reset. No field."""
     is_large = False
-    """Whether an argument is a large value. This is no field."""
+    """Whether an argument is over 256 KiB. A node admits only a few such requests at once. This is no field."""
     packed_payload = b""
-    """The bytes of its `arguments.Payload`, if that is long but not large. This is no field."""
+    """The packed `arguments.Payload`, if it is long but not large, so that the node need not pack it. No field."""
     audited: ClassVar[bool] = True
     """Whether a request other than GET is written to the audit log."""
     is_grant: ClassVar[bool] = True
@@ -246,8 +265,10 @@ class Call:
         target: str = "",
     ) -> None:
         super().__init_subclass__()
+        # A class without a route is only a base of others.
         if route:
             assert scope, f"{cls.__name__} needs a scope"
+            # The `R` of `Operation[R]`.
             (result,) = get_args(cast("Any", cls).__orig_bases__[0])
             response = response or (responses.Accepted if result is NoneType else result)
             method, path = route.split()
@@ -263,6 +284,7 @@ class Call:
             value = (
                 args[position] if position < len(args) else kwargs.pop(field.name, field.default)
             )
+            # A default needs no check. But `REQUIRED` must reach `validate`, which reports the missing argument.
             is_default = value is field.default is not REQUIRED
             if not is_default:
                 value = field.validate(field.name, field.kind.check, value)
@@ -271,6 +293,7 @@ class Call:
         assert not kwargs, f"{type(self).__name__} has no field {[*kwargs]}"
 
     def _unwrap(self, value: Checked) -> object:
+        """Return the stored form of a long value, and record on this call what its check has found."""
         if value.is_large:
             vars(self)["is_large"] = True
         if value.packed_payload:
@@ -285,11 +308,12 @@ class Call:
         other = object.__new__(type(self))
         vars(other).update(vars(self), **changes)
         if "payload" in changes:
+            # These are the bytes of the old payload.
             vars(other).pop("packed_payload", None)
         return other
 
     def targets(self) -> Sequence[str]:
-        """Return the targets of this call. If there is none, a grant with a target does not allow it."""
+        """Return the names that a grant may be limited to. With none, only an unlimited grant allows the call."""
         given = self.spec.target and vars(self)[self.spec.target]
         items = given if isinstance(given, list | tuple) else [given]
         return [each if isinstance(each, str) else each.name for each in items if each]
@@ -299,7 +323,10 @@ class Call:
         return self.targets()
 
     def further_needs(self) -> Sequence[Need]:
-        """Return what these arguments need besides the operation itself, since they do the work of another."""
+        """Return the permissions that these arguments need because they do the work of another operation.
+
+        For example, a signal that may start its run also needs the permission to start it.
+        """
         return ()
 
     def is_routine(self) -> bool:
@@ -320,6 +347,7 @@ class Call:
                 request.path.append(str(field.kind.write(value)))
             elif field.place and value != field.default:
                 value = field.kind.write(value)
+                # Outside a JSON body, a flag is written as 0 or 1.
                 value = int(value) if field.kind.wire is bool and field.place != "body" else value
                 getattr(request, field.place)[field.wire] = value
         return request
@@ -337,6 +365,7 @@ class Call:
                     f"the known ones are: {', '.join(allowed)}" if allowed else "this path has none"
                 )
                 raise InvalidInput(f"unknown {noun} {unknown[0]!r:.60}; {hint}")
+        # Bypass the constructor, which checks the Python form of each value. `Field.read` checks the wire form.
         self, segments = cls.__new__(cls), iter(request.path)
         places = {"query": request.query, "body": request.body, "header": request.header, "": {}}
         values = vars(self)
@@ -372,6 +401,7 @@ class Operation(Call, Generic[R]):
         kind = self.spec.response
         if kind is responses.Accepted:
             return responses.Ok()
+        # The classes of `responses` wrap a result. Any other class is the result's own.
         return kind(result) if kind.__module__ == responses.__name__ else result
 
     def subject(self, response: Any) -> str:
@@ -397,11 +427,14 @@ class Operation(Call, Generic[R]):
 
 
 class Put(Operation[R]):
-    """An operation that tells the ``SETTINGS`` that its caller omits from those that it returns to their defaults.
+    """An operation that changes some ``SETTINGS``, and tells an omitted one from one that is reset to its default.
 
-    Its field ``unset`` lists the latter. In JSON they may also have their default values, or null, which gRPC lacks.
+    A request normally leaves out defaults. Then ``set_queue(rate=None)``, which removes a limit, would look like a call
+    that does not mention it. So the field ``unset`` lists the settings that are reset. A JSON request may instead state
+    their defaults, or null; gRPC has no null.
     """
 
+    # An annotation would make this a field.
     SETTINGS = cast("tuple[str, ...]", ())
 
     @property
@@ -417,7 +450,7 @@ class Put(Operation[R]):
         ]
 
     def to_request(self) -> Request:
-        """Convert to a request that has the named defaults as values, since a node of 2.0 knows no ``unset``."""
+        """Convert to a request that states the reset settings' defaults, since a node of 2.0 knows no ``unset``."""
         request = super().to_request()
         unset = request.body.pop("unset", ())
         for each in self.spec.fields:
@@ -427,7 +460,7 @@ class Put(Operation[R]):
 
     @classmethod
     def from_request(cls, request: Request) -> Self:
-        """Build the operation from a request, each of whose fields is named."""
+        """Build the operation from a request. A setting counts as named if the body has it, or ``unset`` lists it."""
         op = super().from_request(request)
         named = {*(vars(op)["unset"] or ()), *request.body}
         return op.replace(unset=[each for each in cls.SETTINGS if each in named])

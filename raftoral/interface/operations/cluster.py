@@ -23,6 +23,7 @@ from raftoral.interface.views import (
 )
 from raftoral.security.tokens import SCOPES, digest_of
 
+# The `Kind` in the annotation `Duration`: its functions validate and convert an argument.
 _DURATION: Kind = get_args(Duration)[1]
 
 
@@ -68,6 +69,7 @@ def _check_lifetime(value: object) -> object:
 def _token_id(value: object) -> str:
     """Return a token's id, given the id or the token. The token must not be sent, because paths are logged."""
     string = arguments.name(value)
+    # Our tokens start with "rft_", and a token's id is the start of its digest.
     return digest_of(string)[:12] if string.startswith("rft_") else string
 
 
@@ -100,6 +102,7 @@ class SetReplicas(Operation[None], route="PUT /v1/replicas", scope="admin"):
 class GrowGroups(Operation[None], route="PUT /v1/groups", scope="admin"):
     """Add execution groups until there are `count`, and wait until they take new runs. Groups never merge."""
 
+    # Clients wait a minute longer for the response.
     slow = True
 
     count: Annotated[int, arguments.whole(1, 256)]
@@ -169,8 +172,13 @@ class PutQueue(Put[None], route="PUT /v1/queues/{queue}", scope="operate", targe
     unset: Annotated[list[str] | None, arguments.list_of(arguments.one_of(*_LIMITS))] = None
 
     def to_request(self) -> Request:
-        """Convert to a request. A node of 2.0 refuses ``unset``, instead of removing the limits that are omitted."""
+        """Convert to a request that a node of release 2.0 cannot misread.
+
+        Such a node would remove the limits that are omitted. It does not know the field ``unset``, so sending that
+        makes it refuse the request instead.
+        """
         request = super().to_request()
+        # Release 2.0 has no `rate_per_key`, so omitting only that is harmless.
         if {*self.omitted} - {"rate_per_key"}:
             request.body["unset"] = []
         return request
@@ -201,6 +209,7 @@ class AddToken(Operation[TokenView], route="POST /v1/tokens", scope="admin", bod
     name: Annotated[str, _matching(".{0,100}", "at most 100 printable characters")] = ""
     expires: Annotated[timedelta | str, _DURATION._replace(check=_check_lifetime)] = "90d"
 
+    # The text that the audit log appends to the path.
     def subject(self, response: TokenView) -> str:
         return f"{response.id} with {','.join(response.scopes)}"
 

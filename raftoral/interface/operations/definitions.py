@@ -2,6 +2,11 @@
 
 Each class declares one API call, and its docstring is the call's description in OpenAPI. A *meaning hash* identifies
 the code of a version. A version's *share* is the percentage of new runs that it receives.
+
+A class states its route, the token permission (``scope``) that it needs, and its arguments as fields. A token may be
+limited to one workflow, and ``target`` is the field that names it. A `Kind` has the functions that validate an
+argument, write it into a request and read it back. ``response_of`` converts a result for the response, and a client
+reverses that with ``result_of``.
 """
 
 from base64 import b64decode, b64encode
@@ -61,6 +66,7 @@ def _parse_version(value: str) -> int | None:
 def _check_failure_limit(value: object) -> float:
     is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
     try:
+        # Anything that is no number becomes -1, which fails the test of the range below.
         number = float(str(value)) if is_number or isinstance(value, str) else -1.0
     except ValueError:
         number = -1.0
@@ -87,6 +93,7 @@ MinRuns = Annotated[int | None, arguments.whole(1)]
 Strings = Annotated[Sequence[str], list_of(arguments.TEXT)]
 
 
+# The base of the calls that deploy. The audit log appends their `subject` to the path.
 class _Deployment(Operation[list[DefinitionView]]):
     def subject(self, response: responses.Definitions) -> str:
         return ", ".join(f"{each.name}@{each.version}" for each in response.definitions)
@@ -112,6 +119,7 @@ class Deploy(
     max_failed: MaxFailed = None
     min_runs: MinRuns = None
 
+    # The workflows' names are inside the source, so `find_targets` must compile it.
     def targets(self) -> list[str]:
         return []
 
@@ -184,6 +192,7 @@ class Missing(
 
     definitions: Annotated[Any, list_of(_DEFINITION)]
 
+    # The keys are node ids, and the keys of a JSON object must be strings.
     def response_of(self, result: list[dict[int, str]]) -> responses.Missing:
         return responses.Missing(
             [{str(n): reason for n, reason in each.items()} for each in result]
@@ -322,6 +331,7 @@ class LiveHistories(
     name: Name
     after: Cursor = ""
     decrypt: bool = False
+    # Clients request the response as JSON, not as packed values.
     exact = False
 
     def response_of(self, result: HistoryBatch) -> responses.LiveHistories:

@@ -21,11 +21,13 @@ class Delete(
     """
 
     id: RunId
+    # A generation is one history of a run. A retry or a restart begins the next.
     generation: int | None = None
     dry_run: bool = False
     request: RequestId = None
     slow = True  # It waits until the descendants are gone.
 
+    # The text that the audit log appends to the path.
     def subject(self, response: responses.Deleted) -> str:
         noun = "run" if response.runs == 1 else "runs"
         suffix = ", dry run" if self.dry_run else ""
@@ -47,5 +49,6 @@ class Compact(
     request: RequestId = None
     timeout: Timeout = 25
 
+    # A client repeats the request until this is true, or its timeout has passed.
     def is_final(self, response: responses.Compactions) -> bool:
         return all(each.done for each in response.nodes)

@@ -3,7 +3,9 @@
 A payment provider's gateway only publishes events. With the scope ``act`` it could also start a payout. So a *grant* is
 a scope, or the name of one operation, or that name with one target, as in ``publish_event:payments``.
 
-An operation without a target takes none. So no list is filtered, and no check races with a reused run id.
+A *scope* is a broad permission. A *target* is a workflow, a topic, a schedule or a queue, and only an operation that
+declares a target can be limited to one. So we never have to filter a list by a token. Nor do we look up the workflow of
+a run to be cancelled, whose id might be reused after that check.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ def checked_grants(given: str | Iterable[str]) -> list[str]:
 
 
 def _check_narrow(grant: str) -> None:
+    """Raise `UsageError` unless ``grant`` is an operation's name, with a target only if the operation has one."""
     name, colon, target = grant.partition(":")
     if name in BY_NAME and not colon:
         return
@@ -44,6 +47,7 @@ def _check_narrow(grant: str) -> None:
             arguments.name(target)
         except ValueError as error:
             raise UsageError(f"the target of the scope {name} {error}") from None
+        # Targets are compared exactly, so a pattern would silently allow nothing.
         if "*" in target or target != target.strip():
             raise UsageError(
                 f"the target of a scope is one exact name, not {target!r:.60}; `{name}` alone allows every target"
@@ -60,14 +64,17 @@ def _check_narrow(grant: str) -> None:
 
 
 def missing_scopes(need: Need, grants: Collection[str]) -> list[str]:
-    """Return the scopes of a need that ``grants`` lack. The operation's name replaces all of them but ``values``."""
+    """Return the scopes that a request needs, and that ``grants`` lack.
+
+    A grant of the operation replaces every scope except ``values``, the permission to read the data of runs.
+    """
     is_named = bool(need.name) and (need.name in grants or need.grant in grants)
     lacking = [each for each in need.scopes.split() if each not in grants]
     return [each for each in lacking if each == "values" or not is_named]
 
 
 def smallest_grants(need: Need, grants: Collection[str]) -> list[str]:
-    """Return the least that ``grants`` must gain for a need."""
+    """Return the narrowest grants that, added to ``grants``, would allow a request."""
     missing = missing_scopes(need, grants)
     return [each if each == "values" or not need.name else need.grant for each in missing]
 

@@ -3,6 +3,8 @@
 Each class declares one API call: its route, the token permission (``scope``) that it needs, and its arguments as
 fields. Its docstring is the call's description in OpenAPI. A client calls ``make_idempotent`` before sending, to fix
 the values that a resent request must repeat.
+
+A token may be limited to one schedule, and ``target`` is the field that names it.
 """
 
 from collections.abc import Mapping
@@ -52,6 +54,7 @@ class PutSchedule(Put[ScheduleView], route="PUT /v1/schedules/{id}", scope="oper
     other settings than before.
     """
 
+    # For these fields, `Put` tells an omitted one from one that is reset to its default. `unset` lists the latter.
     SETTINGS = _SETTINGS
 
     id: NewId
@@ -66,6 +69,7 @@ class PutSchedule(Put[ScheduleView], route="PUT /v1/schedules/{id}", scope="oper
     catch_up: Duration | None = None
     labels: Labels = {}
     cancel_after: TimeLimit | None = None
+    # The names of a positional input's items, if the caller has passed a function.
     parameters: Parameters = ""
     edit: bool = False
     unset: Annotated[list[str] | None, list_of(one_of(*_SETTINGS))] = None
@@ -89,6 +93,7 @@ class PutSchedule(Put[ScheduleView], route="PUT /v1/schedules/{id}", scope="oper
             settings["parameters"] = caller_parameters(workflow, given)
         return cls(id, name, when, **settings, edit=edit, unset=[*named])
 
+    # A schedule starts runs, so a token that is limited to this operation also needs the right to start the workflow.
     def further_needs(self) -> list[Need]:
         return [Need("operate", "start", self.workflow)]
 
@@ -118,6 +123,8 @@ class DropSchedule(
     id: NewId
     revision: int | None = None
 
+    # Without a revision, a resent request could delete a schedule that was put in the meantime. None means that there
+    # is nothing to send.
     async def make_idempotent(self, perform: Perform) -> Self | None:
         if self.revision is not None:
             return self
@@ -162,13 +169,16 @@ class TriggerTimes:
     """Gives triggers in the same millisecond distinct times, since one time starts only one run. Thread-safe."""
 
     def __init__(self) -> None:
+        # The keys are (schedule, millisecond). The value shows which call of `take` has got that time.
         self._taken: dict[tuple[str, int], object] = {}
 
     def take(self, schedule: str, now: int) -> int:
         """Return the first millisecond from ``now`` on that no recent trigger of the schedule has got."""
+        # Forget the times of more than a second ago. Another thread may do the same, hence the copy and the default.
         for other, taken_at in self._taken.copy():
             if taken_at < now - 1_000:
                 self._taken.pop((other, taken_at), None)
+        # `setdefault` is atomic, so only one thread finds its own mark under a key.
         own_mark = object()
         return next(
             at for at in count(now) if self._taken.setdefault((schedule, at), own_mark) is own_mark
@@ -194,6 +204,7 @@ class TriggerSchedule(
     def response_of(self, result: str) -> responses.StartedRuns:
         return responses.StartedRuns([result])
 
+    # Choose the time here. If the node chose it, a resent request would start a second run.
     async def make_idempotent(self, perform: Perform) -> Self:
         now = millis_since_epoch(datetime.now(UTC))
         return self.replace(at=self.at or instant_of(_CLIENT_TIMES.take(self.id, now)))

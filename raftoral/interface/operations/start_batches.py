@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 STARTS_MAX: Final = 1_000
 AT_ONCE: Final = 100
-"""How many starts of a batch are in flight. That leaves most of a node's lane of starts to other callers."""
+"""How many starts of a batch are in flight. A node limits concurrent starts, and other callers need room too."""
 
 NO_ID: Final = (
     "each of many starts needs an `id`, such as the key of its record, "
@@ -55,6 +55,7 @@ class StartMany(
 
     starts: Annotated[Any, Kind(_check_items, list[dict[str, Any]])]
     slow = True  # The starts of one key wait for each other.
+    # A token cannot name this operation, since each item is checked as a `Start`.
     is_grant = False
 
 
@@ -85,15 +86,18 @@ async def start_each(
     subjects: Callable[[T], list[Hashable]],
     start: Callable[[T], Awaitable[object]],
 ) -> list[Exception | None]:
-    """Call ``start`` for all concurrently, but in their order where they share a subject. Return each one's refusal.
+    """Call ``start`` for all concurrently, but in their order where they share a subject. Return each one's error.
 
-    `Unavailable` refuses nothing, since that start may have happened. It is raised once those in flight have ended.
+    The error of an accepted start is None. `Unavailable` is not returned, because that start may have happened. It is
+    raised once the starts in flight have ended.
     """
     import asyncio  # Imported late: it is slow to load, and the CLI does not need it.
 
     refusals: list[Exception | None] = [None] * len(starts)
     outages: list[Unavailable] = []
+    # For each subject, the event that is set when its latest start has ended.
     latest: dict[Hashable, asyncio.Event] = {}
+    # All tasks draw from this one iterator, so the starts begin in their order.
     remaining = enumerate(starts)
 
     async def work() -> None:

@@ -56,7 +56,11 @@ StartTime: TypeAlias = Annotated[datetime, Kind(_check_start_at, str, datetime.i
 
 
 class PlannedStart(NamedTuple):
-    """When a run was requested, when it starts (0 once it has), and its ``start_at`` (0 without one)."""
+    """The times of an existing run, in milliseconds since 1970, with its state.
+
+    ``asked_at`` is when the run was requested. ``starts_at`` is when it will start, or 0 once it has. ``start_date`` is
+    the option ``start_at`` that it was given, or 0.
+    """
 
     asked_at: int
     starts_at: int
@@ -103,8 +107,9 @@ class StartTimes(NamedTuple):
     def check_join(self, run_id: str, existing: PlannedStart, now: int) -> None:
         """Raise `RunConflict` if these times ask for another start than an existing run has.
 
-        A duplicate has the same time, or the same distance from its call. A start without a time joins any run.
-        After a cancellation, the same distance is more likely a new request, so only the same ``start_at`` joins.
+        A repetition asks for the same time, or for the same distance from its own call, as ``now + 3 days`` does. A
+        start without a time joins any run. After a cancellation, the same distance is more likely a new request, so
+        only the same ``start_at`` joins.
         """
         if not (self.delay or self.start_at):
             return
@@ -112,12 +117,15 @@ class StartTimes(NamedTuple):
         if existing.is_stopped:
             self._check_stopped(run_id, existing, wanted)
             return
+        # 0 if the run has started, and had no `start_at`.
         planned = existing.starts_at or existing.start_date
+        # How far apart the two times are, and the two distances from their calls.
         differences = [wanted - planned, (wanted - now) - (planned - existing.asked_at)]
         if planned and min(map(abs, differences)) <= SAME_TIME_MS:
             return
-        # A run forgets its delay once that has ended, so any delay that has passed by now may be the same.
+        # A run forgets its delay once it has started. So any delay that would have ended by now may be the same one.
         due = existing.asked_at + self.delay if self.delay and not planned else wanted
+        # The run has started, and the requested time has come too.
         if not existing.starts_at and due <= now + SAME_TIME_MS:
             return
         when = (
@@ -125,12 +133,14 @@ class StartTimes(NamedTuple):
             if existing.starts_at
             else "has started already"
         )
+        # `quoting("")` marks the message as free of run data, so a caller who may not see values gets it whole.
         raise RunConflict(
             f"run {run_id} {when}, so this start would not happen at {instant_of(wanted).isoformat()}. Use another "
             "id; or, unless the run has completed, cancel it and start it with the policy `retry_failed`"
         ).quoting("")
 
     def _check_stopped(self, run_id: str, existing: PlannedStart, wanted: int) -> None:
+        """Raise `RunConflict` for a start of a stopped run, unless it repeats the run's ``start_at``."""
         if self.start_at and self.start_at in (existing.start_date, existing.starts_at):
             return
         state = "is being cancelled" if existing.is_cancelling else f"was {existing.status}"

@@ -50,12 +50,15 @@ class ReadStream(
     id: RunId
     after: Annotated[str | None, Kind(_check_item_id)] = None
     wait_ms: int | None = None
+    # The names of the server-sent events. A reader would take the default, "end", for the end of the stream, although
+    # only `wait_ms` has passed.
     event = "item"
     timeout_event = "timeout"
 
     def resume_after(self, last_id: str) -> Self:
         return self.replace(after=check_argument("Last-Event-ID", _check_item_id, last_id))
 
+    # A node yields pages of items. Each item is sent as one event with its id, and a client reads it as a page of one.
     def events_of(self, item: list[StreamItem]) -> Iterator[tuple[Any, str]]:
         for each in item:
             yield each, each.id

@@ -17,6 +17,9 @@ from raftoral.interface.operations.arguments import Kind, Name, Timeout
 from raftoral.interface.operations.base import Need, Operation
 from raftoral.interface.worker_views import WorkersView
 
+# The other kinds: "nodes" and "cluster" ask for the nodes and the cluster's id; "declare" says how safe each activity
+# is to repeat; "wait" is the long poll for steps; and "outbox" serves a worker that delivers the application's table of
+# starts and messages. Routine kinds are too frequent for the audit log.
 _ROUTINE: Final = ("nodes", "cluster", "declare", "wait", "exchange", "outbox")
 _KINDS: Final = ("offer", "open", *_ROUTINE)
 
@@ -49,14 +52,17 @@ class Work(
     kind: Annotated[str, Kind(_check_kind)]
     data: Annotated[bytes, Kind(_check_data)]
     timeout: Timeout = 0
+    # A server replaces this with the id of the caller's token or certificate.
     caller: Annotated[str, arguments.CREDENTIAL] = ""
 
+    # The scope `work` alone does not allow delivering an outbox, which reads runs and acts on them.
     def further_needs(self) -> list[Need]:
         return [Need("read values act")] if self.kind == "outbox" else []
 
     def is_routine(self) -> bool:
         return self.kind in _ROUTINE
 
+    # The text that the audit log appends to the path.
     def subject(self, response: responses.Worked) -> str:
         return f"a session with node {self.owner}" if self.kind == "open" else "offers"
 
@@ -71,6 +77,8 @@ class Workers(Operation[WorkersView], route="GET /v1/workers", scope="read"):
     """List the workers, and the activities whose steps go to workers or other nodes."""
 
 
+# The cluster remembers an activity while its workers are away, and steps wait for them. A run that *parks* is marked as
+# stuck instead.
 class ForgetActivity(
     Operation[None], route="DELETE /v1/workers/activities/{name}", scope="operate"
 ):
