@@ -112,12 +112,13 @@ def stops_at(trace: Trace, place: str) -> list[int]:
     (``event:TimerFired``). The result may be empty. Raises `UsageError` for a name that is in neither the history
     nor the code.
     """
-    if line := parse_line(place):
-        file = line[0] or trace.code.file
+    if parsed := parse_line(place):
+        named_file, line = parsed
+        file = named_file or trace.code.file
         files = {each for each in {stop.file for stop in trace.stops} if matches_file(each, file)}
         stops = enumerate(trace.stops)
         return [
-            at for at, s in stops if s.line == line[1] and s.kind == "statement" and s.file in files
+            at for at, s in stops if s.line == line and s.kind == "statement" and s.file in files
         ]
     place = trace.code.callee_name(place)
     pairs = zip(trace.event_stops, trace.events, strict=False)

@@ -128,7 +128,7 @@ def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
     view, old = session.sources.cluster.history(request.id), parent.children.get(request.path)
     if old is not None and old.trace.history == view.events:
         return ""
-    child = session.build_child(parent, view, {})
+    child = session.build_child(parent, view, descendants={})
     reason = _why_unforkable(child)
     session.run.unforkable.pop(request.id, None)
     if not reason:

@@ -173,10 +173,8 @@ def describe_stop(session: Session, before: Stop | None = None) -> Iterator[Line
     for number, point in session.hit if session.focus == session.at else ():
         message = point.hits(trace)[session.at]
         yield Line(f"{point.kind} {number}, {point}{message and ': '}{message}", "note")
-    child, generation = (
-        "/".join(strip_restarts(session.run.route)),
-        session.run.current.started.generation,
-    )
+    child = "/".join(strip_restarts(session.run.route))
+    generation = session.run.current.started.generation
     labels = [f"child {child}"] if child else []
     if NEXT in session.run.route and generation > 0:
         labels.append(f"generation {generation}")

@@ -129,7 +129,7 @@ class Timeline:
                 name = TIMEOUT
             self._steps[path] = kind, name, self._source_location(trace, at)
             until = trace.finished_at.get(path, len(self._events) + (not has_ended))
-            if at >= 0 and self._steps[path][0] != "update":
+            if at >= 0 and kind != "update":
                 self._pending.append((trace.requested_at[path], until, at, path))
 
     def _source_location(self, trace: Trace, at: int) -> str:
@@ -162,12 +162,11 @@ class Timeline:
             if path_of(event) and not isinstance(event, h.WithoutLane):
                 step, mark = self._step(event), self._marks[number]
                 numbers[step].append(number)
-                if (mark or isinstance(event, h.WaitResolved)) and not event.path.startswith(
-                    "undo/"
-                ):
-                    self._outcome_positions[step[2]][("", "failed", "retry").index(mark)].append(
-                        number + 1
-                    )
+                is_outcome = mark or isinstance(event, h.WaitResolved)
+                if is_outcome and not event.path.startswith("undo/"):
+                    _kind, _name, place = step
+                    outcome = ("", "failed", "retry").index(mark)
+                    self._outcome_positions[place][outcome].append(number + 1)
         pending = {
             self._steps[path] for _, until, _, path in self._pending if until > len(self._events)
         }
@@ -243,7 +242,11 @@ class Timeline:
         """
         total = len(self._events)
         first, last = min(first, total), min(last, total)
-        nearby = [each for each in self._pending if each[0] <= last and each[1] > first]
+        nearby = [
+            (since, until, at, path)
+            for since, until, at, path in self._pending
+            if since <= last and until > first
+        ]
         stops = [self._stop(at, nearby, whole and at == first) for at in range(first, last + 1)]
         failures = [*islice((at for at, mark in enumerate(self._marks, 1) if mark), COLUMNS)]
         head = self._run_id, generation, total, self._workflow
@@ -279,7 +282,8 @@ class Timeline:
             for place, positions in self._outcome_positions.items()
             if any(counts := [bisect_right(each, position) for each in positions]) and place
         }
-        title, detail = _title_and_detail(event, self._step(event)[1], self._notation)
+        _kind, name, _place = self._step(event)
+        title, detail = _title_and_detail(event, name, self._notation)
         at, mark = self._times[position - 1], self._marks[position - 1]
         return StopView(position, at, title, detail[:1_000], mark, branches, steps)
 
@@ -291,18 +295,15 @@ class Timeline:
         ``waits`` holds (statement, path) for each pending step. The other branches list only the variables that
         differ from the main branch's.
         """
-        main, before = (
-            _main_statement(trace, position),
-            trace.stops[_main_statement(trace, position - 1)].variables,
-        )
+        main = _main_statement(trace, position)
+        before = trace.stops[_main_statement(trace, position - 1)].variables
         if position == self._reached.get("end"):
             main = trace.stack(main)[-1]  # The last statement may have been in a helper.
         if not waits and position == len(self._events) and trace.cause is not None:
             waits = [(trace.stops[trace.cause].statement, "")]
         main_wait = next((each for each in waits if each[0] == main), None)
-        waits = [main_wait or (main, ""), *(each for each in waits if each != main_wait)][
-            :BRANCHES_MAX
-        ]
+        others = (each for each in waits if each != main_wait)
+        waits = [main_wait or (main, ""), *others][:BRANCHES_MAX]
         texts = trace.visit(
             [at for at, _ in waits] if whole else (), lambda scope: _full_values(trace, scope.frame)
         )

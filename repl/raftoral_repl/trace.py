@@ -48,6 +48,7 @@ STOPS_MAX: Final = 500_000
 """Maximum number of stops in a trace, in case the code loops forever."""
 PURE_STOPS_MAX: Final = 100_000
 """After this many statements in pure functions, further calls are stepped over."""
+_UNSEEN: Final = object()
 
 
 class Stop(NamedTuple):
@@ -225,12 +226,8 @@ class Trace:
         if not targets:
             return {}
         first = bisect_right(self.event_stops, min(targets)) - 1
-        with (
-            closing(
-                _Visitor(self, targets, lambda frame: func(Scope(self.code, frame, names)))
-            ) as visitor,
-            suppress(_StopReplay, NonDeterminismError),
-        ):
+        visitor = _Visitor(self, targets, lambda frame: func(Scope(self.code, frame, names)))
+        with closing(visitor), suppress(_StopReplay, NonDeterminismError):
             visitor.feed_all(self.history[:first])
             visitor.traced_frame = self.stops[0].frame
             with self.code.tracing(visitor):
@@ -330,14 +327,12 @@ class _Recorder(Replay):
         self._pure_stops += frame in self._pure
         variables = {}
         for name, typed in code.variables(scope).items():
-            cached = self._texts.get(name)
-            if cached is None or cached[0] is not typed.value or code.is_mutable(typed.value):
-                text = code.text(typed, self._trace.value_width)
-                cached = self._texts[name] = (
-                    typed.value,
-                    cached[1] if cached and cached[1] == text else text,
-                )
-            variables[name] = cached[1]
+            last_value, text = self._texts.get(name, (_UNSEEN, ""))
+            if last_value is not typed.value or code.is_mutable(typed.value):
+                new_text = code.text(typed, self._trace.value_width)
+                text = text if text == new_text else new_text
+                self._texts[name] = typed.value, text
+            variables[name] = text
         shared = stops[-1].variables if stops[-1].variables == variables else variables
         frame.last, caller = len(stops), frame.parent.last if frame.parent else -1
         self.set_frame(frame)
@@ -384,9 +379,9 @@ class _Recorder(Replay):
                     self._thread(self.root).frame,
                     code.file,
                     code.line,
-                    {},
-                    -1,
-                    -1,
+                    variables={},
+                    statement=-1,
+                    caller=-1,
                 )
             )
         else:
@@ -445,12 +440,8 @@ class _Visitor(Replay):
         super().__init__(trace.run_id, trace.code.begin(self), lockstep=True, known=trace.history)
         self.at = 0
         self.results: dict[int, Any] = {}
-        self._stops, self._targets, self._last_target, self._func = (
-            trace.stops,
-            targets,
-            max(targets),
-            func,
-        )
+        self._stops, self._func = trace.stops, func
+        self._targets, self._last_target = targets, max(targets)
 
     def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
         # Search instead of taking the next stop: a memoized function ran only in the first replay.

@@ -72,7 +72,7 @@ def request_of(item: dict[str, Any]) -> Request:
     if "wait_ms" in item:
         raise InvalidInput("a start among many cannot wait for its run; remove `wait_ms`")
     body = dict(item)
-    header = {name: body.pop(name) for name in _HEADERS if name in body}
+    header: dict[str, Any] = {name: body.pop(name) for name in _HEADERS if name in body}
     return Request(path=[], query={}, body=body, header=header)
 
 

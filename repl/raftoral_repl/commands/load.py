@@ -39,8 +39,9 @@ def _open(session: Session, rest: str) -> Output:
             raise UsageError("only a `.rwf` file has tests that can be opened")
         session.open_draft(rest[1:-1])
     elif (child_match := _find_child(session, rest)) is not None:
-        session.child(*child_match)
-        session.enter((*child_match[0], child_match[1]))
+        route, path = child_match
+        session.child(route, path)
+        session.enter((*route, path))
         yield from output.describe_stop(session)
         return
     else:
@@ -57,9 +58,8 @@ def _find_child(session: Session, name: str) -> tuple[Route, str] | None:
     for route, history in (*run.current.tree(run.route), *run.root.tree()):
         for path, at in history.trace.child_stops.items():
             event: Any = history.trace.events[history.trace.stops[at].position]
-            if name == event.id or "/".join(("", *strip_restarts(route), path)).endswith(
-                f"/{name}"
-            ):
+            full_path = "/".join(("", *strip_restarts(route), path))
+            if name == event.id or full_path.endswith(f"/{name}"):
                 return route, path
     return None
 

@@ -71,13 +71,14 @@ def _let(session: Session, rest: str) -> Output:
     """
     if (match := LET.fullmatch(rest)) is None:
         raise UsageError("usage: let NAME = EXPR")
-    name, code = match[1], session.code
+    name, expression = match.groups()
+    code = session.code
     variables = session.trace.stops[session.focus].variables if session.opened else {}
     if name in variables or code.defines(name):
         raise UsageError(
             f"`{name}` has a meaning here, which `let` cannot change; choose another name"
         )
-    value = session.with_scope(lambda scope: _copy_of(code.evaluate(match[2], scope)))
+    value = session.with_scope(lambda scope: _copy_of(code.evaluate(expression, scope)))
     session.keep(name, value)
     yield f"{name} = {code.text(value, VALUE_WIDTH)}"
 
@@ -95,7 +96,7 @@ def _pp(session: Session, text: str) -> Output:
     code = session.code
     yield from session.with_scope(
         lambda scope: [
-            *_pretty_lines(code, text, code.evaluate(text, scope), ""),
+            *_pretty_lines(code, text, code.evaluate(text, scope), indent=""),
             *handle_notes(text, scope.frame),
         ]
     )
@@ -141,9 +142,8 @@ def _list(session: Session, rest: str) -> Output:
     """Show the source around this statement, or around a line."""
     stop = session.trace.stops[session.focus]
     lines = session.trace.code.lines(stop.file)
-    bounds = [parse_number(each, "a line") for each in rest.replace(",", " ").split()] or [
-        stop.line
-    ]
+    words = rest.replace(",", " ").split()
+    bounds = [parse_number(each, "a line") for each in words] or [stop.line]
     first, last = bounds[:2] if len(bounds) > 1 else (bounds[0] - 5, bounds[0] + 5)
     if first > len(lines):
         raise UsageError(f"{stop.file} has {len(lines)} lines")
@@ -193,7 +193,7 @@ def _children(session: Session, _: str) -> Output:
         if NEXT in history.children:
             yield from subtree((*route, NEXT), history.children[NEXT], label, indent)
 
-    return subtree((), run.root, run.root.name if run.root.is_local else run.view.run_id, "")
+    return subtree((), run.root, run.root.name if run.root.is_local else run.view.run_id, indent="")
 
 
 @command("history", "[all|/TEXT|KEY|event:KIND]")
@@ -312,14 +312,12 @@ def _retries(session: Session, key: str) -> Output:
     for stop in stops_at(trace, key) if key else trace.event_stops:
         index = min(trace.stops[stop].position, len(trace.events) - 1)
         match event := trace.events[index]:
-            case h.AttemptFailed(_, attempt, failed) if event.held:
+            case h.AttemptFailed(attempt=attempt, error=failed) if event.held:
                 error, outlook = as_error(failed), "held"
             case h.AttemptFailed(_, attempt, failed, retry_at):
-                error, outlook = (
-                    as_error(failed),
-                    f"retried at {output.format_elapsed(history, retry_at)}",
-                )
-            case h.ActivityEnded(_, _, False, value, attempt):
+                error = as_error(failed)
+                outlook = f"retried at {output.format_elapsed(history, retry_at)}"
+            case h.ActivityEnded(ok=False, value=value, attempts=attempt):
                 error, outlook = as_error(value), "not retried"
             case _:
                 continue

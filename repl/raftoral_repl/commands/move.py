@@ -88,8 +88,8 @@ for _how, (_, _short, _usage, _) in _MOVES.items():
 @command("run restart")
 def _run(session: Session, _: str) -> Output:
     """Go from the start to the first breakpoint."""
-    session.enter((), 0)
-    session.move("continue", 1)
+    session.enter((), at=0)
+    session.move("continue", direction=1)
     yield from output.describe_stop(session)
 
 
@@ -97,7 +97,7 @@ def _run(session: Session, _: str) -> Output:
 def _reverse_run(session: Session, _: str) -> Output:
     """Go from the end to the last breakpoint."""
     session.enter((), len(session.run.root.trace.stops) - 1)
-    session.move("continue", -1)
+    session.move("continue", direction=-1)
     yield from output.describe_stop(session)
 
 

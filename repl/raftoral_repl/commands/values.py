@@ -85,7 +85,7 @@ def evaluate_error(code: Code, text: str, scope: Scope) -> Exception:
         declared = (
             code.inspector.workflow.definitions.known.errors if isinstance(code, RwfCode) else {}
         )
-        if text not in declared and (suggestion := did_you_mean(text, declared, 0.85)):
+        if text not in declared and (suggestion := did_you_mean(text, declared, cutoff=0.85)):
             raise UsageError(f"no error {text} is declared{suggestion}")
         if text not in declared or not declared[text].fields:
             return WorkflowFailed(text)

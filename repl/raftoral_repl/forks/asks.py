@@ -32,10 +32,18 @@ if TYPE_CHECKING:
 def end_of(wait: AskWait, outcome: Outcome) -> AskEnded:
     """Return the event that gives an ask a result or an error."""
     if not isinstance(outcome, BaseException):
-        return AskEnded(wait.path, wait.call, True, outcome, 0, wait.cleanup)
+        return AskEnded(
+            wait.path, wait.call, ok=True, value=outcome, attempts=0, cleanup=wait.cleanup
+        )
     failure = failure_of(outcome)
     return AskEnded(
-        wait.path, wait.call, False, failure, 0, wait.cleanup, outcome=mocked_outcome(failure)
+        wait.path,
+        wait.call,
+        ok=False,
+        value=failure,
+        attempts=0,
+        cleanup=wait.cleanup,
+        outcome=mocked_outcome(failure),
     )
 
 
@@ -45,7 +53,16 @@ def decide(wait: AskWait, mocked: Container[str]) -> Begin | Settle:
     if wait.cancelling:
         outcome = AttemptOutcome.NOT_STARTED.value
         return Settle(
-            AskEnded(wait.path, wait.call, False, STOPPED, 0, wait.cleanup, True, outcome)
+            AskEnded(
+                wait.path,
+                wait.call,
+                ok=False,
+                value=STOPPED,
+                attempts=0,
+                cleanup=wait.cleanup,
+                partial=True,
+                outcome=outcome,
+            )
         )
     if ask.verb in ("update", "result") or ask.subject in mocked:
         return Begin()
@@ -80,7 +97,7 @@ def mock_runs(runs: Sequence[History], never_ms: int) -> dict[str, MockRun]:
 
 def _mock_run(outcomes: dict[tuple[str, str], list[Any]]) -> MockRun:
     # Each key is (verb, message name). A cancellation and a wait for the result have no name.
-    mocks = {key: InTurn(*each) if each[1:] else each[0] for key, each in outcomes.items()}
+    mocks = {key: InTurn(*each) if len(each) > 1 else each[0] for key, each in outcomes.items()}
     return MockRun(
         {name: mock for (_, name), mock in mocks.items() if name},
         **{verb: mock for (verb, name), mock in mocks.items() if not name},

@@ -51,9 +51,11 @@ def may_be_running(wait: ComputeWait, now: int) -> bool:
 def time_limit(wait: ComputeWait, started: int) -> tuple[Millis, Failure] | None:
     """Return when a silent attempt fails, and its failure. None if it has no limit."""
     limits = attempt_timeouts(wait, Takes("0s"), DUE_MAX)
-    first = min(limits, key=lambda each: each[0], default=None)
     # Each limit is (milliseconds after the start, failure).
-    return first and (Millis(started + first[0]), first[1])
+    if (first := min(limits, key=lambda each: each[0], default=None)) is None:
+        return None
+    after_ms, failure = first
+    return Millis(started + after_ms), failure
 
 
 def decide_in_flight(
@@ -73,6 +75,7 @@ def decide_in_flight(
     due = decision.at if isinstance(decision, Later) else decision.until
     if started is None or (limit := time_limit(wait, started)) is None:
         return Begin(due)
-    if state.now() >= limit[0]:
-        return Settle(attempt_event(wait, as_error(limit[1]), state))
-    return Begin(min(limit[0], due or limit[0]))
+    times_out_at, failure = limit
+    if state.now() >= times_out_at:
+        return Settle(attempt_event(wait, as_error(failure), state))
+    return Begin(min(times_out_at, due or times_out_at))

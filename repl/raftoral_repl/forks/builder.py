@@ -152,7 +152,8 @@ class ForkBuilder:
         return [*self._shared.timeouts.values()]
 
     def _next_due_time(self) -> int:
-        due_times = self._due_times(self._candidates(recorded=False)[1])
+        _, decisions = self._candidates(recorded=False)
+        due_times = self._due_times(decisions)
         if not due_times:
             raise UsageError("no timer is active; give a duration, such as `advance 3h`")
         return min(due_times)
@@ -256,7 +257,7 @@ def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[Hi
         ancestor = top.at(route[:depth])
         positions = [at for at, event in enumerate(ancestor.trace.events) if path_of(event) == path]
         if positions:
-            end = positions[1] if positions[1:] else len(ancestor.times) - ancestor.has_ended
+            end = positions[1] if len(positions) > 1 else len(ancestor.times) - ancestor.has_ended
             fixed[ancestor] = max(positions[0] + 1, min(end, bisect_right(ancestor.times, clock)))
         else:
             fixed[ancestor] = len(ancestor.times)  # An earlier generation.

@@ -108,12 +108,23 @@ def _reply(wait: AskWait, request: h.RunAsked, target: ForkRun) -> h.AskEnded | 
 
 def _from_target(wait: AskWait, ok: bool, value: Value) -> h.AskEnded:
     outcome = "" if ok else AttemptOutcome.NO_EFFECT.value
-    return h.AskEnded(wait.path, wait.call, ok, value, 0, wait.cleanup, outcome=outcome)
+    return h.AskEnded(
+        wait.path, wait.call, ok, value, attempts=0, cleanup=wait.cleanup, outcome=outcome
+    )
 
 
 def _stopped(wait: AskWait, *, may_have_effect: bool) -> h.AskEnded:
     outcome = AttemptOutcome.UNKNOWN if may_have_effect else AttemptOutcome.NOT_STARTED
-    return h.AskEnded(wait.path, wait.call, False, STOPPED, 0, wait.cleanup, True, outcome.value)
+    return h.AskEnded(
+        wait.path,
+        wait.call,
+        ok=False,
+        value=STOPPED,
+        attempts=0,
+        cleanup=wait.cleanup,
+        partial=True,
+        outcome=outcome.value,
+    )
 
 
 def receiver_of(request: h.RunAsked, target: ForkRun) -> ForkRun | None:

@@ -48,7 +48,10 @@ def first_difference(old: History, counts: Mapping[Route, int]) -> Difference | 
         for route, at in counts.items()
         if at < len((run := old.at(route)).times)
     ]
-    return min(differences)[2:] if differences else None
+    if not differences:
+        return None
+    _time, _order, first_route, number = min(differences)
+    return first_route, number
 
 
 class Replayed:
@@ -130,7 +133,8 @@ class Replayed:
         """Return the tree on the new code, as it was before the difference. Its later events are kept for reuse."""
         if self.difference is None:
             return self._truncated((), lambda run: len(run.times))
-        route, cut = self.difference[0], max(1, self.difference[1])
+        route, number = self.difference
+        cut = max(1, number)
         clock = self._old.at(route).times[cut - 1]
         cut_of = cut_points(self._old, route, cut, clock)
         return replace(self._truncated((), cut_of), clock=clock)

@@ -119,13 +119,13 @@ def _sample_of_class(
 def sample_arguments(kind: Any, names: Mapping[str, Any]) -> str:
     """Return the arguments of `signal` or `update` for a Python payload type: its fields, or one value."""
     if fields := _fields(kind):
-        return ", ".join(f"{n}={sample_of_python(t, names, 1)}" for n, t in fields.items())
+        return ", ".join(f"{n}={sample_of_python(t, names, depth=1)}" for n, t in fields.items())
     text = sample_of_python(kind, names)
     return "" if text == "None" else text
 
 
 def _fields(kind: Any) -> dict[str, Any]:
-    if kind in _PYTHON_SAMPLES or not (isinstance(kind, type) and (has_fields(kind))):
+    if kind in _PYTHON_SAMPLES or not (isinstance(kind, type) and has_fields(kind)):
         return {}
     return {
         name: hint

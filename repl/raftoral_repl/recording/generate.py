@@ -163,9 +163,8 @@ def _try_variant(
         # Fit the mocks to the calls that the test made. Once that changes nothing, move its messages.
         before = calls, in_test
         made = tree.calls(settled)
-        # A call's first two fields, its step and its attempt, identify it.
-        order = {call[:2]: at for at, call in enumerate(made)}
-        calls = sorted(calls, key=lambda call: order.get(call[:2], len(order)))
+        order = {(call.step, call.attempt): at for at, call in enumerate(made)}
+        calls = sorted(calls, key=lambda call: order.get((call.step, call.attempt), len(order)))
         if outages:
             in_test = in_test | find_outages(made, outages)
         if (calls, in_test) != before:
@@ -216,9 +215,8 @@ def with_testable_children(top: History) -> History:
 
     kept = top.copy(is_testable)
     runs = [each for _, each in kept.tree()]
-    if mocked_ids := {each.trace.run_id for _, each in top.tree()} - {
-        each.trace.run_id for each in runs
-    }:
+    all_ids = {each.trace.run_id for _, each in top.tree()}
+    if mocked_ids := all_ids - {each.trace.run_id for each in runs}:
         asks = (
             e for _, run in top.tree() if run.trace.run_id in mocked_ids for e in run.trace.events
         )
@@ -232,7 +230,7 @@ def _exchanged_with(run: History, others: set[RunId], sent: set[str]) -> Iterato
     """Yield the positions of a run's steps on ``others``, and of the messages that those have ``sent`` to it."""
     for position in run.derived:
         event = run.trace.events[position]
-        wait = run.trace.steps.get(path_of(event), (0, None))[1]
+        _, wait = run.trace.steps.get(path_of(event), (0, None))
         if isinstance(wait, AskWait):
             if wait.effect.target in others:
                 yield position
@@ -253,8 +251,8 @@ def untested_branches(file: str) -> list[str]:
     """Return the branches of a `.rwf` file that none of its tests takes."""
     compiled = compile_source(read_source(file), import_loader(Path(file)))
     coverage = Coverage(compiled)
-    for trial in compiled.tests:
-        run_trial(trial, compiled, coverage=coverage)
+    for test in compiled.tests:
+        run_trial(test, compiled, coverage=coverage)
     return [
         describe_branch(word, line) for each in coverage.covered() for line, word in each.skipped
     ]

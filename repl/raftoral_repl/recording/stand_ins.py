@@ -55,6 +55,6 @@ def with_outcome(error: WorkflowFailed, outcome: str) -> WorkflowFailed:
 def built_in_name(event: AttemptFailed, wait: ComputeWait, outcome: str) -> str:
     """Return the name of the stand-in for a `test` block. The step's ``retry`` treats both errors alike."""
     policy, recorded = wait.effect.options.policy, as_error(event.error)
-    is_listed = policy.repeats(recorded.name, 0, recorded.classes)
+    is_listed = policy.repeats(recorded.name, attempt=0, classes=recorded.classes)
     names = _BUILT_IN[outcome]
-    return next((each for each in names if policy.repeats(each, 0) == is_listed), names[0])
+    return next((each for each in names if policy.repeats(each, attempt=0) == is_listed), names[0])

@@ -33,7 +33,9 @@ def capture_output() -> Iterator[Capture]:
         folder = stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True))
         file, terminal = Path(folder, "output"), sys.stdout
         encoding = terminal.encoding
-        sink = stack.enter_context(file.open("a", 1, encoding, "backslashreplace"))
+        sink = stack.enter_context(
+            file.open("a", buffering=1, encoding=encoding, errors="backslashreplace")
+        )
         output = stack.enter_context(file.open(encoding=encoding, errors="replace"))
         if not platforms.IS_UNIX:
             stack.enter_context(redirect_stdout(sink))

@@ -243,9 +243,8 @@ class FullScreen:
         running = threading.Event()
 
         async def poll_output() -> None:
-            while (
-                True
-            ):  # An activity may print for a long time, while the main thread waits for it.
+            # An activity may print for a long time, while the main thread waits for it.
+            while True:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 self._add_output()
 
@@ -383,11 +382,8 @@ class FullScreen:
             self._source.rows, self._state.rows, self._shown = source, _state_rows(session), shown
         elif (draft := session.sources.draft) is not None:
             self._bar = visible(f" {draft.path}  {'has errors' if draft.problem else 'no run yet'}")
-            self._source.rows, self._state.rows, self._events.rows = (
-                _draft_rows(session),
-                Rows(),
-                Rows(),
-            )
+            self._source.rows = _draft_rows(session)
+            self._state.rows, self._events.rows = Rows(), Rows()
         self._app.invalidate()
 
     def _toggle_breakpoint(self, line: int) -> None:
@@ -502,9 +498,8 @@ def _source_rows(session: Session) -> Rows:
     stop, breakpoints = stops[session.focus], _breakpoints_by_line(session)
     lines = session.trace.code.lines(stop.file)
     highlight_line = _highlight_file(lexer_of(session), "\n".join(lines))
-    marks = {stops[at].line: "▷" for at in session.frames() if stops[at].file == stop.file} | {
-        stop.line: "▶"
-    }
+    marks = {stops[at].line: "▷" for at in session.frames() if stops[at].file == stop.file}
+    marks[stop.line] = "▶"
 
     def row(at: int) -> StyleAndTextTuples:
         is_here = at + 1 == stop.line
