@@ -43,7 +43,9 @@ class Breakpoint:
     condition: str = ""
     once: bool = False
     enabled: bool = True
+    # The values that the user has kept with `let`.
     _names: Mapping[str, Typed] = field(default_factory=lambda: NO_NAMES, repr=False)
+    # For each trace, the stops that it hits, each with a message to display.
     _hits: WeakKeyDictionary[Trace, dict[int, str]] = field(
         default_factory=WeakKeyDictionary, repr=False
     )
@@ -60,6 +62,7 @@ class Breakpoint:
             hits = {
                 at: ""
                 for at, error in raised
+                # The text of an error starts with its name, which a colon or a bracket ends.
                 if self.what in ("", error.partition(":")[0].partition(" (")[0])
             }
         else:
@@ -70,6 +73,8 @@ class Breakpoint:
                 lambda scope: bool(trace.code.evaluate(self.condition, scope).value),
                 self._names,
             )
+            # The condition may fail at some hits, where a variable is not set yet. Only failing at all of them is an
+            # error.
             if results and not any(isinstance(each, bool) for each in results.values()):
                 raise UsageError(
                     f"the condition cannot be evaluated at that location: {next(iter(results.values()))}"
@@ -94,6 +99,7 @@ class Breakpoint:
     def hits(self, trace: Trace) -> dict[int, str]:
         """Return the stops that it hits, each with a message to display. In a fork there may be none."""
         if trace not in self._hits:
+            # The location may not exist in this history. It then has no hits.
             with suppress(UsageError):
                 self.check(trace)
         return self._hits.setdefault(trace, {})
@@ -123,6 +129,7 @@ def stops_at(trace: Trace, place: str) -> list[int]:
     place = trace.code.callee_name(place)
     pairs = zip(trace.event_stops, trace.events, strict=False)
     indexes = [at for at, event in pairs if place in _event_locations(trace, event)]
+    # If no event matches, take the name for a function, and find the first stop of each of its calls.
     called: dict[Frame, int] = {}
     for at, stop in enumerate(trace.stops if not indexes else ()):
         if stop.frame.name == f"{place}()" or (
@@ -155,8 +162,10 @@ def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
 def _event_locations(trace: Trace, event: Event) -> tuple[str, ...]:
     """Return the locations that match an event: its key, path, step name and ``event:KIND``."""
     path = path_of(event)
+    # A compensation keeps its prefix, so that its key differs from that of the step that it undoes.
     key = path if path.startswith("undo/") else path.rpartition("/")[2]
-    named = without_decision(path)  # An approval is known by its name, as in `answer`.
+    # The path of an approval's decision has a suffix. The user names it without that.
+    named = without_decision(path)
     approval = (named, named.rpartition("/")[2]) if named != path else ()
     return key, path, *approval, trace.name_of(path), f"event:{type(event).__name__}"
 
@@ -172,6 +181,7 @@ def _watch_hits(trace: Trace, expression: str, names: Mapping[str, Typed]) -> di
     last: dict[Frame, int] = {}
     for at, stop in enumerate(trace.stops):
         if stop.kind == "statement":
+            # A stop precedes its statement, so a change that shows here was made by the frame's previous statement.
             before, last[stop.frame] = last.get(stop.frame), at
             if before is not None and at in texts and texts.get(before) != texts[at]:
                 hits[before] = f"this statement sets it to {texts[at]:.80}" + (

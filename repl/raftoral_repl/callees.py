@@ -24,6 +24,7 @@ def find_helper(caller: Any, name: str) -> Function | None:
     """Return the application's generator function that has a dotted ``name`` in the module of ``caller``."""
     found = proxied(_look_up(caller, name))
     if (
+        # It is neither a function nor a wrapper of one. `stored_attribute` runs none of the application's code.
         stored_attribute(found, "__code__") is None
         and stored_attribute(found, "__wrapped__") is None
     ):
@@ -36,6 +37,7 @@ def find_helper(caller: Any, name: str) -> Function | None:
     except OSError:
         return None
     source = textwrap.dedent("".join(lines))
+    # The diagram resolves the names in this helper's own source with these.
     lookups = partial(find_helper, function), partial(step_name, function)
     return Function(function.__code__.co_filename, first_line, source, *lookups)
 
@@ -49,6 +51,7 @@ def step_name(caller: Any, name: str) -> str:
 
 
 def _look_up(caller: Any, name: str) -> Any:
+    """Return the object that a dotted name denotes among the globals of ``caller``; None if it is unknown."""
     first, *attributes = name.split(".")
     # A local variable hides the global of that name, and has no value here.
     if first not in caller.__code__.co_varnames:
@@ -67,6 +70,7 @@ def file_label(file: str, workflow_file: str) -> str:
 
 
 def _is_own(function: Any, caller: Any) -> bool:
+    """Return whether a function belongs to the application of ``caller``, even if that is installed as a package."""
     package, own = (each.__module__.partition(".")[0] for each in (function, caller))
     file = function.__code__.co_filename
     return package != "raftoral" and (

@@ -29,13 +29,14 @@ if TYPE_CHECKING:
     from raftoral_repl.history import History
 
 NEVER: Final = h.DUE_MAX + 1
+# A history records a delayed start as this pause.
 DELAY: Final = h.Paused(queued_runs.DELAYED)
 ALARM_LAG_MS: Final = 5_000
-"""How long a node may take to act on an alarm."""
+"""How long a node may take to act on an alarm. Times that differ by less count as the same."""
 
 
 class Alarms(NamedTuple):
-    """A run's delayed start and its time limit, which ends no earlier than ``cancels_at``. 0 means none."""
+    """When a delayed run starts, its time limit as a duration, and the earliest end of that limit. 0 means none."""
 
     starts_at: int = 0
     cancel_after: int = 0
@@ -59,10 +60,13 @@ class Controls:
 
     def __init__(self, events: Iterable[tuple[h.Event, int]]) -> None:
         self.is_delayed = self.is_paused = False
+        # When the run's delay ended; 0 if it has not, or had none.
         self.delayed_until = 0
+        # The times in which the run was paused or had a held step.
         self.operator_waits: list[Interval] = []
         self.awaited_until: dict[str, int] = {}
         """Until when the run has awaited each child, by path."""
+        # The times in which it was paused or delayed.
         self._stops: list[Interval] = []
         self._held: set[str] = set()
         for position, (event, time) in enumerate(events):
@@ -80,9 +84,11 @@ class Controls:
                 self.is_delayed, self.is_paused = True, False
             case h.Paused(reason) if not is_pause_for_capacity(reason):
                 self.is_paused = True
+            # A wait in a queue also ends a delay or a pause.
             case h.Paused() | h.Resumed():
                 self.delayed_until = time if self.is_delayed else self.delayed_until
                 self.is_delayed = self.is_paused = False
+            # A run that is cancelled before it has started ends without its code.
             case h.CancelRequested(unadmitted=True) | h.RunEnded():
                 self.is_delayed = self.is_paused = False
             case h.AttemptFailed() if event.held:
@@ -105,8 +111,12 @@ class Controls:
                 intervals[-1].end = time
 
     def attempt_start(self, position: int, due: int) -> int:
-        """Return when an attempt starts that follows the event at ``position``; `NEVER` if a pause still stops it."""
+        """Return when an attempt really starts; `NEVER` if a pause still stops it.
+
+        Its step was requested by the event at ``position``, and the attempt would be ``due`` then without pauses.
+        """
         for each in self._stops:
+            # An attempt that had started before the pause is not affected by it.
             if position >= each.position or due > each.start:
                 due = max(due, each.end)
         return due
@@ -133,13 +143,17 @@ def alarms_of(history: History, view: RunView | None) -> Alarms:
     starts_at = (view and view.starts_at) or history.controls.delayed_until
     if view is None or not (limit := view.cancel_after_ms):
         return Alarms(starts_at)
+    # `planned`: the end of the limit if it was never suspended. `freed`: when the run last needed an operator.
     planned, freed = (starts_at or history.times[0]) + limit, needed_operator_until(history)
     events = zip(history.times, history.trace.events, strict=True)
     cancels = (time for time, event in events if isinstance(event, h.CancelRequested))
     reached = next(cancels, history.times[-1])
+    # When the limit really ends. If the cluster no longer says, it is the cancellation of an overdue run, and otherwise
+    # some time after the run's first cancellation or its last event.
     actual = view.cancels_at or (reached if view.overdue else max(planned, reached + 1))
     if view.status == "parked" and history.now:  # Corrected code ends the park now.
         return Alarms(starts_at, limit, max(starts_at, history.now) + limit)
-    # A retry, a restore and the end of a park restart the limit without an event.
+    # If the history's pauses and holds explain the actual end, a fork derives it from them. But a retry, a restore and
+    # the end of a park restart the limit without an event, and then only the actual end is right.
     is_explained = freed and actual <= freed + limit + ALARM_LAG_MS
     return Alarms(starts_at, limit, planned if is_explained else actual)

@@ -1,4 +1,9 @@
-"""Loads the file that the user is editing, and detects changes to it and to its imports."""
+"""Loads the *draft*, the file that the user is editing, and detects changes to it and to its imports.
+
+When the user saves `order.py`, the debugger must run the new code without a restart. Python would return the cached
+modules, so `Draft` removes the project's own modules from `sys.modules` and imports them again. Installed libraries
+stay. A `.rwf` file is simply compiled again.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +35,8 @@ class Draft:
     """A `.rwf` or `.py` file. If loading fails, ``problem`` is the error and the last valid code stays in use.
 
     ``codes`` holds one `Code` per workflow version in the file. ``registry`` is set only for Python.
-    ``modules`` are the user's modules that the session has imported; each load replaces them, except the first
-    one if it ``reuses`` them.
+    ``modules`` are the user's modules that the session has imported, and each load replaces them. With ``reuses``, the
+    first load keeps them, so that this file shares its classes with the code that is loaded already.
     """
 
     def __init__(self, spec: str, modules: dict[str, Any], *, reuses: bool = False) -> None:
@@ -43,6 +48,7 @@ class Draft:
         self.problem = ""
         self.has_tests = False
         self._expression_code: Code | None = None
+        # The `_file_stamp` of each watched file, as of the last load.
         self._stamps: dict[str, object] = {}
         self._modules = modules
         self.load(reuses=reuses)
@@ -76,6 +82,7 @@ class Draft:
 
     def load(self, *, reuses: bool = False) -> None:
         """Reload the file and its imports. An error sets ``problem`` and leaves the code unchanged."""
+        # Take the stamps first, so that a save during the load counts as a change.
         self._stamps = {file: _file_stamp(file) for file in (self.path, *self._stamps)}
         try:
             if self.path.lower().endswith(".rwf"):
@@ -99,6 +106,7 @@ class Draft:
             return read(path)
 
         inspector = Inspector(read_source(self.path), read_and_watch)
+        # The workflows of one file share this list, in which they find each other.
         family: list[Code] = []
         family += (RwfCode(inspector.of(unit), family) for unit in inspector.units)
         self.codes, self._expression_code = family, family[0] if family else RwfCode(inspector)
@@ -121,6 +129,7 @@ class Draft:
             for name in user_modules(before):
                 _forget(name)
             sys.modules.update(self._modules)
+            # The error may be in an imported file. Watch that too, so that saving its fix reloads.
             for file in filter(_is_user_file, files_of_error(error)):
                 self._stamps.setdefault(file, _file_stamp(file))
             raise
@@ -156,12 +165,14 @@ def _forget(name: str) -> None:
     module = sys.modules.pop(name, None)
     parent, _, child = name.rpartition(".")
     package = sys.modules.get(parent)
+    # A regular package is removed itself. A namespace package has no file, so it stays, with this attribute.
     is_namespace = package is not None and getattr(package, "__file__", None) is None
     if is_namespace and module is not None and getattr(package, child, None) is module:
         delattr(package, child)
 
 
 def _is_user_file(file: str | None) -> bool:
+    """Return whether a file belongs to the user's project, and neither to an installed package nor to the debugger."""
     return bool(file) and not str(file).startswith((*INSTALLED, str(Path(__file__).parent)))
 
 

@@ -15,9 +15,14 @@ from raftoral_repl.output import Line
 
 
 def handle_notes(text: str, scope: object) -> list[Line | str]:
-    """Return a note for each checkpoint that a valid expression uses as its value. A bare name needs none."""
+    """Return a note for each checkpoint that the valid expression ``text`` uses as if it were its value.
+
+    A *checkpoint* is a replicated variable of a workflow, and its handle is a `Cell`. ``scope`` is the frame in which
+    the expression was evaluated.
+    """
     if not isinstance(scope, FrameType):
         return []  # In `.rwf`, the name is the value.
+    # Only names inside a larger expression count, so a bare `total` gets no note. Nor does `total.value`.
     names = {
         child.id
         for node in ast.walk(ast.parse(text, mode="eval").body)

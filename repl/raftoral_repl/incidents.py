@@ -32,10 +32,14 @@ NOTES_MAX: Final = 5
 
 
 def complete_run(session: Session) -> Iterator[Line]:
-    """Add its children and its present state to the open run, unless it is a fork, which has inherited them."""
+    """Fetch the open run's children and present state, before a command that needs them. Yield notes for the user.
+
+    A fork has inherited both, and a local run, which was started in the debugger, has nothing to fetch.
+    """
     run = session.opened
     if run is None or run.root.parent or run.root.is_local:
         return
+    # The user stands at the end of a live run, so a change should apply to the run as it is now.
     if session.is_live and session.stop.position == len(run.root.times):
         with suppress(RaftoralError):  # `read_present` reports it.
             if (view := session.fetch_update()) is not None:
@@ -60,6 +64,7 @@ def fetch_for_breakpoints(session: Session) -> Iterator[Line]:
 def fetch_children(session: Session, top: History) -> Iterator[Line]:
     """Add the descendants of a cluster's run to ``top``, nearest first, and renew the live ones. Yield the progress."""
     run = session.run
+    # The run is not from a cluster, or `top` is a fork, whose children may differ from the cluster's.
     if not run.attached or top.parent:
         return
     notes: list[str] = []
@@ -73,6 +78,7 @@ def _fetch_descendants(session: Session, top: History, notes: list[str]) -> Iter
     """Fetch breadth first, and yield the progress. Add to ``notes`` what is left out, first any reason to give up."""
     run = session.run
     count = 0
+    # The children that the user is inside are not replaced, since the current position refers to them.
     entered = [top.at(run.route[: depth + 1]) for depth in range(len(run.route))]
     queue = _requests(top)
     # The queue grows during iteration.
@@ -139,13 +145,16 @@ def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
 
 
 def _why_unforkable(child: History) -> str:
+    """Return why running a child's code again would not repeat its history; empty if it would."""
     events = child.trace.events
+    # The reasons for which it was cancelled or terminated. `CLOSED` means that its parent did that, as a fork can too.
     stops = {each.reason for each in events if isinstance(each, h.CancelRequested)}
     if isinstance(end := events[-1], h.RunEnded) and end.status == "terminated":
         stops.add(as_error(end.value).message)
     if child.trace.problem:
         refusal = "" if child.has_ended else ", so a node would not continue it on this code"
         return f"its code diverges from its history{refusal}"
+    # Its earlier histories are missing.
     if child.started.generation:
         return "it was retried, or has continued as new"
     if child.has_ended and stops - {CLOSED}:

@@ -1,8 +1,10 @@
 """Formats stops, events and source as lines of output. Each line has a style, which terminals map to a colour.
 
 A *stop* is a point where the debugger can pause: a statement, an event, a raised error or the end of the history. A
-*draft* is the source file that the user is editing. A *route* is the sequence of step paths from the top-level run
-to a child run.
+*draft* is the source file that the user is editing. A *route* is the sequence of step paths from the top-level run to a
+child run; `NEXT` in it leads to a run's next *generation*, after continue-as-new. A *fork* is an in-memory copy of a
+history with a change applied, and a *local run* is one started in the debugger. A bug *parks* a run until its code is
+fixed.
 """
 
 from __future__ import annotations
@@ -58,7 +60,10 @@ def format_location(stop: Stop) -> str:
 
 
 def format_statement(trace: Trace, stop: Stop) -> str:
-    """Return the source line of a stop. For a decorator, where a task stops, return the line of its function."""
+    """Return the source line of a stop.
+
+    A task, an activity that is run as a workflow, stops at its decorator. Then return the line of its ``def``.
+    """
     lines = trace.code.lines(stop.file)
     text = "".join(lines[stop.line - 1 : stop.line]).strip()
     later = map(str.strip, lines[stop.line :]) if text.startswith("@") else ()
@@ -96,6 +101,7 @@ def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
     """
     if code.meaning_hash == view.meaning_hash:
         return True
+    # `ir` is the stored description of the recorded code. Without it there is nothing more to compare.
     if not (code.kind == view.kind == "python" and view.ir):
         return False
     return not definition.describe_changes(replace(code, source=view.source, ir=view.ir), code)
@@ -143,10 +149,12 @@ def describe_unknown(session: Session) -> Iterator[Line]:
     """Yield why a node may act differently from the current history."""
     run, reasons = session.run, []
     recorded = run.histories[0]
+    # The run is live on a cluster.
     if run.attached and not recorded.has_ended:
         reasons = [*dict.fromkeys([*run.unknown, *doubts(recorded, run.root, run.state)])][:5]
     for name in ignored_queues(recorded, run.root, run.state, session.sources):
         reasons.append(f"the queue {name} may be full, and the debugger ignores it")
+    # Only a fork, which has a parent, or a local run predicts anything.
     predicted = run.root.tree() if run.root.parent or run.root.is_local else ()
     if any(may_be_full(each) for _, each in predicted):
         reasons.append(
@@ -155,6 +163,7 @@ def describe_unknown(session: Session) -> Iterator[Line]:
         )
     yield from (Line(f"cannot know what the node would do: {each}", "note") for each in reasons)
     broken = [each for each in session.sources.other_drafts if each.problem and not each.codes]
+    # A file that does not load matters only if some child lacks its code.
     if broken and any(each.trace.child_stops.keys() - each.children for _, each in run.root.tree()):
         yield from (
             Line(f"the workflows of {e.path} cannot run: {e.problem}", "error") for e in broken
@@ -163,6 +172,7 @@ def describe_unknown(session: Session) -> Iterator[Line]:
 
 
 def _describe_mismatches(session: Session) -> Iterator[Line]:
+    """Yield an error for each activity whose function would not accept a step's arguments on a node."""
     found = mismatches(session.run.histories[0], session.run.root, session.sources)
     return (Line(each, "error") for each in found)
 
@@ -217,6 +227,7 @@ def describe_ending(history: History) -> Iterator[Line]:
             yield from (
                 Line(e, "note") for e in describe_pause(descendant, descendant.controls, route)
             )
+    # The run has not started, so it waits for nothing else.
     if history.controls.is_delayed:
         return
     for step in [*dict.fromkeys(history.undelivered)][:10]:
@@ -236,6 +247,7 @@ def describe_ending(history: History) -> Iterator[Line]:
             else ""
         )
         yield Line(f"the end{elapsed}: {trace.describe(-1)}", "note")
+        # A recorded run stops at continue-as-new by design. A local run stops there only at the limit.
         is_at_limit = history.is_local or len(history.newest_route()) >= DEPTH_MAX
         if history.newest.has_continued and is_at_limit:
             yield Line("the debugger has reached its limit on generations", "note")
@@ -261,7 +273,9 @@ def _describe_waits(history: History) -> Iterator[Line]:
     The output is limited to ten waits, with one hint per step name.
     """
     steps, hinted = [*pending_steps(history)], set()
+    # The step that `answer` selects by default.
     first = next((each for each in steps if each.needs_result), None)
+    # Each line with the steps that it describes. A step and its timeout share one line.
     waits: list[tuple[str, list[PendingStep]]] = []
     for route, group in groupby(steps, lambda step: step.route):
         by_path = {step.wait.path: step for step in group}

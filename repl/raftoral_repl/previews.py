@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def comparable(code: Code) -> Workflow[..., Any] | Definition:
-    """Return the debugger's code as a preview takes it."""
+    """Return the debugger's code in the form that a preview takes: the Python workflow, or the `.rwf` definition."""
     return code.workflow if isinstance(code, PythonCode) else code.definition
 
 
@@ -38,6 +38,7 @@ def changed_limit(view: HistoryView, trace: Trace) -> tuple[int, str] | None:
     with closing(Comparer(comparable(trace.code))) as comparer:
         found = comparer.compare(FinishedRun(view.run_id, [view])).differences
     first = min(found, key=lambda each: each.position, default=None)
+    # If the replay has diverged before that event, the event has no stop.
     if first is None or not first.is_limit or first.position >= len(trace.event_stops):
         return None
     text = f"{first.line} {first.what}: {describe_change(first)}"

@@ -36,6 +36,7 @@ class Suggestion(NamedTuple):
 def suggest(session: Session, text: str) -> list[Suggestion]:
     """Return the completions for the input up to the cursor, best first."""
     suggestions: dict[str, Suggestion] = {}
+    # Half-typed input is often invalid, and no run may be open. Keep what was found until then.
     with suppress(RaftoralError, OSError, ValueError):
         for prefix, word, description in _candidates(session, text.lstrip()):
             if word.startswith(prefix):
@@ -46,11 +47,13 @@ def suggest(session: Session, text: str) -> list[Suggestion]:
 def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     """Yield (typed prefix, candidate, description) for the input. The caller filters by prefix."""
     first, space, rest = text.partition(" ")
+    # Input that does not start with one certain command is completed as an expression.
     usage = find_commands(first)[0].usage if space and len(find_commands(first)) == 1 else "EXPR"
     if not space or "COMMAND" in usage:
         yield from ((rest if space else first, name, each.help) for name, each in COMMANDS.items())
     if first in ("new", "signal", "update") and space:
         yield from _call_candidates(session, first, rest)
+    # An expression also follows `if`, `returns`, `fails`, "=" or an opening bracket.
     if usage.strip("[]") == "EXPR" or re.search(r"\b(if|returns|fails) |[=(]", rest):
         yield from _expression_candidates(session, text)
     else:
@@ -61,10 +64,12 @@ def _argument_candidates(session: Session, text: str, usage: str) -> Iterator[tu
     """Yield the files and words that may complete the last argument of a command with that ``usage``."""
     first, space, rest = text.partition(" ")
     prefix = rest.rpartition(" ")[2]
+    # `new` takes a file only in the form `new NAME @FILE.json`.
     if first == "new" and space:
         prefix = prefix.removeprefix("@")
         if " @" not in rest:
             return
+    # The optional file of a breakpoint's `[FILE:]LINE` is not completed.
     if "FILE" in usage.replace("[FILE:]", ""):
         folder = prefix[: prefix.rfind("/") + 1]
         yield from (
@@ -76,6 +81,7 @@ def _argument_candidates(session: Session, text: str, usage: str) -> Iterator[tu
 
 def _argument_words(session: Session, first: str, rest: str, usage: str) -> list[str]:
     """Return the words that may follow the command ``first``: its keywords, and the names that ``usage`` takes."""
+    # The lowercase words of a usage string are its keywords, except for a prefix such as "event:".
     words = re.findall(r"(?<![\w-])[a-z]{2,}\b(?!:)", usage)
     if " " not in rest and re.search("KEY|ACTIVITY", usage):
         trace, steps = session.trace, [*pending_steps(session.run.root)]
@@ -92,6 +98,7 @@ def _argument_words(session: Session, first: str, rest: str, usage: str) -> list
 
 def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tuple[str, str, str]]:
     """Yield the names that `new`, `signal` or `update` accepts or, after a name, its remaining fields."""
+    # `calls` maps each name to its code, and to the types of its fields by name.
     if command == "new":
         calls = {
             callee.definition.name: (callee, callee.inputs()) for callee in session.draft.codes
@@ -108,6 +115,7 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
     name, bracket, arguments = rest.partition("(")
     if not bracket:
         for callee, (code, fields) in calls.items():
+            # Complete up to the first field's name. A single value has the empty name, and no fields close the call.
             first = next((key and key + code.name_separator for key in fields), ")")
             yield name, f"{callee}({first}", code.call_text(callee, fields)
     elif name in calls and (prefix := re.search(r"(?:^|,)\s*(\w*)$", arguments)):
@@ -119,6 +127,7 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
 
 def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     """Yield names in scope, fields after a dot, and after ``==`` or ``!=`` the variable's values in this run."""
+    # The expression that is being typed, such as `order.items[0].na`.
     prefix = re.split(r"""[^\w.\[\]"'-]""", text)[-1]
     code = session.code
     yield from ((prefix, name, "kept by `let`") for name in session.names)
@@ -129,7 +138,10 @@ def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, s
     if compared := re.search(r"(\w+)\s*[=!]=\s*$", text.removesuffix(prefix)):
         values = dict.fromkeys(stop.variables.get(compared[1], "...") for stop in trace.stops)
         yield from (
-            (prefix, value, "a value in this run") for value in values if "..." not in value
+            # A value with "..." is truncated, and so is no valid expression.
+            (prefix, value, "a value in this run")
+            for value in values
+            if "..." not in value
         )
     yield from (
         (prefix, name, value) for name, value in trace.stops[session.focus].variables.items()
@@ -147,7 +159,9 @@ def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, s
 
 def is_complete(text: str) -> bool:
     """Return whether the input is complete. Input with an open bracket continues on the next line."""
+    # Brackets in strings and comments do not count.
     code = re.sub(r""""(\\.|[^"\\])*"|'(\\.|[^'\\])*'|(^|\s)#.*""", "", text)
     if text.startswith("/"):
         return True  # A search.
+    # An empty line ends the input even if a bracket is open.
     return sum(map(code.count, "([{")) <= sum(map(code.count, ")]}")) or text.endswith("\n")

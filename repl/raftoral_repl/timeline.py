@@ -4,6 +4,10 @@ The timeline has one *stop* (the displayed state) after each event, and one *lan
 ``place`` is a source location, ``line:column``. An event's *mark* is "failed", "retry" or empty.
 
 If the code is unavailable, the view still has events and lanes, but no source locations or variables.
+
+The trace has its own stops, one for each statement; ``at`` is an index into those. A *checkpoint* is a replicated
+variable of the workflow, which the event `CellSet` sets. A *part* is an intermediate result that an activity has saved
+with `remember`. A *held* step has failed, and waits for an operator's *verdict*.
 """
 
 from __future__ import annotations
@@ -47,6 +51,7 @@ if TYPE_CHECKING:
     from raftoral_repl.languages.base import Code
 
 VALUE_WIDTH: Final = 200
+# The width of a lane. In a longer history, several events share a column.
 COLUMNS: Final = 200
 LANES_MAX: Final = 60
 BRANCHES_MAX: Final = 12
@@ -74,13 +79,16 @@ class Timeline:
         self._places = places
         self._workflow, self._run_id, self._times = workflow, run_id, times
         self._notation = PYTHON if isinstance(code, str) else code.notation
+        # The lines of the workflow's own source.
         self._lines = range(
             workflow.first_line, workflow.first_line + workflow.source.count("\n") + 1
         )
         self._events: list[Any] = [*map(h.decode, history)]
         self._marks = [*map(_event_mark, self._events)]
         self._trace, self._fault, self._problem = self._build_trace(code, history)
+        # See `_index`.
         self._reached: dict[str, int] = {}
+        # Without a trace, only the events tell which steps are activities. `_index` replaces these entries.
         self._steps = {
             e.path: ("compute", step_name(e), "")
             for e in self._events
@@ -128,6 +136,7 @@ class Timeline:
             if kind == "sleep" and self._notation.is_timeout(path):
                 name = TIMEOUT
             self._steps[path] = kind, name, self._source_location(trace, at)
+            # A step of a live run that is still pending lasts beyond the last position.
             until = trace.finished_at.get(path, len(self._events) + (not has_ended))
             if at >= 0 and kind != "update":
                 self._pending.append((trace.requested_at[path], until, at, path))
@@ -137,6 +146,8 @@ class Timeline:
         stack = [trace.stops[each] for each in trace.stack(at)] if at >= 0 else []
         if self._places is not None:
             place = ""
+            # A helper is drawn once for each call, so its places depend on the call site. Follow the calls from the
+            # outside in.
             for stop in reversed(stack):
                 place = self._places.get((place, stop.file, stop.line), place)
             return place
@@ -163,6 +174,7 @@ class Timeline:
                 step, mark = self._step(event), self._marks[number]
                 numbers[step].append(number)
                 is_outcome = mark or isinstance(event, h.WaitResolved)
+                # A compensation has the place of the step that it undoes, and must not count for that step.
                 if is_outcome and not event.path.startswith("undo/"):
                     _kind, _name, place = step
                     outcome = ("", "failed", "retry").index(mark)
@@ -189,6 +201,7 @@ class Timeline:
             ok_letter = "o" if isinstance(self._events[number], h.WaitResolved | h.CellSet) else "b"
             letter = {"": ok_letter, "retry": "r", "failed": "x"}[self._marks[number]]
             columns[at] = max(columns[at], letter)
+        # A pending step may have no event yet. `total + 1` stands for the future.
         first = numbers[0] + 1 if numbers else total + 1
         last = total + 1 if is_pending else numbers[-1] + 1
         pending = "in flight" if kind == "compute" else "waiting"
@@ -216,6 +229,7 @@ class Timeline:
             for n in numbers
             if self._marks[n] or isinstance(self._events[n], h.WaitResolved)
         )
+        # The step has ended several times, as in a loop. The empty mark counts the successes.
         if marks[""] + marks["failed"] > 1:
             done = f"{marks['']:,} done"
             return [done, f"{marks['failed']:,} failed"] if marks["failed"] else [done]
@@ -225,7 +239,11 @@ class Timeline:
         return [f"{attempts:,} attempts"] if attempts > 1 else []
 
     def _duration(self, numbers: list[int]) -> str:
-        """Return the time from a step's request to its end. One that was stopped has no event for that."""
+        """Return the time from a step's request to its end.
+
+        A step that was stopped, such as a timer that lost a race, has no event for its end. Then the time at which the
+        run stopped waiting for it counts.
+        """
         requested_at = self._trace.requested_at if self._trace else {}
         start = requested_at.get(self._events[numbers[0]].path, numbers[0])
         since, newest = self._times[max(0, start - 1)], self._events[numbers[-1]]
@@ -277,6 +295,7 @@ class Timeline:
         if trace is not None and position <= len(trace.event_stops):
             waits = [(at, path) for since, until, at, path in nearby if since <= position < until]
             branches = self._branches(trace, position, waits, whole)
+        # For each place: how often its step has succeeded, failed and been retried until this position.
         steps = {
             place: counts
             for place, positions in self._outcome_positions.items()
@@ -299,6 +318,7 @@ class Timeline:
         before = trace.stops[_main_statement(trace, position - 1)].variables
         if position == self._reached.get("end"):
             main = trace.stack(main)[-1]  # The last statement may have been in a helper.
+        # At the end of a failed run, also show the statement that raised the error.
         if not waits and position == len(self._events) and trace.cause is not None:
             waits = [(trace.stops[trace.cause].statement, "")]
         main_wait = next((each for each in waits if each[0] == main), None)
@@ -310,6 +330,7 @@ class Timeline:
         branches: list[BranchView] = []
         for at, path in waits:
             stop, full = trace.stops[at], texts.get(at)
+            # `full` is None unless `whole` is set, or an error if the values could not be read.
             visible, json = full if isinstance(full, tuple) else (stop.variables, {})
             values = {
                 k: v for k, v in visible.items() if not branches or branches[0].values.get(k) != v
@@ -352,6 +373,7 @@ def _event_mark(event: h.Event) -> str:
     """Return "retry" for a failed attempt, "failed" for another failure, and otherwise ""."""
     if isinstance(event, h.AttemptFailed):
         return "retry"
+    # An activity that stops to ask a question is stored as failed, but it only waits for the answer.
     if isinstance(event, h.ActivityEnded) and is_wait(event.value):
         return ""
     has_failed = not getattr(event, "ok", True) or getattr(event, "status", "") == "failed"

@@ -6,6 +6,11 @@ expression, replays again (`Trace.visit`). That replay is discarded, so an expre
 
 A *position* is a count of events; ``at`` is an index into `Trace.stops`. A step's *path* is its name within the
 run, such as ``pages[7]/fetch``.
+
+`Trace` holds the result. Two subclasses of the interpreter, `Replay`, do the work: `_Recorder` makes the stops, and
+`_Visitor` returns to some of them. The running code reports its statements to either. A *branch* is one of a run's
+concurrent strands, and a ``wait`` is a pending step. A bug in workflow code *parks* the run: it stops until the code is
+fixed.
 """
 
 from __future__ import annotations
@@ -48,6 +53,7 @@ STOPS_MAX: Final = 500_000
 """Maximum number of stops in a trace, in case the code loops forever."""
 PURE_STOPS_MAX: Final = 100_000
 """After this many statements in pure functions, further calls are stepped over."""
+# Stands for the last value of a variable that has not been formatted yet.
 _UNSEEN: Final = object()
 
 
@@ -118,6 +124,7 @@ class Trace:
         self.child_effects: dict[str, CallWorkflow[Any] | StartWorkflow] = {}
         """The effect that requested each child, by path. Unlike its event, it has the arguments as objects."""
         self._descriptions: dict[int, str] = {}
+        # Whether the code does something else than the history has recorded.
         self.diverges = False
         self.first_bug = 0
         """The position at which a bug first parked the run, or 0."""
@@ -125,15 +132,20 @@ class Trace:
         """Lines that explain why the replay stopped before the end of the history."""
         with closing(_Recorder(self)) as recorder:
             self._record(recorder)
+            # A step is withheld if it is clean-up after a bug. No node has started it.
             self.waits = {p: w for p, w in recorder.waits.items() if not recorder.is_withheld(w)}
             """The steps that are pending at the end."""
+            # The messages of the bugs that park the run at the end.
             self.bugs = [message for message, _ in recorder.bugs.values()]
             self.cause = recorder.cause()
             """The stop that raised the error that ended or parked the run, if any."""
         self.child_at_stop = {at: path for path, at in self.child_stops.items()}
+        # The cache of `evaluate_everywhere`: expression -> (the user's names that it was evaluated with, texts by
+        # stop).
         self._texts: dict[str, tuple[object, dict[int, str]]] = {}
 
     def _record(self, recorder: _Recorder) -> None:
+        """Feed all events to the recorder. If the replay fails, keep the stops so far, and set ``problem``."""
         try:
             with self.code.tracing(recorder):
                 for event, data in zip(self.events, self.history, strict=True):
@@ -143,7 +155,8 @@ class Trace:
                         self.child_stops[event.path] = self.event_stops[-1]
                         self.child_calls[self.stops[-1].statement] = event.path
                     recorder.feed(data)
-                recorder.run_ahead()  # A bug may follow a checkpoint that was never recorded.
+                # The code may go on beyond the last event: a bug may follow a checkpoint that was never recorded.
+                recorder.run_ahead()
         except NonDeterminismError as error:
             self.diverges = True
             divergence = explain(self.run_id, self.code.begin(), self.history)
@@ -161,12 +174,16 @@ class Trace:
         return self._descriptions[position]
 
     def interruption(self) -> int | None:
-        """Return the stop of the step that holds the run, or else of the event that cancelled or terminated it."""
+        """Return the stop of a held step, or else of the event that cancelled or terminated the run.
+
+        A *held* step has failed, and waits for an operator's decision.
+        """
         held = {path for path, wait in self.waits.items() if getattr(wait, "is_held", False)}
         events = [*zip(self.event_stops, self.events, strict=False)]
         holds = {e.path: at for at, e in events if isinstance(e, AttemptFailed) and e.path in held}
         if holds and not isinstance(self.events[-1], RunEnded):
-            # The end is at the first pending step, and a what-if starts there.
+            # The end stop lies at the first pending step. If that is the held one, prefer the end, since the user's
+            # next command continues from there.
             return len(self.stops) - 1 if next(iter(self.waits)) in holds else min(holds.values())
         stops = (
             at
@@ -225,12 +242,14 @@ class Trace:
         targets = {at for at in stops if at >= 0}
         if not targets:
             return {}
+        # The events before the first target are replayed without tracing, which is faster.
         first = bisect_right(self.event_stops, min(targets)) - 1
         visitor = _Visitor(self, targets, lambda frame: func(Scope(self.code, frame, names)))
         with closing(visitor), suppress(_StopReplay, NonDeterminismError):
             visitor.feed_all(self.history[:first])
             visitor.traced_frame = self.stops[0].frame
             with self.code.tracing(visitor):
+                # This also sets the visitor's position to each event's stop.
                 for visitor.at, data in zip(
                     self.event_stops[first:], self.history[first:], strict=False
                 ):
@@ -330,6 +349,7 @@ class _Recorder(Replay):
             last_value, text = self._texts.get(name, (_UNSEEN, ""))
             if last_value is not typed.value or code.is_mutable(typed.value):
                 new_text = code.text(typed, self._trace.value_width)
+                # Keep the old string if it is equal, so that the stops share it.
                 text = text if text == new_text else new_text
                 self._texts[name] = typed.value, text
             variables[name] = text
@@ -341,6 +361,7 @@ class _Recorder(Replay):
         )
 
     def calls(self, name: str) -> Frame | None:
+        """Return a frame for a call of a pure function, or None to step over it."""
         at = self._current_statement(self._branch)
         if at < 0 or self._pure_stops >= PURE_STOPS_MAX:
             return None
@@ -348,6 +369,7 @@ class _Recorder(Replay):
         return frame
 
     def set_frame(self, frame: Frame) -> None:
+        """Note that the running branch is now at the latest statement of ``frame``."""
         thread = self._thread(self._branch)
         thread.since.append(len(self._trace.stops))
         thread.stops.append(frame.last)
@@ -391,11 +413,13 @@ class _Recorder(Replay):
         """Return the stop that raised the error that ended or parked the run."""
         last = self._trace.events[-1]
         error = (
+            # `_ended_with` is the workflow's (result, error).
             self._ended_with[1] if isinstance(last, RunEnded) and last.status == "failed" else None
         )
         error = next((bug for _, bug in self.bugs.values()), error)
         return self._errors[id(error)][0] if id(error) in self._errors else None
 
+    # The following methods override hooks of `Replay`, to note what it does.
     def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
         self._branch, self.running = branch, self._thread(branch).frame
         try:
@@ -447,6 +471,7 @@ class _Visitor(Replay):
         # Search instead of taking the next stop: a memoized function ran only in the first replay.
         for at in range(self.at + 1, len(self._stops)):
             stop = self._stops[at]
+            # The first replay has no such statement before the next event, so ignore it.
             if stop.kind in ("event", "end"):
                 return
             if (stop.kind, stop.line, stop.column, stop.file) == ("statement", line, column, file):
@@ -456,6 +481,7 @@ class _Visitor(Replay):
             try:
                 self.results[self.at] = self._func(scope)
             except RaftoralError as error:
+                # The traceback would keep the workflow's frames alive.
                 self.results[self.at] = error.with_traceback(None)
         if self.at >= self._last_target:
             self.running = self.traced_frame = None

@@ -35,6 +35,7 @@ def walk(top: History, route: Route, at: int, direction: int, resolve_child: Chi
     for depth in reversed(range(len(route))):
         parent, path = top.at(route[:depth]), route[depth]
         entry = len(parent.trace.stops) - 1 if path == NEXT else parent.trace.child_stops[path]
+        # Backwards, the stop that has requested the child comes next. Forwards, it has been passed already.
         if direction < 0:
             yield route[:depth], parent, entry
         yield from _walk_run(
@@ -56,6 +57,7 @@ def _walk_run(
     entries = history.trace.child_at_stop
 
     def walk_child(stop: int) -> Walk:
+        # `stop` either requests a child, or is the run's last one.
         path = entries.get(stop, NEXT)
         child = history.children.get(NEXT) if path == NEXT else resolve_child(route, history, path)
         if child is not None:
@@ -64,6 +66,7 @@ def _walk_run(
 
     if direction > 0 and not skip_child and (at in entries or at == last):
         yield from walk_child(at)
+    # Stop 0 is the event that starts a run, and is never visited.
     for stop in range(at + 1, last + 1) if direction > 0 else range(at - 1, 0, -1):
         is_entry = stop in entries or stop == last
         if is_entry and direction < 0:

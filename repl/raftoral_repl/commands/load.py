@@ -46,6 +46,7 @@ def _open(session: Session, rest: str) -> Output:
         return
     else:
         target, _, on = rest.partition(" on ")
+        # A run that `preview` has named opens on the code with which it was compared.
         session.open(target, on or session.previewed.get(target))
     yield from output.describe_opened(session)
 
@@ -72,6 +73,7 @@ def _attach(session: Session, rest: str) -> Output:
     cluster_url = cluster.shown_url
     try:
         cluster.runs(limit=1)
+        # The node has responded, so swap. `finally` then closes the old connection, or the new one after a failure.
         cluster, session.sources.cluster = session.sources.cluster, cluster
     finally:
         cluster.close()
@@ -92,6 +94,7 @@ def _runs(session: Session, rest: str) -> Output:
             try:
                 filters["attributes"][name] = from_json(value)
             except InvalidInput:
+                # It is no JSON, so take it as a string.
                 filters["attributes"][name] = value
     runs = session.sources.cluster.runs(**filters)
     for run in runs:
@@ -132,6 +135,7 @@ def _follow(session: Session, _: str) -> Output:
             continue
         session.apply_update(view)
         session.go(len(session.trace.stops) - 1)
+        # If the run was retried or has continued as new, it has another history. Print that from its start.
         first = len(before) if view.events[: len(before)] == before else 0
         yield from (
             output.format_event(session.run.current, at) for at in range(first, len(view.events))

@@ -2,7 +2,8 @@
 
 A *stop* is a point where the debugger can pause: ``session.at`` indexes the current one, and ``session.focus`` that
 of the selected frame. A *position* is a count of events. A *route* is the sequence of step paths from the top-level
-run to a child run; `NEXT` in a route leads to the generation after a continue-as-new.
+run to a child run; `NEXT` in a route leads to the run's next history, after a continue-as-new. A *fork* is an in-memory
+copy of a history with a change applied. Each command's docstring is its help text.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 CONTEXT: Final = 20
 """Number of events or steps to list on each side of the current one."""
 BAR_WIDTH: Final = 30
+# `NAME = EXPR`.
 LET: Final = re.compile(r"([^\W\d]\w*)\s*=(?!=)\s*(.+)", re.DOTALL)
 
 
@@ -84,7 +86,10 @@ def _let(session: Session, rest: str) -> Output:
 
 
 def _copy_of(typed: Typed) -> Typed:
-    """Return a copy if possible, since the workflow's `finally` blocks run when its replay is closed."""
+    """Return a copy of a value, or the value itself if it cannot be copied.
+
+    The replay that has produced it is closed next. That runs the workflow's `finally` blocks, which may change it.
+    """
     with suppress(Exception):
         return typed._replace(value=deepcopy(typed.value))
     return typed
@@ -104,6 +109,7 @@ def _pp(session: Session, text: str) -> Output:
 
 def _pretty_lines(code: Code, name: str, value: Typed, indent: str) -> Iterator[str]:
     """Yield a value on one line if it is short, or else its type followed by its indented parts."""
+    # Each level indents by two, so at most six are expanded.
     parts = [*code.parts(value)] if len(code.text(value, 60)) > 60 and len(indent) < 12 else []
     yield f"{indent}{name}: {code.type_of(value) if parts else code.text(value)}"
     for key, part in parts:
@@ -122,6 +128,7 @@ def _display(session: Session, text: str) -> Output:
     """Show an expression after each move."""
     if (
         text
+        # This raises if the expression has no value anywhere.
         and session.trace.evaluate_everywhere(text, session.names)
         and text not in session.displays
     ):
@@ -235,6 +242,7 @@ def _timeline(session: Session, _: str) -> Output:
     """Draw the start and duration of the steps around the current one."""
     history = session.run.current
     spans = history.spans()
+    # How many steps were requested before the current stop.
     started = sum(at < session.at for at, _ in history.trace.steps.values())
     shown = [*spans.items()][max(0, started - CONTEXT) : started + CONTEXT]
     start = min((start_time for _, (start_time, _) in shown), default=0)
@@ -288,12 +296,14 @@ def _timers(session: Session, _: str) -> Output:
             f"{output.format_timestamp(due)} ({output.format_elapsed(history, due)}) {verb} {texts[wait.path]}"
             for wait in replay.waits.values()
             for field, verb in (("due", "ends"), ("not_before", "retries"))
+            # `DUE_MAX`, the end of the year 9999, means never.
             if (due := getattr(wait, field, None)) and due < h.DUE_MAX
         ]
     yield from sorted([*lines, *_control_lines(session)]) or ["no active timers"]
 
 
 def _control_lines(session: Session) -> Iterator[str]:
+    """Yield the run's pause, delay and time limit at the current position. A temporary fork computes them."""
     history, cut = session.run.current, max(1, session.stop.position)
     with closing(ForkBuilder(history, cut, **session.lookups)) as builder:
         controls, due = builder.run.controls, builder.run.cancels_at()
@@ -312,6 +322,7 @@ def _retries(session: Session, key: str) -> Output:
     for stop in stops_at(trace, key) if key else trace.event_stops:
         index = min(trace.stops[stop].position, len(trace.events) - 1)
         match event := trace.events[index]:
+            # A held step gets no further attempt until an operator decides.
             case h.AttemptFailed(attempt=attempt, error=failed) if event.held:
                 error, outlook = as_error(failed), "held"
             case h.AttemptFailed(_, attempt, failed, retry_at):
@@ -349,7 +360,10 @@ def _diff(session: Session, rest: str) -> Output:
         )
     sides = _diff_sides(session, names)
     lines = [
-        line for line in [*unified_diff(sides[0], sides[1], n=0, lineterm="")][2:] if line[0] != "@"
+        # Drop the two header lines and the `@@` lines.
+        line
+        for line in [*unified_diff(sides[0], sides[1], n=0, lineterm="")][2:]
+        if line[0] != "@"
     ]
     yield from (
         Line(f"{line[0]} {line[1:]}", "error" if line[0] == "-" else "changed") for line in lines
@@ -363,6 +377,7 @@ def _diff_sides(session: Session, names: list[str]) -> list[list[str]]:
     run = session.run
     histories = {each.name: each for each in run.histories}
     if all(name in histories for name in names):
+        # The current history is the second one, if only one is named.
         names.append(run.root.name)
         return [
             [*map(trace.describe, range(len(trace.events)))]

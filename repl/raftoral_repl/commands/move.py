@@ -2,7 +2,8 @@
 
 A *stop* is a point where the debugger can pause: ``session.at`` indexes the current one, and ``session.focus`` that
 of the selected frame. A *route* is the sequence of step paths from the top-level run to a child run; `NEXT` in a
-route leads to the generation after a continue-as-new.
+route leads to the run's next history, after a continue-as-new. Stop 0 is the event that starts a run, so its code
+begins at stop 1.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ def _move_handler(move: Move, direction: int) -> Handler:
     def run(session: Session, rest: str) -> Output:
         argument = parse_number(rest, "a line" if move == "until" else "a count") if rest else 0
         before, history_before = session.trace.stops[session.focus], session.run.current
+        # The move may reach the end of a live run, so first fetch its new events.
         if direction > 0 and session.is_live and (move == "continue" or session.stop.kind == "end"):
             try:
                 if (view := session.fetch_update()) is not None:
@@ -66,8 +68,10 @@ def _move_handler(move: Move, direction: int) -> Handler:
         for _ in range(1 if move == "until" else argument or 1):
             start = session.run.route, session.at
             session.move(move, direction, argument)
+            # A count ends early at the end of the run, or at a breakpoint. Only `continue N` counts breakpoints.
             if (session.run.route, session.at) == start or (session.hit and move != "continue"):
                 break
+        # The changes of variables are shown only within one run.
         yield from output.describe_stop(
             session, before if session.run.current is history_before else None
         )
@@ -77,6 +81,7 @@ def _move_handler(move: Move, direction: int) -> Handler:
     return run
 
 
+# Register each move, and then its reverse.
 for _how, (_short, _, _usage, _help) in _MOVES.items():
     command(f"{_how} {_short}", _usage, _help)(_move_handler(_how, 1))
 for _how, (_, _short, _usage, _) in _MOVES.items():
@@ -118,10 +123,15 @@ def _goto(session: Session, target: str) -> Output:
 
 
 def _to_cause(session: Session) -> Output:
-    """Go to what failed, parked, held or cancelled the run, descending into the children that it came from."""
+    """Go to what failed, parked, held or cancelled the run, descending into the children that it came from.
+
+    A bug *parks* a run, and a *held* step waits for an operator. If the user is already at the error of a failed child,
+    only the descent is left.
+    """
     run = session.run
     if not session.failed_child():
         newest = run.root.newest_route(run.route)
+        # The run is live and has no error of its own, so the cause may be in a child.
         if not (run.current.newest.has_ended or run.current.newest.trace.cause):
             yield from fetch_children(session, run.root)
         tree = [*run.current.tree(run.route)]
@@ -129,7 +139,9 @@ def _to_cause(session: Session) -> Output:
         if not run.current.newest.has_ended:
             stopped += [route for route, each in tree if each.is_held]
         session.enter(
-            newest if run.current.newest.trace.cause else [*stopped, newest][0], session.at
+            # The run's own error comes first, then a parked or held descendant.
+            newest if run.current.newest.trace.cause else [*stopped, newest][0],
+            session.at,
         )
         session.go(resolve_target(session, "cause"))
     while path := session.failed_child():
@@ -145,6 +157,7 @@ def _to_cause(session: Session) -> Output:
 def resolve_target(session: Session, target: str) -> int:
     """Resolve a `goto` target to a stop of the current history. If several stops match, return the next."""
     history, trace = session.run.current, session.trace
+    # The stop for each position: the start of the code, each later event, and the end.
     by_event = [1, *trace.event_stops[1:], len(trace.stops) - 1]
     if target == "cause":
         if (cause := trace.cause or trace.interruption()) is None:
@@ -205,6 +218,7 @@ def _frame(session: Session, selector: str) -> Output:
 def _up(session: Session, _: str) -> Output:
     """Select the enclosing frame, or go to the statement that called this child."""
     route = session.run.route
+    # Only the run's first history was called by its parent.
     while route[-1:] == (NEXT,):
         route = route[:-1]
     if (caller := session.trace.stops[session.focus].caller) >= 0:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 
 def _describe(session: Session, breakpoint_id: int) -> str:
+    """Return a line such as ``break 1, charge: 2 hits in this history``. It counts the hits in children too."""
     point = session.breakpoints[breakpoint_id]
     count = sum(len(point.hits(history.trace)) for _, history in session.run.root.tree())
     state = (
@@ -27,6 +28,7 @@ def _describe(session: Session, breakpoint_id: int) -> str:
         if point.enabled
         else "disabled"
     )
+    # The histories of some children have not been fetched from the cluster.
     if point.enabled and (missing := count_unfetched(session.run.root)):
         state += f"; {'1 child was' if missing == 1 else f'{missing:,} children were'} not searched"
     return f"{point.kind} {breakpoint_id}, {point}: {state}"
@@ -34,6 +36,7 @@ def _describe(session: Session, breakpoint_id: int) -> str:
 
 def _add(session: Session, rest: str, *, once: bool) -> Output:
     """Add a breakpoint from ``LOCATION [if CONDITION]``. With ``once``, it is removed after its first hit."""
+    # As in pdb, a comma may replace the `if`.
     place, *condition = re.split(r"\s+if\s+|,\s*", rest, maxsplit=1)
     yield _describe(session, session.add(Breakpoint("break", place, "".join(condition), once)))
 

@@ -1,4 +1,8 @@
-"""The command table. A command's handler yields its output, and the handler's docstring is its help text."""
+"""The command table. A command's handler yields its output, and the handler's docstring is its help text.
+
+For example, ``@command("print p", "EXPR")`` registers a handler under the name `print`, with the alias `p`.
+The module's name is the command's group in `help`.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,11 @@
 """Evaluates and checks the values that the user gives to a run: results, errors, messages and inputs.
 
-A ``wait`` is a pending step, and a *stop* a point where the debugger can pause.
+In `edit score result = old + 0.5`, the expression is evaluated among the variables at the prompt, and `old` names the
+value that it replaces. The result is then checked as a node would check it, so that the debugger does not show a
+history that no node could record.
+
+A ``wait`` is a pending step. A `ValueWait` is one for a time, a random number or an id. `Typed` pairs a value with its
+type, and a `Scope` is where an expression is evaluated.
 """
 
 from __future__ import annotations
@@ -68,27 +73,33 @@ def evaluate_outcome(
     code = trace.code
     if not fails:
         return in_scope(session, lambda s: code.evaluate_result(text, s, wait), old)
+    # The step is an approval.
     if wait.path.endswith(DECISION):
         raise UsageError(
             "an approval cannot fail; give a refusal as its result, or `advance` to its timeout"
         )
     error = in_scope(session, lambda scope: evaluate_error(code, text, scope), old)
+    # A node classifies an activity's exception, which decides whether the step is retried.
     return as_raised(wait, error) if isinstance(wait, ComputeWait) else error
 
 
 def evaluate_error(code: Code, text: str, scope: Scope) -> Exception:
     """Evaluate an expression as an error. An undeclared bare name denotes an exception of the activity."""
+    # The step may belong to a child in the other language, for which the prompt's variables mean nothing.
     own = scope if type(scope.code) is type(code) else code.empty_scope(scope.names)
+    # The name of a Python exception class.
     if re.fullmatch(r"[\w.]+", text) and (instance := code.exception(text, own)) is not None:
         return instance
     if re.fullmatch(r"[A-Z]\w*", text):
         declared = (
             code.inspector.workflow.definitions.known.errors if isinstance(code, RwfCode) else {}
         )
+        # A name that is very close to a declared one is more likely a typo than another error.
         if text not in declared and (suggestion := did_you_mean(text, declared, cutoff=0.85)):
             raise UsageError(f"no error {text} is declared{suggestion}")
         if text not in declared or not declared[text].fields:
             return WorkflowFailed(text)
+        # The declared error has fields, so let the language construct it, or say which are missing.
         text += "()"
     error = code.evaluate(text, scope).value
     if not isinstance(error, str | Exception):
@@ -123,12 +134,14 @@ def edited_outcome(
     name, noun = wait.effect.name, "signal" if isinstance(wait, SignalWait) else "update"
     payload: Any
     if is_call:
+        # Each field of the old message can be used by its name.
         parts = code.parts(old["old"]) if old else ()
         fields = {key.strip("'"): part for key, part in parts}  # The keys of a `dict` are quoted.
         evaluate = partial(code.payload, name, text, noun=noun, old=event.value)
         payload = in_scope(session, evaluate, {**old, **fields})
     else:
         payload = evaluate_outcome(session, trace, wait, text, fails=False, old=old)
+    # Only to validate it.
     code.encode_message(noun, name, payload)
     return cast("Outcome", payload)
 

@@ -48,9 +48,14 @@ def end_of(wait: AskWait, outcome: Outcome) -> AskEnded:
 
 
 def decide(wait: AskWait, mocked: Container[str]) -> Begin | Settle:
-    """End an ask that is cancelled or has no result. Any other one needs a mock or the user, like an attempt."""
+    """Return the next action for an ask. ``mocked`` has the names for which the user has set a mock.
+
+    `Settle` ends the ask with an event: it is cancelled, or has no result. `Begin` means that it needs a mock or the
+    user, like the attempt of an activity.
+    """
     ask = wait.effect
     if wait.cancelling:
+        # Nothing was sent, so the ask has had no effect. `partial` marks it as stopped by its cancellation.
         outcome = AttemptOutcome.NOT_STARTED.value
         return Settle(
             AskEnded(
@@ -70,13 +75,18 @@ def decide(wait: AskWait, mocked: Container[str]) -> Begin | Settle:
 
 
 def mock_runs(runs: Sequence[History], never_ms: int) -> dict[str, MockRun]:
-    """Return the mocks that repeat the asks of a run, the first of ``runs``, and of its descendants."""
+    """Return the mocks, by target id, that repeat the asks of a run and of its descendants.
+
+    The run is the first of ``runs``. ``never_ms`` is a duration that no test reaches.
+    """
     own_children = f"{runs[0].trace.run_id}/{runs[0].started.generation}/"
+    # Target id -> (verb, message name) -> the outcomes, in order.
     outcomes: dict[str, dict[tuple[str, str], list[Any]]] = {}
     for run in runs:
         ends = {each.path: each for each in run.trace.events if isinstance(each, AskEnded)}
         spans, delivered = run.spans(), run.delivered_steps()
         for path, (_, wait) in run.trace.steps.items():
+            # A delivered ask went to a run of the tree, which also runs in the test.
             if not isinstance(wait, AskWait) or path in delivered:
                 continue
             ask, end, target = wait.effect, ends.get(path), wait.effect.target

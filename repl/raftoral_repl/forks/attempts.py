@@ -38,6 +38,7 @@ def may_be_running(wait: ComputeWait, now: int) -> bool:
     waits_for_retry = (wait.not_before or 0) > now
     # An at-most-once attempt starts only after an event has announced it.
     lacks_claim = options.once and wait.claimed_attempt != wait.attempt
+    # A step with a deadline is attempted only after an event has started the deadline's timer.
     lacks_deadline_timer = options.deadline is not None and wait.due is None and not wait.is_overdue
     return not (
         wait.is_held
@@ -50,6 +51,7 @@ def may_be_running(wait: ComputeWait, now: int) -> bool:
 
 def time_limit(wait: ComputeWait, started: int) -> tuple[Millis, Failure] | None:
     """Return when a silent attempt fails, and its failure. None if it has no limit."""
+    # The attempt sends no heartbeats, and never ends by itself.
     limits = attempt_timeouts(wait, Takes("0s"), DUE_MAX)
     # Each limit is (milliseconds after the start, failure).
     if (first := min(limits, key=lambda each: each[0], default=None)) is None:
@@ -68,6 +70,7 @@ def decide_in_flight(
     call = wait.effect.call
     is_overdue = wait.due is not None and wait.due <= state.now()
     decision = Later(wait.due) if is_paused and not is_overdue else decide(wait, state)
+    # A node cannot interrupt a synchronous function in a thread. Any other attempt ends at once.
     if isinstance(decision, Stop) and is_interrupted(decision.how, call.function, call.process):
         return Settle(attempt_event(wait, as_error(STOPPED), state))
     if not isinstance(decision, Later | Stop):

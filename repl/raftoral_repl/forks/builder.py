@@ -77,10 +77,13 @@ class ForkBuilder:
         clock = base.clock if is_end else target.times[cut - 1]
         # Events are numbered across the whole tree, and the fork continues after the highest number.
         sequence = max((each.sequence or [len(each.times)])[-1] for _, each in base.tree())
+        # A new local run has one event, so it gets the seed 0, which is also the default of a test.
         rng = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
         mocks, silent = {**base.mocks}, base.silent_since
-        # A fork that starts before the user first advanced the clock forgets that; see `History.silent_since`.
+        # The time limits of recorded attempts count from when the user first advanced the clock (`silent_since`). A
+        # fork that starts before then forgets it.
         silent = silent if silent is not None and silent <= clock else None
+        # `base.now` is the cluster's time when a live run was read. A fork that starts in the past does not jump to it.
         now = base.now if is_end or clock >= base.now else 0
         self._shared = SharedState(
             clock,
@@ -104,7 +107,9 @@ class ForkBuilder:
         restore_mailboxes(self._top)
         self._reach_present()
         for each in [*self._top.tree()]:
+            # Let the code run to its next waits.
             each.add_yielded()
+            # Only forks have a `sequence`. One that is continued at its end has closed its abandoned children already.
             if not (base.sequence and is_end):
                 each.close_abandoned()
 
@@ -195,6 +200,8 @@ class ForkBuilder:
         It stops before ``first``, the next recorded event. Without one, it stands still while the user must act.
         """
         is_paused = any(not r.has_ended and r.controls.is_stopped for r in self._top.tree())
+        # Time passes by itself only if every step waits for a time or for another run of the fork. A wait for a signal
+        # needs the user even if it has a timeout, or the user would get no chance to send it.
         needs_user = is_paused or not all(
             isinstance(decision, Later)
             and not getattr(wait, "is_held", False)
@@ -212,8 +219,10 @@ class ForkBuilder:
         """
         self._reach_present()
         newest, has_time_left = self._top.newest, (until or 0) > self._shared.clock
+        # A recorded run stops at continue-as-new. Time can pass only in its next generation.
         if has_time_left and newest.continue_as_new():
             return True
+        # An alarm is the end of the run's delay, or of its time limit.
         if newest.next_alarm() <= self._shared.clock:
             newest.ring_alarm()
             return True
@@ -222,6 +231,7 @@ class ForkBuilder:
         # Recorded events that are due take priority over new decisions, except for messages and the end of a child.
         is_due = first is not None and first.queue[0].time <= self._shared.clock
         for run, wait, decision in decisions:
+            # A decision that `takes` receives a message from the mailbox.
             is_urgent = getattr(decision, "takes", False) or wait.path in run.children
             is_urgent = is_urgent or isinstance(decision, Deliver)
             if (not is_due or is_urgent) and run.apply_decision(wait, decision):
@@ -237,7 +247,7 @@ class ForkBuilder:
         return True
 
     def _due_times(self, decisions: list[tuple[ForkRun, Wait, object]]) -> list[int]:
-        """Return the times of the next alarm, of the decisions that have one, and of later messages."""
+        """Return the times at which something happens: a decision, a message's arrival, or a delay or time limit."""
         times = [
             getattr(each, "at", None) or getattr(each, "until", None) for *_, each in decisions
         ]
@@ -257,6 +267,8 @@ def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[Hi
         ancestor = top.at(route[:depth])
         positions = [at for at, event in enumerate(ancestor.trace.events) if path_of(event) == path]
         if positions:
+            # `positions` has the request for the child, and then its end, if any. Keep the first, and drop the second,
+            # as well as the ancestor's own end.
             end = positions[1] if len(positions) > 1 else len(ancestor.times) - ancestor.has_ended
             fixed[ancestor] = max(positions[0] + 1, min(end, bisect_right(ancestor.times, clock)))
         else:
@@ -267,10 +279,12 @@ def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[Hi
         if history in fixed:
             return fixed[history]
         count = bisect_right(history.times, clock)
+        # Forks number their events across all runs, which also orders those with the same time.
         if history.sequence and target.sequence:
             earlier = bisect_right(history.sequence, target.sequence[cut] - 1)
             count = min(count, earlier)
-        if not top.is_local:  # Only their times order the events of recorded runs.
+        # The numbers of recorded runs are not comparable, so keep at least the events from before `clock`.
+        if not top.is_local:
             count = min(
                 max(count, bisect_left(history.times, clock)), bisect_right(history.times, clock)
             )

@@ -40,10 +40,14 @@ class Deliver(NamedTuple):
 
 
 def decide(sender: ForkRun, wait: AskWait, target: ForkRun) -> Deliver | Later:
-    """Return the next action for an ask. ``target`` is the first generation of its target."""
+    """Return the next action for an ask: an event to add, or `Later` to wait.
+
+    ``target`` is the first generation of the run that it names.
+    """
     request = sender.mail.requests.get(wait.path)
     if request is None:
         return Deliver(_first_event(sender, wait, target.newest))
+    # `partial` marks an ask as stopped by its cancellation. A *detached* ask no longer blocks its cancelled branch.
     if (reply := _reply(wait, request, target)) is not None:
         return Deliver(reply._replace(partial=wait.is_detached and not reply.ok))
     if not wait.cancelling:
@@ -56,6 +60,7 @@ def decide(sender: ForkRun, wait: AskWait, target: ForkRun) -> Deliver | Later:
         return Deliver(_stopped(wait, may_have_effect=False))
     if wait.is_detached:
         return Later()
+    # It blocks its branch for a limited time, and is then detached.
     until = Millis(sender.cancelled_at.setdefault(wait.path, sender.now()) + BLOCKING_MS_MAX)
     return Deliver(h.AskDetached(wait.path)) if sender.now() >= until else Later(until)
 
@@ -71,9 +76,11 @@ def _first_event(sender: ForkRun, wait: AskWait, target: ForkRun) -> h.RunAsked 
         return end_of(wait, WorkflowFailed("SelfWait", text))
     try:
         if request.name:
+            # Only to validate the payload. A cancellation and a wait for the result have no name.
             _message(request, target)
     except UsageError as error:
         return end_of(wait, error)
+    # Cancelling a run again succeeds, even if the first cancellation has ended it.
     is_repeated = verb == "cancel" and target.mail.is_cancelled
     if target.end is not None and verb != "result" and not is_repeated:
         text = f"run {target.id} has ended" + (
@@ -89,6 +96,7 @@ def _reply(wait: AskWait, request: h.RunAsked, target: ForkRun) -> h.AskEnded | 
     end = target.newest.end
     if request.verb == "result":
         return end and _from_target(wait, end.status == "completed", end.value)
+    # A signal or a cancellation has no response.
     if request.verb != "update":
         return end_of(wait, None)
     if (receiver := receiver_of(request, target)) is None:
@@ -107,6 +115,7 @@ def _reply(wait: AskWait, request: h.RunAsked, target: ForkRun) -> h.AskEnded | 
 
 
 def _from_target(wait: AskWait, ok: bool, value: Value) -> h.AskEnded:
+    """Return the end of an ask with the target's own result or failure."""
     outcome = "" if ok else AttemptOutcome.NO_EFFECT.value
     return h.AskEnded(
         wait.path, wait.call, ok, value, attempts=0, cleanup=wait.cleanup, outcome=outcome
@@ -114,6 +123,7 @@ def _from_target(wait: AskWait, ok: bool, value: Value) -> h.AskEnded:
 
 
 def _stopped(wait: AskWait, *, may_have_effect: bool) -> h.AskEnded:
+    """Return the end of an ask that was cancelled before its reply."""
     outcome = AttemptOutcome.UNKNOWN if may_have_effect else AttemptOutcome.NOT_STARTED
     return h.AskEnded(
         wait.path,
@@ -144,6 +154,7 @@ def post(sender: ForkRun, request: h.RunAsked, target: ForkRun, sequence: int) -
     run = target.newest
     if request.name:
         message = _message(request, run)._replace(sequence=sequence)
+        # `sequence` numbers the events of all runs, so the mailbox stays in the order of sending.
         insort_left(run.messages, message, key=lambda each: each.sequence)
     elif request.verb == "cancel" and not (run.has_ended or run.mail.is_cancelled):
         run.add_derived(h.CancelRequested(str(request.value) or f"run {sender.id} cancelled it"))
@@ -162,6 +173,7 @@ def restore_mailboxes(top: ForkRun) -> None:
     for sequence, request, sender in sent:
         target = sender.find(request.target)
         is_open = request.path in sender.mail.requests and not sender.has_ended
+        # A signal stays in the mailbox after its step has ended. An update is withdrawn.
         is_kept = is_open or request.verb == "signal"
         if is_kept and target is not None and receiver_of(request, target) is None:
             post(sender, request, target, sequence)

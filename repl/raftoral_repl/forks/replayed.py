@@ -42,7 +42,8 @@ Difference: TypeAlias = "tuple[Route, int]"
 
 def first_difference(old: History, counts: Mapping[Route, int]) -> Difference | None:
     """Return the earliest difference, given how many events each run repeats. Children win ties."""
-    # Each is (time, order among events of that time, route, event number). The last two are the `Difference`.
+    # Each is (time, order among events of that time, route, event number). Only forks number their events across runs;
+    # otherwise the deepest run comes first.
     differences = [
         (run.times[at], run.sequence[at] if run.sequence else -len(route), route, at)
         for route, at in counts.items()
@@ -57,8 +58,8 @@ def first_difference(old: History, counts: Mapping[Route, int]) -> Difference | 
 class Replayed:
     """The result of replaying ``old`` on ``code`` from the event ``started``, and its descendants on their code.
 
-    A node never replays the children at the routes ``ended``, so those keep their old code if the new one differs.
-    ``find`` returns the new code of children from other files.
+    ``ended`` has the routes of the children that have ended. A node never replays those, so they keep their old code if
+    the new one diverges. ``find`` returns the new code of children from other files.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class Replayed:
         self._old, self._ended, self._find = old, ended, find
         self.outdated: list[Route] = []
         """The ended children that keep their old code."""
+        # By route: each run's code and encoded events, and how many of those events are kept.
         self._runs: dict[Route, tuple[Code, list[bytes]]] = {}
         self._counts: dict[Route, int] = {}
         self.is_same_code = True
@@ -83,6 +85,7 @@ class Replayed:
             self._counts |= lower
 
     def _replay(self, route: Route, code: Code, started: h.RunStarted) -> None:
+        """Count the events that replay on ``code``, for the run at ``route`` and then for its descendants."""
         run = self._old.at(route)
         events = [start_on(code, started), *run.trace.history[1:]]
         self._runs[route] = code, events
@@ -96,6 +99,7 @@ class Replayed:
         requested = {e.path: e.version for e in run.trace.events if isinstance(e, h.ChildRequested)}
         for path, child in run.children.items():
             name, version = child.started.name, requested.get(path, 0)
+            # Look for the child's new code in its parent's file, in that file's imports, and then in the project.
             edited = code.sibling(name, child.started.version) or code.sibling(name, version)
             if edited is None:
                 edited = code.imported(name, version)
@@ -107,13 +111,17 @@ class Replayed:
         """Yield each run's first kept event whose cause in another run is not kept. Their times may be equal."""
         runs = dict(self._old.tree())
         dropped = {route: run.trace.events[self._counts[route] :] for route, run in runs.items()}
+        # The ids of the messages whose sending is dropped.
         unsent = {e.id for events in dropped.values() for e in events if isinstance(e, h.RunAsked)}
 
         def lacks_cause(route: Route, event: h.Event) -> bool:
             match event:
                 case h.ChildEnded(path) if path in runs[route].children:
+                    # The child's end is dropped if any of its events is.
                     return bool(dropped[self._old.newest_route((*route, path))])
                 case h.CancelRequested(reason) | h.RunEnded("terminated", [_, reason, *_]) if route:
+                    # The parent has closed this child, by abandoning it or by ending. Is that event of the parent
+                    # dropped?
                     before = runs[route[:-1]].trace.events[: self._counts[route[:-1]]]
                     closed = {e.path for e in before if isinstance(e, h.ChildAbandoned)}
                     return (
@@ -140,6 +148,7 @@ class Replayed:
         return replace(self._truncated((), cut_of), clock=clock)
 
     def _truncated(self, route: Route, cut_of: Callable[[History], int]) -> History:
+        """Return the run at ``route`` and its children on their new code, each with at most ``cut_of(run)`` events."""
         run, (code, events) = self._old.at(route), self._runs[route]
         cut = max(1, min(cut_of(run), self._counts[route]))
         started = {e.path for e in run.trace.events[:cut] if isinstance(e, h.ChildRequested)}
@@ -166,6 +175,7 @@ def _replaying_count(code: Code, run_id: RunId, events: Sequence[bytes]) -> int:
 
     Like `raftoral replay`, this also compares the steps, since a replay notices an inserted checkpoint only later.
     """
+    # The first divergence, or None.
     found = explain(run_id, code.begin(), events)
     end = len(events) if found is None or found.position is None else found.position
     with closing(Replay(run_id, code.begin(), lockstep=True, known=events)) as replay:

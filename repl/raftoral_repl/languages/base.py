@@ -1,7 +1,12 @@
 """The debugger's language-independent interface to workflow code, implemented by `rwf` and `python`.
 
 A *stop* is a point where the debugger can pause. A ``wait`` is a pending step. A value's *stored form* is its
-representation in a history, and `Typed` pairs a value with its type.
+representation in a history, and `Typed` pairs a value with its type. A *checkpoint* is a replicated variable of a
+workflow.
+
+The commands never ask which language a workflow has. `print total` calls `Code.evaluate` and `Code.text`, and `answer
+result = 1` calls `Code.evaluate_result`. While a history is replayed, the code reports each statement to a `Listener`,
+which records the stops.
 """
 
 from __future__ import annotations
@@ -32,6 +37,7 @@ if TYPE_CHECKING:
 VALUE_WIDTH: Final = 80
 """Number of characters of each value that a stop keeps."""
 NO_NAMES: Final[Mapping[str, Typed]] = MappingProxyType({})
+# A string literal, or any other single character.
 _TOKEN: Final = re.compile(r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[^"]""", re.DOTALL)
 
 
@@ -104,7 +110,7 @@ class Code(ABC):
     file: str
     line: int
     test_id: str
-    """The run id that tests use. Local runs use it too, so that a recorded test sees the same id."""
+    """The run id that tests use. Runs started in the debugger use it too, so that a recorded test sees the same id."""
     name_separator: str
     """The separator between an argument's name and its value."""
 
@@ -129,7 +135,7 @@ class Code(ABC):
         return []
 
     def imported(self, name: str, version: int) -> Code | None:
-        """Return a version of one of those workflows, or None."""
+        """Return a version of an `importable` workflow, or None."""
         return None
 
     # -------------------------------------------------------------- inputs, signals and results
@@ -154,7 +160,10 @@ class Code(ABC):
         """Validate an input as a node does, and return its stored form."""
 
     def check_typed_input(self, value: object, stored: Value) -> None:  # noqa: B027
-        """Reject what `encode_input` accepts only from programs. ``stored`` is its result for ``value``."""
+        """Apply the stricter checks for an input that the user has typed, such as for unknown fields.
+
+        ``stored`` is the result of `encode_input` for ``value``.
+        """
 
     @abstractmethod
     def validate_start_input(self, started: RunStarted) -> Value:
@@ -222,19 +231,24 @@ class Code(ABC):
 
     @abstractmethod
     def evaluate(self, text: str, scope: Scope) -> Typed:
-        """Return the value of an expression. ``scope`` may be that of another workflow, here and below."""
+        """Return the value of an expression.
+
+        Here and in the methods below, ``scope`` may be that of another workflow, even one in the other language.
+        """
 
     def _evaluate_foreign(self, text: str, scope: Scope, own: Callable[[Scope], Typed]) -> Typed:
-        """Evaluate an expression in the scope of other code or, if it is invalid there, by ``own`` in no frame.
+        """Evaluate an expression that is meant for this code, while the prompt is in the ``scope`` of other code.
 
-        So a value for a child can use the variables at the prompt, or else the child's language and types.
+        The user may stand in a parent, and give a result to its child. The expression is first tried with the parent's
+        variables. If it is invalid there, ``own`` evaluates it in the child's language, without variables.
         """
         try:
             return scope.code.evaluate(text, scope)
         except UsageError as error:
             kinds = scope.code.definition.kind, self.definition.kind
             if kinds == ("rwf", "python") and _has_interpolation(text):
-                raise  # Python would take a misspelt variable for text.
+                # In `.rwf`, "{nmae}" is an error. Python would accept it as plain text, and so hide the typo.
+                raise
             try:
                 return own(self.empty_scope(scope.names))
             except UsageError as other:
@@ -303,11 +317,13 @@ def _has_interpolation(text: str) -> bool:
 
 def split_arguments(text: str) -> Iterator[tuple[str, str]]:
     """Yield the name and the expression of each argument in a list. A positional one has the empty name."""
+    # `cuts` has the positions of the commas outside brackets and strings.
     depth, cuts = 0, [-1]
     for token in _TOKEN.finditer(text):
         depth += (token[0] in "([{") - (token[0] in ")]}")
         if token[0] == "," and not depth:
             cuts.append(token.start())
+    # A trailing comma starts no further argument.
     if text[cuts[-1] + 1 :].strip():
         cuts.append(len(text))
     for start, end in pairwise(cuts):

@@ -1,4 +1,8 @@
-"""Sample values of declared types, so that a hint can show a command that works as printed."""
+"""Sample values of declared types, so that a hint can show a command that works as printed.
+
+For a step that returns `Payment`, the hint is then ``answer result = Payment(id="text", amount=1)``. There is one
+function for the types of `.rwf`, and one for those of Python. The caller validates the sample, so it may be a guess.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +67,8 @@ def sample_of_rwf(kind: types.Type, workflow: Body, depth: int = 0) -> object:
             return {}
         case types.OptionalType(item) if depth < DEPTH_MAX:
             return sample_of_rwf(item, workflow, depth + 1)
+        # An enum has no empty value, so it may go deeper. Prefer a case without fields, which ends the recursion. One
+        # with fields is stored as [name, fields].
         case types.EnumType(name) if depth <= 2 * DEPTH_MAX:
             cases = workflow.definitions.known.enums[name].cases
             case_name = min(cases, key=lambda variant: bool(cases[variant].fields))
@@ -108,6 +114,7 @@ def _sample_of_class(
         return "{" + ", ".join(f'"{n}": {inner(t)}' for n, t in fields.items()) + "}"
     if issubclass(origin, Mapping):
         return "{}"
+    # A tuple of fixed length, unlike `tuple[int, ...]`.
     if origin is tuple and arguments and ... not in arguments:
         comma = "," if len(arguments) == 1 else ""
         return f"({', '.join(map(inner, arguments))}{comma})"
@@ -125,6 +132,7 @@ def sample_arguments(kind: Any, names: Mapping[str, Any]) -> str:
 
 
 def _fields(kind: Any) -> dict[str, Any]:
+    """Return the types of a class's public fields by name; empty if it has none, or has a sample of its own."""
     if kind in _PYTHON_SAMPLES or not (isinstance(kind, type) and has_fields(kind)):
         return {}
     return {

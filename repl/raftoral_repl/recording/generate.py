@@ -56,24 +56,29 @@ if TYPE_CHECKING:
     from raftoral_repl.history import History
 from raftoral_repl.recording.tree import TimedEvent
 
+# How often the mocks of one variant are adjusted before the next variant is tried.
 ROUNDS_MAX: Final = 8
 
 
 class _Variant(NamedTuple):
-    """One way to write the test. The fields without a docstring are options of `RwfWriter.attempt`."""
+    """One way to write the test. False, the simpler choice, is tried first."""
 
     omits: bool
+    """Whether the test leaves out the checkpoints and responses that differ from the history's."""
     stop: int | None
-    """One of `Tree.stop_times`."""
+    """After how many milliseconds the test stops, or None to let it run until nothing is left to do."""
     outages: Mapping[Step, Outage]
-    """See `with_outages`."""
+    """The steps whose mocks keep failing until the test's clock ends them."""
     replaces_errors: bool
+    """Whether each failed attempt gets an error that forces the recorded decision: to retry or to hold."""
     timed: bool
-    """See `Tree.calls_to_mock`."""
+    """Whether the mocks take as long as the recorded calls."""
     by_arguments: bool
+    """Whether a mock chooses its outcome by a call's arguments, and not only by the order of calls."""
     selects: bool
+    """Whether a message names its child by that child's arguments."""
     spread: bool
-    """See `Tree.external_events`."""
+    """Whether each message is sent a millisecond after what preceded it, to force their order."""
 
 
 def generate_test(history: History, title: str, file: Path | None) -> str:
@@ -87,6 +92,7 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
         raise UsageError(
             "this code diverges from the history; type `reload` to continue on it in a fork, or `export` the run"
         )
+    # `NEXT` is the key of a run's next history. A completed run has one only if a message has restarted it.
     if any(each.has_completed and NEXT in each.children for _, each in history.tree()):
         raise UsageError(
             "cannot record a run that a message has started again; write the test with "
@@ -96,12 +102,14 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
     writer = (
         RwfWriter(tree, code, file) if isinstance(code, RwfCode) else PythonWriter(tree, code, file)
     )
+    # For each failed round: in how many outcomes it differed, and the first. The closest round is reported.
     differences: list[tuple[int, str]] = []
     for variant in _variants(tree, writer, is_rwf=isinstance(code, RwfCode)):
         if _try_variant(variant, tree, writer, title, differences):
             return writer.finish()
     advice = "Save it with `export FILE.rhx`, and test that file with `raftoral replay` or `raftoral.testing.replay`"
-    if tree.is_parked:  # A replay passes on the faulty code.
+    # A bug has stopped the run. A test that only replays it would pass on the faulty code.
+    if tree.is_parked:
         advice = "Correct the code, `reload`, and complete the run in the fork; then record that"
     raise UsageError(
         writer.find_obstacle()
@@ -111,6 +119,7 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
 
 def _variants(tree: Tree, writer: RwfWriter | PythonWriter, *, is_rwf: bool) -> Iterator[_Variant]:
     """Yield the ways to write a test, from the simplest to the most specific one."""
+    # Only a failed attempt that was retried or held has a `kind`.
     has_kinds = any(call.kind for call in tree.calls(tree.settled))
     for omits, stop, outages, replaces_errors, (timed, by_arguments), selects, spread in product(
         # `PythonWriter` has no use for `omits`.
@@ -118,6 +127,7 @@ def _variants(tree: Tree, writer: RwfWriter | PythonWriter, *, is_rwf: bool) -> 
         tree.stop_times(),
         (tree.outages, {}) if tree.outages else ({},),
         (False, True) if has_kinds else (False,),
+        # The values of `timed` and `by_arguments`.
         ((False, False), (True, False), (True, True)),
         writer.child_selections(),
         (False, True),
@@ -140,10 +150,12 @@ def _try_variant(
     outages = variant.outages
     calls = tree.calls_to_mock(timed=variant.timed, stops=stop is not None)
     sent = tree.external_events(spread=variant.spread)
+    # How many attempts each outage has in the test, once a round has shown that.
     in_test: dict[Step, Outage] = {}
     expected = _outcomes(tree.settled, tree, stops=stop is not None)
     for _ in range(ROUNDS_MAX):
         if stop is not None and sent:
+            # The test must not stop before its last message.
             stop = max(stop, sent[-1].after)
         problem, settled = writer.attempt(
             title,
@@ -193,6 +205,8 @@ def _before_early_timeout(
     times = [each.after for each in sent]
     if stop is not None:
         times.append(stop)
+    # A test has no pauses, and its mocks' durations are approximate. So a message may come just after a timeout that it
+    # beat in the history.
     due = tree.early_timeout(settled) if timed or tree.has_pause else None
     if due is None or (moved := moved_before(times, due)) == times:
         return None
@@ -217,6 +231,8 @@ def with_testable_children(top: History) -> History:
     runs = [each for _, each in kept.tree()]
     all_ids = {each.trace.run_id for _, each in top.tree()}
     if mocked_ids := all_ids - {each.trace.run_id for each in runs}:
+        # An event is `derived` if another run of the tree has caused it, so the test does not supply it. If that run is
+        # now mocked, the test must.
         asks = (
             e for _, run in top.tree() if run.trace.run_id in mocked_ids for e in run.trace.events
         )
@@ -234,6 +250,7 @@ def _exchanged_with(run: History, others: set[RunId], sent: set[str]) -> Iterato
         if isinstance(wait, AskWait):
             if wait.effect.target in others:
                 yield position
+        # The event's second field is the id of the message.
         elif isinstance(event, h.MailReceived) and event[1] in sent:
             yield position
 
@@ -259,6 +276,7 @@ def untested_branches(file: str) -> list[str]:
 
 
 def _describe_step(step: Step) -> str:
+    """Name a step in a message. A child's relative id starts with a slash, which is dropped."""
     child, generation, path = step
     text = f"step `{path}` of the child {child[1:]}" if child else f"step `{path}`"
     return f"{text} in generation {generation}" if generation else text
@@ -271,6 +289,7 @@ def _call_outcomes(
     facts: dict[str, tuple[Any, ...]] = {}
     for call in tree.calls(settled):
         step = _describe_step(call.step)
+        # An outage has another number of attempts in a test, so that number is not compared.
         attempt = "an attempt" if call.step in tree.outages else f"attempt {call.attempt}"
         if not isinstance(call.outcome, WorkflowFailed):
             facts[step] = f"ends in {attempt} with", call.outcome
@@ -280,6 +299,7 @@ def _call_outcomes(
             facts[step] = (f"fails in {attempt}",)
         if call.failure and call.failure.held:
             wait = tree.mocked_steps[call.step].wait
+            # In doubt: the attempt may have done its work.
             doubt = " in doubt" if leaves_doubt(call.failure, wait) else ""
             facts[f"{attempt} of {step}"] = (f"is held{doubt}",)
     return facts
@@ -305,8 +325,9 @@ def _ending(
 def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, tuple[Any, ...]]:
     """Return what a test must reproduce: mocked steps' attempts, holds and outcomes, children's messages, the end.
 
-    Each subject has a description, and then any result. Errors that may have stand-ins compare equal, and so do
-    the attempts of an outage. A test that ``stops`` must also have received the same messages, and still wait.
+    The result maps a subject to a description and any result, as in ``{"the run": ("returns", 5)}``. The errors of
+    activities are not named, since a test may use others with the same effect. A test that ``stops`` must also have
+    received the same messages, and still wait for the same steps.
     """
     is_python = isinstance(tree.top.trace.code, PythonCode)
     facts = _call_outcomes(settled, tree, is_python=is_python)

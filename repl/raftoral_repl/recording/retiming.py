@@ -28,7 +28,7 @@ ATTEMPTS_MAX: Final = 2_000
 
 
 class Outage(NamedTuple):
-    """The number of ``retried`` failures that a history stores, and of all ``attempts``."""
+    """The length of an outage: its ``retried`` failures that the history stores, and all its ``attempts``."""
 
     retried: int
     attempts: int
@@ -41,13 +41,17 @@ def find_outages(calls: Iterable[Call], time_limited: Container[Step]) -> dict[S
         by_step[call.step].append(call)
     for step, attempts in by_step.items():
         retried = [*takewhile(lambda each: each.is_retried, attempts)]
+        # The step is still being retried at the end of the history.
         if len(retried) == len(attempts):
             outages[step] = Outage(len(retried), ATTEMPTS_MAX)
         elif retried and isinstance((end := attempts[len(retried)]).outcome, WorkflowFailed):
             name = end.outcome.name
-            is_long = step in time_limited or end.number > end.attempt  # Some are not stored.
+            # The step has a deadline, or so many attempts that some are not stored.
+            is_long = step in time_limited or end.number > end.attempt
+            # It ended with the same error that it was retried for, so time has run out.
             is_last_in_time = is_long and name == retried[-1].outcome.name
             if is_last_in_time or name in ("DeadlineExceeded", "Cancelled"):
+                # The cancellation came between two attempts, so the last number is no attempt.
                 is_unstarted = name == "Cancelled" and end.failure is None
                 outages[step] = Outage(len(retried), end.number - is_unstarted)
     return outages
@@ -58,17 +62,22 @@ def with_outages(
 ) -> Iterator[Call]:
     """Yield the calls, each outage with as many failures as it has ``in_test``. The test's clock then ends it."""
     for call in calls:
+        # The call is not part of an outage, or comes after it.
         if (outage := recorded.get(call.step)) is None or call.attempt > outage.retried + 1:
             yield call
             continue
         attempts = in_test[call.step].attempts if call.step in in_test else ATTEMPTS_MAX
+        # The last retried failure repeats for the remaining attempts. The call that ended the outage is left out.
         if call.attempt <= min(attempts, outage.retried):
             is_last = call.attempt == outage.retried
             yield call._replace(times=attempts - call.attempt + 1 if is_last else 1)
 
 
 def moved_before(times: list[int], due: int) -> list[int]:
-    """Return sorted times, with those from ``due`` on moved together, so that the first precedes it."""
+    """Return the sorted ``times``, with those from ``due`` on moved earlier by the same amount.
+
+    The first of those then lies just before ``due``: ``moved_before([1, 12, 15], 10)`` is ``[1, 9, 12]``.
+    """
     latest = max(0, due - 1)
     delay = next((each - latest for each in times if each > latest), 0)
     return [each - delay if each > latest else each for each in times]

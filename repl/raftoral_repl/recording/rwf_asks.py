@@ -7,7 +7,8 @@ workflow and the message, if any. The asks of one subject share their lines:
     mock NAME takes SPAN           the shortest of their durations, unless that is zero
     expect calls(NAME) == 3        and one more line for each recorded set of arguments that the test sends
 
-An ask that was delivered gets no mock, and a wait for a result gets no expectation. A subscription gets neither.
+An ask whose target runs in the test is *delivered*, and gets no mock. A wait for a result gets no expectation. A
+subscription to a topic gets neither.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ class _Asked(NamedTuple):
 
 
 class AskLines:
-    """Writes those lines for a run and its descendants, with the names of the file that ``inspector`` reads."""
+    """Writes those lines for a run and its descendants, with the names of the file that ``inspector`` reads.
+
+    ``never_ms`` is a duration that no test reaches. An ask that never ended takes that long.
+    """
 
     def __init__(self, runs: Sequence[History], inspector: Inspector, never_ms: int) -> None:
         self._inspector = inspector
@@ -88,6 +92,7 @@ class AskLines:
             if steps[0].wait.effect.verb == "result":
                 continue
             name, sent = self._name(steps[0]), [given for each, given in calls if each == subject]
+            # The text of each call, such as `stock.reserve(count: 2)`, with how often the test has made it.
             counts = {}
             for step in steps:
                 recorded = arguments_of(step.wait.effect)
@@ -97,6 +102,7 @@ class AskLines:
             yield from (f"expect calls({call}) == {count}" for call, count in counts.items())
 
     def _name(self, step: _Asked) -> str:
+        """Return an ask's subject as the test's file writes it, with the alias of its import if it has one."""
         ask = step.wait.effect
         message = f".{ask.name}" if ask.name else ""
         return (
@@ -109,9 +115,11 @@ def _selector(step: _Asked, arguments: dict[str, Any], file: Inspector) -> str:
     inspector = step.code.inspector.with_names_of(file)
     message = inspector.workflow.sent.get(step.wait.effect.subject)
     if message is None:
+        # An ask without a message, such as a cancellation, has only the target's id.
         values = {"id": Typed(arguments[""])}
     else:
         values = {
+            # A bare message has one unnamed parameter.
             name: Typed(arguments.get("" if message.is_bare else name), param.type)
             for name, param in message.params.items()
         }

@@ -33,7 +33,8 @@ _BUILT_IN: Final = {
 def leaves_doubt(event: AttemptFailed, wait: Wait) -> bool:
     """Return whether a stand-in must leave its step in doubt.
 
-    A bug of an idempotent activity is an exception. It held its step, but an unknown outcome would be retried.
+    That is so if the recorded attempt may have done its work, except after a bug in an idempotent activity. Such a bug
+    has held its step, whereas an error with an unknown outcome would be retried.
     """
     is_idempotent = isinstance(wait, ComputeWait) and wait.effect.call.idempotent
     is_bug = DOUBT_OF_BUG in failure_details(event.error)
@@ -42,6 +43,7 @@ def leaves_doubt(event: AttemptFailed, wait: Wait) -> bool:
 
 def outcome_to_mock(event: AttemptFailed, wait: Wait, *, was_in_doubt: bool) -> str:
     """Return the ``outcome`` of an error that has the same effect on its step as the recorded one."""
+    # Once a step is in doubt it stays so, and later attempts need not state that again.
     if leaves_doubt(event, wait) and not was_in_doubt:
         return "unknown"
     return "failed" if event.held else "unreached"
@@ -55,6 +57,7 @@ def with_outcome(error: WorkflowFailed, outcome: str) -> WorkflowFailed:
 def built_in_name(event: AttemptFailed, wait: ComputeWait, outcome: str) -> str:
     """Return the name of the stand-in for a `test` block. The step's ``retry`` treats both errors alike."""
     policy, recorded = wait.effect.options.policy, as_error(event.error)
+    # With attempt 0, only the policy's lists of errors decide, and not its limit on attempts.
     is_listed = policy.repeats(recorded.name, attempt=0, classes=recorded.classes)
     names = _BUILT_IN[outcome]
     return next((each for each in names if policy.repeats(each, attempt=0) == is_listed), names[0])

@@ -33,8 +33,11 @@ class Choices:
     """The stored values that the types of one run allow."""
 
     def __init__(self, code: Code) -> None:
+        # The types that were added. A list, since not every type is hashable.
         self._seen: list[Any] = []
+        # The stored members of each Python enum, by its tag, such as "#Plan".
         self._by_tag: dict[str, list[Any]] = {}
+        # For each untagged value, the choices of the first type that allows it.
         self._by_value: dict[str | int, list[Any]] = {}
         self._cases: dict[str, list[Any]] = {}
         """For each `.rwf` case with fields, the cases of its enum that have none."""
@@ -47,10 +50,11 @@ class Choices:
                 self._cases |= {name: plain for name, fields in cases if fields}
 
     def add_wait(self, wait: Wait) -> None:
-        """Add the declared type of the value that ends a wait."""
+        """Add the declared type of the value that ends a pending step."""
         effect = getattr(wait, "effect", wait)
         if isinstance(wait, ComputeWait):
             self._add_type(wait.effect.call.function)
+        # The attributes in which an effect may have a type, or a child's function.
         for declared in ("kind", "workflow"):
             self._add_type(getattr(effect, declared, None))
 
@@ -79,6 +83,7 @@ class Choices:
         parts = typing.get_args(kind)
         if typing.get_origin(kind) is Literal:
             self._add_values([*parts])
+            # A `Literal` may list members of an enum, which is then added too.
             parts = tuple(map(type, parts))
         elif inspect.isclass(kind) and issubclass(kind, Enum):
             with suppress(RaftoralError):  # Then no member can have been stored either.

@@ -10,6 +10,9 @@ the form of its secret, and the digits of a serial number keep different secrets
 
 A value of an enum or a `Literal` becomes one of its type's *choices* (`choices`). A *tag* on a stored value names the
 Python type that it had, and a mask keeps it.
+
+A `Masker` sees the events twice. The first pass collects the secrets. After `Masker.finish`, the second also replaces
+them where they occur inside other values.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ if TYPE_CHECKING:
 
     from raftoral_repl.redaction.choices import Choices
 
+# The fields of events that may contain a secret. Paths and ids may have been built from one.
 _VALUE_FIELDS: Final = (
     "input",
     "value",
@@ -59,6 +63,7 @@ _VALUE_FIELDS: Final = (
     "signal_id",
     "update_id",
 )
+# A string with one of these tags is a number that is stored as text.
 _NUMBER_TAGS: Final = ("$int", "$float", "$decimal")
 
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:[\d:.+Z-]+)?")
@@ -74,15 +79,19 @@ class Masker:
     """
 
     def __init__(self, names: set[str], choices: Choices, keeps_key: Callable[[str], bool]) -> None:
+        # Every name of a field or step that has occurred, so that a misspelt name can be reported.
         self.seen_names: set[str] = set()
+        # The keys of secret maps that were masked.
         self.masked_keys: set[str] = set()
         self._names, self._choices, self._keeps_key = names, choices, keeps_key
+        # Secret -> mask. The size of this dict is the next serial number.
         self._masks: dict[str, str] = {"": ""}
         self._byte_masks: dict[bytes, bytes] = {}
         self._substrings = Substrings()
 
     def finish(self) -> None:
         """Finish collecting secrets. From now on they are also replaced inside other strings and bytes."""
+        # A secret may occur both as text and as bytes. It gets the same mask in both forms.
         for data in self._byte_masks:
             with suppress(UnicodeDecodeError):
                 self._mask_text(data.decode())
@@ -90,6 +99,7 @@ class Masker:
         for text, mask in self._masks.items():
             self._substrings.add(text, mask)
         for data, dummy in self._byte_masks.items():
+            # Only the bytes that were not added as text above.
             if data.decode(errors="replace") not in self._masks:
                 self._substrings.add(data, dummy)
 
@@ -123,6 +133,7 @@ class Masker:
         new = {
             name: self.value(getattr(event, name)) for name in _VALUE_FIELDS if hasattr(event, name)
         }
+        # The step's own name: "charge" for the path "items[2]/charge#outcome".
         step = path_of(event).rpartition("/")[2].partition("#")[0]
         if new.keys() & {"value", "error", "details"} and self._is_secret(step):
             match event:
@@ -139,8 +150,10 @@ class Masker:
 
     def failure(self, failure: Any) -> Any:
         """Mask the message and the fields of a failure, and drop its traceback."""
+        # `origin`, if present, is the place where it was raised, and then a map with its traceback.
         name, message, fields, *origin = failure
         fields = {
+            # These two fields decide whether and when the step is retried, so a replay needs them.
             key: value if key in ("outcome", RETRY_AFTER) else self.value(value, secret=True)
             for key, value in fields.items()
         }
@@ -158,6 +171,7 @@ class Masker:
         if choices and (secret or (isinstance(value, str) and value in self._masks)):
             return self._choose(value, choices[0])
         match value:
+            # A `.rwf` enum case with fields. The name of the case stays.
             case [case, fields] if choices is not None and isinstance(case, str):
                 return [
                     case,
@@ -172,6 +186,7 @@ class Masker:
                 return _retagged(value, [self.value(item, secret=secret) for item in value])
             case _ if secret:
                 return self._dummy(value)
+            # No secret itself, but it may contain one. A choice must stay valid, so it is left alone.
             case str() if not choices:
                 data = self._substrings.replace(value.encode())
                 return _retagged(value, data.decode(errors="replace"))
@@ -181,22 +196,29 @@ class Masker:
                 return value
 
     def _choose(self, value: Any, choice: Any) -> Any:
+        """Return ``choice``, and note it as the mask of ``value``, so that other occurrences are replaced too."""
         if isinstance(value, str) and isinstance(choice, str):
             self._masks.setdefault(str.__str__(value), str.__str__(choice))
         return choice
 
     def _map(self, value: dict[str, Any], *, secret: bool) -> Any:
+        """Mask the values of a map, and its keys too unless it is a record, whose keys are the names of its fields."""
         items = [self.value(v, secret=self._is_secret(k) or secret) for k, v in value.items()]
         if _inner_tag(value)[:1] == RECORD:
             return _retagged(value, dict(zip(value, items, strict=True)))
+        # Stored keys are strings. If they were something else, `extra` has the original keys, or the one tag that they
+        # share.
         originals = getattr(value, "extra", None)
         if isinstance(originals, str):
             originals = [int(k) if originals == "$int" else tagged(originals, k) for k in value]
+        # The stored form of each new key -> (the key itself, its value).
         pairs = {}
         for at, (text, key, item) in enumerate(zip(value, originals or value, items, strict=True)):
             masked = self._key(text, key, at) if secret else self.value(key)
             pairs[str(flatten(masked, packable=True))] = masked, item
         result = {text: item for text, (_, item) in pairs.items()}
+        # A plain map is stored sorted. If masking has changed the order of its keys, only a tagged map keeps the code's
+        # order.
         if not isinstance(value, TaggedMap) and [*result] == sorted(result):
             return result
         keys = [key for key, _ in pairs.values()] if originals else None
@@ -212,10 +234,13 @@ class Masker:
         return position + 1 if type(key) is int else self.value(key, secret=True)
 
     def _mask_text(self, text: str, tag: str = "") -> str:
+        """Return the mask of a secret string, and create one on first use."""
+        # An exact `str`, without the tag.
         text = str.__str__(text)
         return self._masks.setdefault(text, _mask(text, len(self._masks), tag))
 
     def _dummy(self, value: Any) -> Any:
+        """Return the mask of a secret scalar. `Moment` and `Span` are a tagged timestamp and a tagged duration."""
         match value:
             case str() if _inner_tag(value) in _NUMBER_TAGS:
                 return _retagged(value, "1")
@@ -241,6 +266,7 @@ class Masker:
 
 
 def _inner_tag(value: Any) -> str:
+    """Return a value's tag, or the innermost of its nested tags; empty if it has none."""
     return value.tag.rpartition(NESTED)[2] if isinstance(value, Tagged) else ""
 
 
@@ -255,11 +281,13 @@ def _mask(text: str, number: int, tag: str) -> str:
         return (date(1970, 1, 1) + timedelta(number)).isoformat() + re.sub(r"\d", "0", text[10:])
     if _TIME.fullmatch(text):
         return f"{number // 3600 % 24:02}:{number // 60 % 60:02}:{number % 60:02}"
+    # The string is the stored form of an object, such as a URL or an IP address, whose class must accept the mask.
     if tag[:1] == CONVERTED:
         if scheme := _URL.match(text):
             return f"{scheme[0]}example.com/{number}"
         with suppress(ValueError):
             return str(type(ip_address(text))(number))
+    # Keep the punctuation, and fill the other places from the right with the number's digits, and then with zeros.
     digits = [*str(number)]
     chars = []
     for char in reversed(text):

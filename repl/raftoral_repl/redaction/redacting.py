@@ -12,6 +12,8 @@ redaction fails.
 
 A stored map does not say whether its keys are data, as in ``{"ann@example.com": 3}``, or field names that the code
 reads. So replays determine which keys must stay.
+
+An event is `Yielded` if the code produces it, as it does a checkpoint or a log line. A ``wait`` is a pending step.
 """
 
 from __future__ import annotations
@@ -81,7 +83,8 @@ class _Redactor:
     def __init__(self, trace: Trace, names: set[str]) -> None:
         self._trace, self._names = trace, names
         self._choices = Choices(trace.code)
-        # The records of `.rwf` are plain maps, and an export has their declarations.
+        # The records of `.rwf` are stored as plain maps. Their field names are no secrets, since an export has the
+        # source that declares them. So take every `name:` in the source for a field.
         definition = trace.code.definition
         declared = re.findall(r"(\w+)\s*:", definition.source) if definition.kind == "rwf" else ()
         self._fields = {*declared}
@@ -96,9 +99,11 @@ class _Redactor:
                 opened = sorted(replay.waits.keys() - seen)
                 seen.update(opened)
                 self._calls.append({path: _outgoing(replay.waits[path]) for path in opened})
+            # The recorded run may itself be stopped by a bug. Only further ones are due to the dummy values.
             self._bugs = len(replay.bugs)
 
     def _replay(self, run_id: RunId, events: Sequence[h.Event]) -> Replay:
+        """Return a new replay. It is told in advance which children and branches ``events`` open."""
         known = [
             h.encode(e, floats=True)
             for e in events
@@ -107,6 +112,7 @@ class _Redactor:
         return Replay(run_id, self._trace.code.begin(), known=known)
 
     def _collect(self, masker: Masker) -> Masker:
+        """Show ``masker`` the events from outside the code, so that it learns their secrets, and return it."""
         for event in self._trace.events:
             if not isinstance(event, h.Yielded):
                 masker.event(event)
@@ -128,13 +134,16 @@ class _Redactor:
         masker.finish()
         events = [*map(masker.event, self._trace.events)]
         run_id = RunId(masker.value(self._trace.run_id))
+        # A step's path may contain a secret too. This maps each recorded path to its masked form.
         paths = {path: masker.value(path) for calls in self._calls for path in calls}
         written: list[bytes] = []
         with closing(self._replay(run_id, events)) as replay:
             try:
                 for at, recorded in enumerate(self._trace.events):
+                    # Mask it again, since the replay so far may have revealed derived secrets.
                     event: Any = masker.event(recorded)
-                    if hasattr(event, "path"):  # A derived value may equal the name of a step.
+                    # But keep the path from before: a derived secret may happen to equal the name of a step.
+                    if hasattr(event, "path"):
                         event = event._replace(path=path_of(events[at]))
                     written.append(_regenerate(event, replay, masker))
                     replay.feed(written[-1])
@@ -153,6 +162,7 @@ def _outgoing(wait: Wait | None) -> object:
     if not isinstance(wait, ComputeWait):
         return None
     call = wait.effect.call
+    # The arguments without and with the fields that have their defaults. `full` is None if there are none.
     given, full = wait.rules.values.fingerprint(call.args, dict(call.kwargs))
     return full or given, wait.effect.options.token
 
@@ -196,10 +206,12 @@ def _regenerate(event: h.Event, replay: Replay, masker: Masker) -> bytes:
         if isinstance(event, h.Logged):
             event = event._replace(text="")  # The recorded text may be derived from a secret.
     elif isinstance(event, h.ActivityEnded | Attempt):
+        # Give the event the call that the code makes now. If the code does not wait for it, use an empty packed list.
         event = as_called(event, wait.call if isinstance(wait, WorkWait) else b"\x90")
     elif isinstance(event, h.RunAsked):
         if not isinstance(wait, AskWait):
             raise _diverged(replay, replay.position)
+        # A request to another run. Take what the code sends now.
         event = cast("h.RunAsked", h.decode(wait.request))._replace(id=event.id)
     elif isinstance(event, h.UpdateAnswered) and isinstance(wait, UpdateWait):
         event = _respond_again(event, wait, masker)
@@ -211,6 +223,7 @@ def _respond_again(event: h.UpdateAnswered, wait: UpdateWait, masker: Masker) ->
 
     If the handler now accepts what it refused, or the reverse, the whole recorded response is masked.
     """
+    # `decide` runs the handler, as on a node. For an update it only asks for the next message.
     mailbox = SimpleNamespace(request=lambda _name: (event.update_id, event.value))
     match decide(wait, cast("RunState", mailbox)):
         case Settle(h.UpdateAnswered() as again) if again.ok == event.ok:

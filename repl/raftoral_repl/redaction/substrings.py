@@ -30,6 +30,7 @@ class Substrings:
 
     def replace(self, data: bytes) -> bytes:
         """Return ``data`` with masks for its secrets. Of those that start at one position, the longest counts."""
+        # `data[:copied]` is already in `parts`.
         parts, copied = list[bytes](), 0
         for at in range(len(data) if self._masks else 0):
             if at >= copied and (lengths := self._lengths.get(data[at : at + SUBSTRING_MIN])):

@@ -41,9 +41,11 @@ def capture_output() -> Iterator[Capture]:
             stack.enter_context(redirect_stdout(sink))
             stack.enter_context(redirect_stderr(sink))
         else:
+            # Keep a copy of descriptor 1, standard output, on which the screen is drawn.
             terminal = stack.enter_context(os.fdopen(os.dup(1), "w", encoding=encoding))
             for number, stream in enumerate((sys.stdout, sys.stderr), 1):
                 stream.flush()
+                # On exit these run in reverse: flush into the file, restore the descriptor, and close its copy.
                 stack.callback(os.close, saved := os.dup(number))
                 stack.callback(os.dup2, saved, number)
                 stack.callback(stream.flush)

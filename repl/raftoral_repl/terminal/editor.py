@@ -60,6 +60,7 @@ def lexer_of(session: Session) -> Lexer:
 
 @cache
 def _lexer(is_python: bool) -> Lexer:
+    # Only the suffix of this name matters.
     return PygmentsLexer.from_filename("a.py") if is_python else PygmentsLexer(RwfLexer)
 
 
@@ -108,8 +109,10 @@ def input_history() -> History:
         folder = (Path(base) if base else Path.home() / ".local" / "state") / "raftoral"
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / "repl_history"
+        # Typed commands may contain the values of runs, so only the user may read the file.
         path.touch(mode=0o600)
     except OSError, RuntimeError:
+        # `Path.home` raises `RuntimeError` if there is no home folder.
         return InMemoryHistory()
     return FileHistory(path)
 
@@ -145,6 +148,7 @@ class LineMode:
         """Submit `reload` when the draft is saved. The next prompt restores any partial input."""
         while not self._session.has_changed:  # noqa: ASYNC110 - no event to await
             await asyncio.sleep(POLL_INTERVAL_S)
+        # The user may have pressed Enter in the meantime.
         if not self._prompt.app.is_done:
             buffer = self._prompt.default_buffer
             self._partial_input, buffer.document = buffer.document, Document("reload")

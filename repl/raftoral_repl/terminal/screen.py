@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
     from raftoral_repl.terminal.capture import Capture
 
-# Terminals send F17 for Shift-F5, and so on.
+# The command of each function key. Terminals send F17 for Shift-F5, and so on.
 KEYS: Final = {
     "f1": "help", "f5": "continue", "f6": "reverse-continue", "f7": "forks", "f10": "next", "f11": "step",
     "f17": "reverse-continue", "f22": "reverse-next", "f23": "reverse-step",
@@ -120,6 +120,7 @@ class Pane(UIControl):
 
     def create_content(self, width: int, height: int) -> UIContent:
         rows = self.rows
+        # Keep the cursor in the middle, except near either end.
         self.window.vertical_scroll = max(0, min(rows.current - height // 2, rows.size - height))
         row = (lambda at: _wrap(rows.row(at), width)) if self.window.wrap_lines() else rows.row
         return UIContent(row, rows.size, Point(0, rows.current))
@@ -135,7 +136,10 @@ class Pane(UIControl):
         size, row, current = self.rows
         order = (*range(current + 1, size), *range(current))
         matches = (
-            at for at in order if text.lower() in "".join(part[1] for part in row(at)).lower()
+            # A row is a list of (style, text).
+            at
+            for at in order
+            if text.lower() in "".join(part[1] for part in row(at)).lower()
         )
         self.scroll(next(matches, current) - current)
 
@@ -147,8 +151,10 @@ def _wrap(row: StyleAndTextTuples, width: int) -> StyleAndTextTuples:
     for is_space, group in groupby(explode_text_fragments(row), lambda each: each[1] == " "):
         word = [*group]
         size = fragment_list_width(word)
+        # Drop the spaces at the start of a wrapped line.
         if is_space and padded and not column:
             continue
+        # The word does not fit here, but would fit on a line of its own.
         if not is_space and size <= width < column + size:
             padded.append(("", " " * (width - column)))
             column = 0
@@ -174,13 +180,16 @@ class FullScreen:
         # The positions for Alt-Left and Alt-Right; `_visit` is the index of the current one.
         self._visited: list[tuple[History, int, Route]] = []
         self._visit = -1
+        # The status bar, the prompt, and the error of the last poll of a live run.
         self._bar = self._prompt = self._follow_error = ""
         # The stop that the source pane displays.
         self._shown: object = None
+        # Whether a command is running.
         self._busy = False
         self._panes = self._source, self._state, self._events, self._log = tuple(
             map(Pane, ("source", "state", "history", "output"))
         )
+        # The pane that `/text` searches.
         self._searched = self._source
         search = SearchToolbar()
         self._input = TextArea(
@@ -193,6 +202,7 @@ class FullScreen:
             accept_handler=self._accept,
             search_field=search,
             dont_extend_height=True,
+            # `enter_binding` recognizes the prompt by this name.
             name="DEFAULT_BUFFER",
         )
         self._app: Application[None] = Application(
@@ -207,6 +217,8 @@ class FullScreen:
         )
 
     def _layout(self, search: SearchToolbar) -> FloatContainer:
+        """Arrange the panes. The source is beside the state and the history, or above them in a narrow terminal."""
+
         def share(weight: int) -> Dimension:
             return Dimension(preferred=1, weight=weight)
 
@@ -235,6 +247,7 @@ class FullScreen:
         """Return the height of the output pane. It grows to show all that the latest command has printed."""
         rows, columns = get_app().output.get_size()
         lines = (_wrap([("", each.text)], columns) for each in self._output[self._latest :][-rows:])
+        # One row for the title. `-(-a // b)` divides and rounds up, and an empty line takes a row too.
         needed = 1 + sum(-(-fragment_list_width(each) // max(1, columns)) or 1 for each in lines)
         height = max(2, needed, rows // 4)
         return Dimension(min=2, preferred=height, max=height)
@@ -258,6 +271,7 @@ class FullScreen:
             except EOFError:
                 pass  # The terminal was closed.
             finally:
+                # If the screen has failed to start or has ended, the main thread must not wait forever.
                 running.set()
                 self._submitted.put("quit")
 
@@ -299,6 +313,7 @@ class FullScreen:
             self._refresh()
 
     def write(self, line: Line) -> None:
+        # So that what the application has printed appears before this line.
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
         self._add_output(line)
@@ -334,6 +349,7 @@ class FullScreen:
                 self._refresh()
             self._follow_error = ""
         except RaftoralError as error:
+            # Report an outage once, and not every second.
             if not self._follow_error:
                 self._follow_error = visible(f"{error}; showing the history as it was last fetched")
                 self.write(Line(self._follow_error, "error"))
@@ -342,6 +358,7 @@ class FullScreen:
         """Go back or forward in the list of visited positions."""
         if (
             0 <= self._visit + by < len(self._visited)
+            # The history of that position may be gone, as after another `open`.
             and self._visited[self._visit + by][0] in self._session.run.histories
         ):
             self._visit += by
@@ -356,6 +373,7 @@ class FullScreen:
             code = history.trace.code.definition
             top = session.run.root
             place = top, session.at, session.run.route
+            # As in a browser, a new position discards those ahead of it.
             if self._visited[self._visit : self._visit + 1] != [place]:
                 self._visit += 1
                 self._visited[self._visit :] = [place]
@@ -387,6 +405,7 @@ class FullScreen:
         self._app.invalidate()
 
     def _toggle_breakpoint(self, line: int) -> None:
+        """Submit the command that sets or removes a breakpoint at a line of the displayed file."""
         if self._session.opened is not None:
             file = self._session.trace.stops[self._session.focus].file
             place = line if file == self._session.trace.code.file else f"{file}:{line}"
@@ -401,6 +420,7 @@ class FullScreen:
             self._app.layout.focus(self._searched.window)
         else:
             self._submitted.put(buffer.text)
+        # prompt-toolkit then clears the input.
         return False
 
     def _pane(self) -> Pane:
@@ -416,6 +436,7 @@ class FullScreen:
         self._input.document = Document(text)
 
     def _interrupt(self) -> None:
+        """Handle Ctrl-C: clear the prompt, and interrupt the main thread if a command is running."""
         self._start_input("")
         if self._busy:
             platforms.interrupt()
@@ -432,6 +453,7 @@ class FullScreen:
 
     def _keys(self) -> KeyBindings:
         keys, put = enter_binding(), self._submitted.put
+        # A pane has no text buffer, unlike the prompt.
         in_pane = Condition(lambda: self._app.layout.current_buffer is None)
         empty = has_focus(self._input) & Condition(lambda: not self._input.text)
 
@@ -464,7 +486,10 @@ class FullScreen:
 
 
 def _state_label(session: Session) -> str:
-    """Return the name of the current history, or "live"; and whether the run is held, parked or paused."""
+    """Return the name of the current history, or "live"; and whether the run is held, parked or paused.
+
+    A *held* run waits for an operator's decision on a failed step, and a *parked* one for the fix of a bug.
+    """
     run = session.run
     tree = [each for _, each in run.current.tree() if not each.has_ended]
     labels = [] if session.is_live else [run.root.name]
@@ -486,6 +511,7 @@ def _breakpoints_by_line(session: Session) -> dict[int, int]:
         if each.kind == "break"
     )
     return {
+        # `at` is (file, line). Without a file, a breakpoint is in the workflow's own.
         at[1]: number
         for number, at in places
         if at and file.endswith(at[0] or session.trace.code.file)
