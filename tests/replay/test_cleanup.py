@@ -243,8 +243,8 @@ def test_runs_of_the_last_release_keep_their_rule():
     """Their histories record the interrupted clean-up."""
 
     class OldWorld(World):
-        def _start_command(self, *args):
-            return replace(super()._start_command(*args), rules=RELEASE_0_4.number)
+        def _start_command(self, *args, **options):
+            return replace(super()._start_command(*args, **options), rules=RELEASE_0_4.number)
 
     assert done(played(with_finally, cancel=["3s"], world_class=OldWorld)) == ["use"]
 
