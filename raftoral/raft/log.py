@@ -27,15 +27,13 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.errors import CorruptionError
 from raftoral.ids import Index, Term
-from raftoral.raft.messages import NUMBER_MAX, Entry, EntryKind
+from raftoral.raft.messages import Entry, EntryKind
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftoral.raft.messages import ConfState, HardState, Snapshot
 
-NO_LIMIT: Final = NUMBER_MAX
-"""A value for ``bytes_max`` that limits nothing."""
 ENTRY_OVERHEAD_BYTES: Final = 16
 """Bytes that each entry counts towards size limits, in addition to its data."""
 

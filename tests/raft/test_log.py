@@ -8,8 +8,8 @@ import pytest
 
 from raftoral.errors import CorruptionError
 from raftoral.ids import Index, Term
-from raftoral.raft.log import NO_LIMIT, CompactedError, MissingError, RaftLog
-from raftoral.raft.messages import ConfState, Entry, EntryKind, Snapshot, SnapshotMeta
+from raftoral.raft.log import CompactedError, MissingError, RaftLog
+from raftoral.raft.messages import NUMBER_MAX, ConfState, Entry, EntryKind, Snapshot, SnapshotMeta
 from tests.raft.network import MemoryLog
 
 
@@ -25,7 +25,7 @@ def make(*terms: int, kept: int = 0, base: int = 0) -> tuple[RaftLog, MemoryLog]
     return RaftLog(stored, Index(base), kept), stored
 
 
-@pytest.mark.parametrize("kept", [0, 100, NO_LIMIT])
+@pytest.mark.parametrize("kept", [0, 100, NUMBER_MAX])
 def test_random_use_reads_like_a_list(kept: int) -> None:
     """Appends, overwrites, stores, applies and compactions read like one list of entries."""
     random = Random(kept % 97)
@@ -65,7 +65,7 @@ def test_random_use_reads_like_a_list(kept: int) -> None:
             first = log.first_index()
             assert log.last == len(model)
             low = random.randint(first, log.last + 1)
-            assert list(log.slice(Index(low), Index(log.last + 1), NO_LIMIT)) == model[low - 1 :]
+            assert list(log.slice(Index(low), Index(log.last + 1), NUMBER_MAX)) == model[low - 1 :]
             for index in range(first, log.last + 1):
                 assert log.term(Index(index)) == model[index - 1].term
 
@@ -131,11 +131,11 @@ def test_a_hint_skips_whole_terms(index: int, term: int, found: tuple[int, int])
 
 def test_slices_are_bounded_but_never_empty() -> None:
     """A byte limit cuts a slice, across storage and memory, but one entry always goes."""
-    log, _ = make(1, 1, kept=NO_LIMIT)
+    log, _ = make(1, 1, kept=NUMBER_MAX)
     log.append(entry(1, 3))
     assert len(log.slice(Index(1), Index(4), 0)) == 1
     assert len(log.slice(Index(1), Index(4), 2 * 17)) == 2
-    assert len(log.slice(Index(1), Index(4), NO_LIMIT)) == 3
+    assert len(log.slice(Index(1), Index(4), NUMBER_MAX)) == 3
 
 
 def test_what_is_out_of_the_log_says_why() -> None:
@@ -146,9 +146,9 @@ def test_what_is_out_of_the_log_says_why() -> None:
     with pytest.raises(CompactedError):
         log.term(Index(5))
     with pytest.raises(CompactedError):
-        log.slice(Index(6), Index(8), NO_LIMIT)
+        log.slice(Index(6), Index(8), NUMBER_MAX)
     with pytest.raises(MissingError):
-        log.slice(Index(7), Index(10), NO_LIMIT)
+        log.slice(Index(7), Index(10), NUMBER_MAX)
     with pytest.raises(MissingError):
         log.term(Index(9))
 
@@ -159,7 +159,7 @@ def test_a_snapshot_stands_for_the_whole_log_until_it_is_installed() -> None:
     snapshot = Snapshot(SnapshotMeta(Index(9), Term(3), ConfState()))
     log.restore(snapshot)
     assert (log.first_index(), log.last, log.last_term, log.committed) == (10, 9, 3, 9)
-    assert not log.next_committed(NO_LIMIT)
+    assert not log.next_committed(NUMBER_MAX)
     with pytest.raises(CompactedError):
         log.term(Index(2))
     stored.install(snapshot)

@@ -76,9 +76,9 @@ SPEC: Final = DurabilityEngineSpec(
 class OperationScope(AbstractCapability[Any]):
     """Encloses the hooks of the other capabilities, so that it sees their operations and their errors."""
 
-    def __init__(self, id_of: Callable[[RunContext[Any]], str] | None) -> None:
+    def __init__(self, id_of: Callable[[RunContext[Any]], str]) -> None:
         self._id_of = id_of
-        """Returns the turn's id, as ``Durable(by=...)`` defines it. None without ``by``."""
+        """Returns the turn's id, as ``Durable(by=...)`` defines it."""
 
     def get_ordering(self) -> CapabilityOrdering:
         """Place this capability outside all others."""
@@ -90,13 +90,8 @@ class OperationScope(AbstractCapability[Any]):
             return await handler()
         # `identity` names the part for the operations before the first request, so a later attempt must get the same
         # one. The responses in the history tell a follow-up from the first turn with that id.
-        if self._id_of is None:
-            identity = digest_arguments(
-                [ctx.prompt, ctx.messages, ctx.deps, ctx.user_id, ctx.metadata]
-            )
-        else:
-            responses = [each for each in ctx.messages if isinstance(each, ModelResponse)]
-            identity = digest_arguments([self._id_of(ctx), responses])
+        responses = [each for each in ctx.messages if isinstance(each, ModelResponse)]
+        identity = digest_arguments([self._id_of(ctx), responses])
         operations = Operations(ctx.run_id, f"{agent_name(ctx)}~start.{identity[:16]}")
         sequential = ctx.agent.parallel_tool_call_execution_mode("sequential")
         with operations.active(), sequential if has_state(ctx) else nullcontext():

@@ -56,7 +56,6 @@ class Shape(NamedTuple):
     steps: int
     divergence: list[str]
     changes_compensation: bool = False
-    encrypted: bool = False
     has_timer: bool = False
     crashes: bool = False
 
@@ -261,7 +260,6 @@ def replay_by_shape(
                 steps=len(steps),
                 divergence=divergence,
                 changes_compensation=verdict.is_compensation,
-                encrypted=bool(history.stored),
                 has_timer=has_pending_timer(events),
                 crashes=verdict.crashes,
             )

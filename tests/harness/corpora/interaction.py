@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING
 from raftoral.errors import RaftoralError, Unavailable
 from raftoral.ids import NO_NODE, Index, NodeId, Term
 from raftoral.raft.config import OnRemoval, Role
-from raftoral.raft.log import NO_LIMIT
 from raftoral.raft.membership import ConfChangeError
 from raftoral.raft.messages import (
+    NUMBER_MAX,
     ConfChange,
     ConfState,
     Entry,
@@ -509,10 +509,10 @@ def _config(block: Block, node: NodeId) -> Config:
         election_ticks=_ELECTION_TICKS,
         heartbeat_ticks=1,
         random_below=lambda _: 0,
-        message_bytes_max=NO_LIMIT,
-        committed_bytes_max=_number(block, "max-committed-size-per-ready", NO_LIMIT),
+        message_bytes_max=NUMBER_MAX,
+        committed_bytes_max=_number(block, "max-committed-size-per-ready", NUMBER_MAX),
         inflight_max=_number(block, "inflight", 2**31),
-        uncommitted_bytes_max=NO_LIMIT,
+        uncommitted_bytes_max=NUMBER_MAX,
         kept_bytes_max=0,
         check_quorum=flag("checkquorum"),
         pre_vote=flag("prevote"),

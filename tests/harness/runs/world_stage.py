@@ -79,7 +79,7 @@ class _Calls:
         routing = SimpleNamespace(
             serve=lambda *_: None, serve_plain=lambda *_: None, state=lambda _: world.reader
         )
-        self._lookup = Lookup(routing, None, {1: _Owner(world)}, None)
+        self._lookup = Lookup(routing, None, {1: _Owner(world)})
         self._world, self._services, self._now = world, services, now
         self._in_flight = []
         self.histories = defaultdict(list)
