@@ -33,12 +33,20 @@ period."""
 
 
 class ExitGate(Runner):
-    """A runner that runs nothing: it keeps the uninterruptible attempts that would start while the process exits."""
+    """Keeps the uninterruptible attempts that would start while the process exits.
+
+    A `Runner` normally starts an attempt's code in a task, a thread or a process. While the gate is closed, such
+    attempts are given to this runner instead, which starts nothing.
+    """
 
     def __init__(self, sink: Sink, withdraw: Callable[[Attempt], bool]) -> None:
-        """``withdraw`` returns an unstarted attempt to its run, which decides again."""
+        """``sink`` carries a runner's reports to the node, and has the node's event loop.
+
+        ``withdraw`` takes back an attempt that has not started, so that its workflow run can start the step later.
+        """
         super().__init__(sink)
         self.closed_at: float | None = None
+        """The loop's time at which the gate was closed. None while it is open."""
         self._uses_grace = False
         self._return_to_run = withdraw
         self._waiting: set[Attempt] = set()
@@ -48,17 +56,14 @@ class ExitGate(Runner):
     ) -> None:
         """Wait for the uninterruptible attempts. With ``close``, start no further ones meanwhile.
 
-        With ``uses_grace``, this wait counts towards the grace period of the stop that follows. It is unset if another
-        `atexit` hook runs before that stop.
-
-        Only with both flags may the wait outlast a grace period. Otherwise an attempt may be waiting for a sign from
-        such a hook, or from another thread, to finish.
+        A stop gives running attempts a *grace period* in which to finish. With ``uses_grace``, the time spent here is
+        deducted from it. The caller unsets that flag if another `atexit` hook will run before the node's stop.
         """
         self._uses_grace = uses_grace
         attempts = [each for each in in_flight if each.effect.call.uninterruptible]
         if close:
             self.closed_at = self._sink.loop.time()
-            # This affects only those that have not started yet.
+            # Take back the attempts that have not started yet. This does nothing to those that are running.
             for attempt in attempts:
                 self._return_to_run(attempt)
 
@@ -66,7 +71,12 @@ class ExitGate(Runner):
             return [each for each in attempts if not each.over]
 
         with logging_awaited(running):
+            # Wait until none is running, but for at most one grace period. The second argument tells `wait` whether a
+            # longer wait may follow.
             await wait.for_grace(lambda: not running(), running)
+            # Then keep waiting, by default without a limit. That is safe only if the node's stop comes next. If another
+            # thread or `atexit` hook has yet to run, an attempt may be waiting for it, as for an event that the hook
+            # sets, and the process would never exit.
             if close and uses_grace:
                 await wait.for_unrepeatable(running)
         self._sink.loop.call_later(REOPEN_AFTER_S, self._open)
@@ -82,9 +92,11 @@ class ExitGate(Runner):
 
         def is_over() -> bool:
             now = self._sink.loop.time()
+            # No time at the gate counts, or the stop has not had its minimum yet.
             if closed_at is None or not self._uses_grace or now - stop_at < GRACE_MIN_S:
                 return False
-            # Each attempt gets a whole period, counted from the closing or from its own start, whichever is later.
+            # Each attempt gets a whole period, counted from the closing or from the start of its code (`begun_at`),
+            # whichever is later.
             starts = [each.begun_at or now for each in in_flight() if each not in self._waiting]
             return bool(starts) and now - max(closed_at, *starts) >= grace_s
 
@@ -97,12 +109,12 @@ class ExitGate(Runner):
             self._return_to_run(attempt)
 
     def run(self, attempt: Attempt, prepared: Any) -> None:
-        """Keep an attempt from its runner."""
+        """Keep an attempt here instead of starting it. ``prepared``, the call that a real runner makes, is dropped."""
         attempt.runner = self
         self._waiting.add(attempt)
 
     def waits_for(self, attempt: Attempt) -> str:
-        """Return what views show. The attempt counts as waiting for a thread."""
+        """Return what an operator sees as the reason why the attempt has not started: it waits for a thread."""
         return "thread"
 
     def withdraw(self, attempt: Attempt) -> bool:
@@ -110,5 +122,6 @@ class ExitGate(Runner):
         if attempt not in self._waiting:
             return False
         self._waiting.remove(attempt)
+        # Tell the node that the attempt's code will never run, which frees its place in a queue with limits.
         self._sink.report_exit(attempt)
         return True

@@ -64,9 +64,10 @@ class JobRequest(NamedTuple):
     rules: int
     """The number of the run's `Rules`: the replay behaviour of the release that started it."""
     is_exact: bool
-    """False if values are converted as for a `.rwf` workflow."""
+    """False for a workflow in Raftoral's own language (`.rwf`), whose values are plain data without Python types."""
     info: StepInfo | None
-    """What a transactional activity needs to know about its step."""
+    """The facts about the step for a *transactional* activity, which commits a row with its result to the application's
+    database, together with its work."""
     progress: tuple[int, int]
     """An activity can save intermediate results, its *parts*, with `remember`. This is the number of attempts since the
     step last saved a new one, and the most parts that an earlier attempt got through."""
@@ -84,7 +85,8 @@ class JobRequest(NamedTuple):
         cls, call: Invocation, arguments: bytes, context: ActivityContext, labels: Attempting
     ) -> JobRequest:
         """Return the request for an attempt whose ``arguments`` are from `pack_arguments`."""
-        # The pulse is the state that an attempt shares with its owner. Its `results` serve a transactional activity.
+        # The *pulse* is the mutable state that an attempt shares with its owner, such as its heartbeat. `results.info`
+        # describes the step, for an activity that records its result in its own database transaction.
         results = context.pulse.results
         return cls(
             activity=call.activity,
@@ -120,8 +122,9 @@ class JobRequest(NamedTuple):
         # Its attempt must have the same key as one on a newer worker.
         if not key and rules_of(self.rules).fits_keys and fit_key(default_key) != default_key:
             key = fit_key(default_key)
-        # Unless the call is a probe, which only asks the database about the step, this field carries the rows of the
-        # run's earlier steps, for the worker to check. An old worker gets none.
+        # `info.failure` has two uses. In a *probe*, a call that only asks the database whether the step has committed,
+        # it is a failure to record. Otherwise it lists the rows of the run's earlier steps, so that the worker can
+        # check that the database still has them. An old worker lacks that check, so clear the list.
         if info is not None and info.failure and not info.probe:
             info = info._replace(failure=pack(None))
         return self._replace(rules=min(self.rules, RELEASE_2_0.number), key=key, info=info)
@@ -133,7 +136,7 @@ class JobRequest(NamedTuple):
         )
 
     def memory(self, known: Mapping[str, bytes]) -> Memory:
-        """Return the attempt's `Memory` in the receiving process. The ``known`` parts are sent separately."""
+        """Return the object in which `remember` looks up parts. ``known`` has those of earlier attempts, by name."""
         memory = Memory(known, unpack_error(self.part_refusal), *self.progress)
         memory.newest = self.newest_part
         return memory
@@ -170,7 +173,7 @@ def unpack_error(data: bytes) -> RaftoralError | None:
 def pack_arguments(call: Invocation, values: Values) -> bytes:
     """Return the stored form of a call's arguments. Raises an error for those that cannot be serialized."""
     args, kwargs = [*call.args], dict(call.kwargs)
-    # The fast path returns nothing for values that it cannot handle.
+    # `fast` converts and packs in one pass, and returns nothing for values that it cannot handle.
     if data := fast.pack_encoded([args, kwargs], values):
         return data
     stored = [values.encode(args, "args"), values.encode(kwargs, "kwargs")]
@@ -197,6 +200,7 @@ def read_arguments(
     A call ``by_name`` may pass *raw data*, such as a dict for a Pydantic model, which is validated. With ``plain``, raw
     data is passed on as it is.
     """
+    # `hints` has the type of each parameter, and `raw` the names of the parameters that may get raw data.
     hints, raw = rules.hints.of(function), converted_parameters(function) if by_name else ()
 
     def convert(data: bytes, name: str) -> Any:
@@ -205,6 +209,7 @@ def read_arguments(
             if plain:
                 return fast.read_unchecked(data, Any, rules.values, name)
             return read_argument(function, value, name)
+        # Read the stored value as its declared type. "Unchecked" means that the sender may not have validated it.
         return fast.read_unchecked(data, hints.get(name, Any), rules.values, name)
 
     return map_arguments(function, args, kwargs, convert)

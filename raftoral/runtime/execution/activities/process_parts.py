@@ -47,8 +47,8 @@ class ProcessParts:
         future: Future[None] = Future()
         with self._lock:
             self._pending[part] = future
-        # The last field says whether this attempt has come as far as the one before it. Only then is a new part
-        # progress.
+        # `is_ending` is set by `end_if_blocked`. `has_used_newest` says whether this attempt has reached the part at
+        # which the previous one stopped. Only then does the node count a new part as progress.
         if self.memory.is_ending or not self._send(
             "part", part, pack_value(value), self.memory.has_used_newest()
         ):

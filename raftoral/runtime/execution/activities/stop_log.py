@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.execution.activities.attempt import Attempt
 
+# `escape_record` escapes unprintable characters in what is logged.
 log = OwnLogger("raftoral.stopping", escape_record)
 
 EVERY_S: Final = 10.0

@@ -90,7 +90,10 @@ class Throttle(Runner):
     """A runner that only delays: it keeps the attempts of `producers` until the log has room for their results."""
 
     def __init__(self, sink: Sink, withdraw: Callable[[Attempt], bool]) -> None:
-        """``withdraw`` returns an unstarted attempt to its run, which decides again."""
+        """``sink`` carries a runner's reports to the node, and has the node's event loop.
+
+        ``withdraw`` takes back an attempt that has not started, so that its workflow run can start the step later.
+        """
         super().__init__(sink)
         self.producers: dict[tuple[str, str], _Producer] = {}
         self.remaining_s: Callable[[Attempt], float] = lambda _attempt: inf
@@ -132,7 +135,7 @@ class Throttle(Runner):
         self._changed_runs.add(run_id)
 
     def run(self, attempt: Attempt, prepared: Any) -> None:
-        """Pass an attempt to its real runner, now or when there is room."""
+        """Pass an attempt and its ``prepared`` call to its real runner, ``attempt.runner``, once there is room."""
         producer = self.producers[producer_of(attempt)]
         # The log has caught up with this activity.
         if not (producer.waiting or any(each.is_pending() for each in producer.results)):
@@ -157,6 +160,7 @@ class Throttle(Runner):
         producer = self.producers.get(producer_of(attempt))
         if producer is None or producer.waiting.pop(attempt, None) is None:
             return False
+        # Tell the node that the attempt's code will never run.
         self._sink.report_exit(attempt)
         return True
 

@@ -111,7 +111,9 @@ class CacheBudget:
         started, size = self._guard.clock(), run.size
         # `__sizeof__` is application code, and may raise or be aborted. The base alone counts then.
         with suppress(BaseException):
+            # `root` is the run's top branch of code, and `cells` are the handles of its checkpoints.
             estimate = partial(estimate_size, replay.root, replay.cells)
+            # The guard charges the time to this workflow version. `is_final` grants the full time limit.
             size += self._guard.run((RUN, run.name, run.version), estimate, run, is_final=True)
         # `cost` is the time that the run's code has used. The executor weighs the run again when `cost` passes
         # `weigh_at`.

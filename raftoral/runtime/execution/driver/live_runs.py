@@ -51,14 +51,14 @@ def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = Tr
     Unset ``is_due`` for a step whose next attempt is not due yet: that this node is leaving does not delay it then.
     """
     cached = executor.cached.get(run_id)
-    # `core` is the run's state machine. This node cannot run the step, or is leaving and will not.
+    # `core` is the run's state machine. Either this node's code cannot run the step, or the node is leaving.
     if cached is not None and (
         cached.core.is_unrunnable(path) or (is_due and _is_left(cached, path))
     ):
         return "node that can run it"
     slot_permit = None if cached is None else cached.permits.get(path)
-    # The step has no attempt yet. It waits for room unless it has got that, or still waits for the limits of its queue
-    # (`backlog.queued`).
+    # A step that has requested a slot permit has no attempt yet. It waits for room, unless the permit is granted, or
+    # the step must first pass the limits of its own queue (it is then in `backlog.queued`).
     if isinstance(slot_permit, SlotPermit) and not (
         slot_permit.is_granted or slot_permit in slot_permit.backlog.queued
     ):
@@ -75,7 +75,8 @@ def _is_left(cached: CachedRun, path: str) -> bool:
     # progress.
     if not isinstance(wait, ComputeWait) or wait.is_held or core.is_in_flight(path):
         return False
-    # With `core.held`, this node starts no step of this run. It also starts none of the `held_activities`.
+    # A leaving node either starts no step of this run at all (`held`), or only none that calls one of the
+    # `held_activities`.
     return core.held or wait.effect.call.activity in core.held_activities
 
 
@@ -84,6 +85,7 @@ def taker_of(executor: Executor, run_id: RunId, path: str) -> str:
     cached = executor.cached.get(run_id)
     attempt = None if cached is None else cached.attempts.get(path)
     job = None if attempt is None else attempt.job
+    # A `RemoteJob` is an attempt for another process. It has a `session` once a worker or node has fetched it.
     return job.session.name if isinstance(job, RemoteJob) and job.session else ""
 
 

@@ -37,12 +37,13 @@ class LongRetries:
             # The step will be attempted again, unless it is `held`: then it waits for an operator.
             if isinstance(event, AttemptFailed) and not event.held:
                 if event.failing_since:
-                    # Events are in the run's own time. The offset converts that to the log's time.
+                    # Times in events are on the run's own clock. Adding the offset converts them to the clock of the
+                    # group's log, which `count_long` uses.
                     steps[event.path] = event.failing_since + run.clock_offset
             elif isinstance(event, AttemptFailed | ActivityEnded | StepSkipped):
                 steps.pop(event.path, None)
-                # If it is unknown whether a step has done its work, a saga repeats it under this longer path to find
-                # out. That repetition is over too.
+                # A saga may repeat a step to find out whether it has done its work. That repetition has the step's path
+                # with the suffix `OUTCOME`, and is over too.
                 steps.pop(event.path + OUTCOME, None)
         # A run that is paused, stopped or over makes no attempts.
         if steps and run.status == runs.RUNNING:

@@ -36,6 +36,8 @@ class Outages:
 
     def on_start(self) -> None:
         """Count the time since the last entry that this node has applied as an outage. A restart always is one."""
+        # `port` is this node's access to the group. `now` is the group's time, and `runs.clock` that of the last
+        # applied entry.
         down_ms = self._port.now() - runs.clock(self._port.reader)
         # Date the last contact back, at least so far that `last` sees an outage.
         self.heard_at = self._clock() - max(down_ms / 1000, 2 * OUTAGE_MIN_S)

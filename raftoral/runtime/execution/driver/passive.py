@@ -26,7 +26,11 @@ new owner, or a new history or code."""
 
 
 class PassiveExecutor(Executor):
-    """Keeps every live run *evicted*: known by its id and owner, and never replayed."""
+    """Keeps every live run *evicted*: known by its id and owner, and never replayed.
+
+    It uses two fields of `Executor`. ``evicted`` maps the id of each run that is not in memory to a summary, which here
+    has only the owner. ``_port.reader`` reads the group's stored state.
+    """
 
     def _load_all(self) -> None:
         for run_id, owner, _ in runs.live_owners(self._port.reader):
@@ -48,4 +52,4 @@ class PassiveExecutor(Executor):
         """Do nothing: this node replays no run."""
 
     def retry_bars(self) -> None:
-        """Do nothing: this node calls no activity."""
+        """Do nothing. Other nodes call activities here, to write *bars*: rows that block late database commits."""

@@ -50,7 +50,11 @@ class PoolLines:
 
 
 class PoolLine(Line):
-    """The steps of one activity and group that wait for a slot."""
+    """The steps of one activity and group that wait for a slot.
+
+    `Line` provides ``queued``, the steps that must first pass the limits of their own queue; ``waiting``, the number
+    that wait for a slot; and ``granted``, the number that have their permit.
+    """
 
     def __init__(self, count_pooled: Callable[[], int]) -> None:
         """``count_pooled`` returns how many attempts wait in the pool."""
@@ -85,7 +89,11 @@ class PoolLine(Line):
 
 
 class PoolPermit(SlotPermit):
-    """A request for a slot in a pool of this node."""
+    """A request for a slot in a pool of this node.
+
+    `SlotPermit` provides ``backlog``, its line; ``permit``, the permission of the step's own queue, if it has one; and
+    ``on_change``, which tells the step's run that it may start (True) or has lost its place (False).
+    """
 
     __slots__ = ("_is_in_process",)
     backlog: PoolLine

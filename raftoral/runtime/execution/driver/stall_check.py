@@ -78,6 +78,7 @@ class StallCheck:
             cached = self._cache.get(run_id)
             if cached is None or not (neglected := _neglected_work(cached)):
                 continue
+            # `core` is the run's state machine, and `run` its stored record.
             run = cached.core.run
             # Any sign of life changes this: a new owner (`epoch`), an event (`length`), a heartbeat (`events_beside`),
             # or another try of a failed action (`retries`).

@@ -123,6 +123,7 @@ class Terminations:
             waits = [
                 each for each in replay.waits.values() if is_current or each.path in cached.attempts
             ]
+            # Bar the transactional ones among these steps. `started` is the run's first event.
             self._fences.on_terminated(cached, run, waits, replay.started, self._port.reader)
             if is_current:
                 self._list(run, replay, waits)
@@ -146,6 +147,7 @@ class Terminations:
 
     def _list(self, run: Run, replay: Replay, waits: Sequence[Wait]) -> None:
         """Report to the group those of the open steps that are in doubt."""
+        # The two functions say whether a step needs a queue's permission to start, and whether it gets a bar instead.
         command = terminations.report(
             run, replay, waits, self._env.is_limited, self._fences.applies
         )
@@ -231,7 +233,8 @@ class Terminations:
         run = job.run
         if not job.events:
             raise ResultExpired(f"the history of run {run.id} is gone")
-        # `Fences` expects a run in memory. This one is only a stand-in, which is in no cache and never acts.
+        # `Fences`, which writes the bars, takes the run as a `CachedRun`: the form in which a node keeps a run that it
+        # executes. So build one just for this job. It is in no cache, and never acts.
         cached = CachedRun(run.id, RunOwner(self._node, run, self._env))
         events = await self._plain_events(job, cached)
         loader, code = self._fences.loader, cached.definition
@@ -261,6 +264,7 @@ class Terminations:
         reader = self._port.reader if job.dropped is None else job.dropped
         if run.encrypted:
             cached.vault = cached.core.decrypted = Vault(self._port.sealer(), run, lambda: None)
+            # The calls that are stored in plaintext, because the run became encrypted only by a later retry.
             cached.vault.readable = readable_calls.of_run(reader, run)
         vault = cached.vault
         # The encrypted calls of the steps that retries have dropped.

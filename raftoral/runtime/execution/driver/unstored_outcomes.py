@@ -60,10 +60,13 @@ class UnstoredOutcomes:
         """At a stop, write what these runs have not committed, and keep the rows of an earlier stop that still wait."""
         rows = dict(self.by_run)
         for cached in [*cache]:
+            # `core` is the run's state machine. `unstored_ends` gives each pending step (`wait`) whose attempt has
+            # ended, with its uncommitted event, or with an empty one if the stop has cut the attempt off.
             run, vault, own = cached.core.run, cached.vault, []
             for wait, event in cached.core.unstored_ends():
                 state, stored = _state_of(run, wait), event
-                # Only an encrypted run has a vault. To seal an event is to encrypt it.
+                # Only an encrypted run has a vault. `seal_event` encrypts the event, except for what must stay
+                # readable: the checkpoints by which runs are searched, and calls from before the encryption.
                 if event and vault is not None:
                     stored = b""  # If the encryption fails, the attempt counts as cut off.
                     with suppress(RaftoralError):
@@ -87,6 +90,7 @@ class UnstoredOutcomes:
         is_pending = False
         for path, state, event in rows:
             wait = core.replay.waits.get(path)
+            # The step is still a pending call of an activity, in the same state. `vault.event` gives the plaintext.
             if isinstance(wait, ComputeWait) and _state_of(core.run, wait) == state:
                 core.restore_end(wait, vault.event(event) if event and vault else event)
                 is_pending = True

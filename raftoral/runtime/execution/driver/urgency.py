@@ -45,7 +45,8 @@ def remaining_s(attempt: Attempt) -> float:
 
     Any of them may lead the code to cancel the step, so it does not matter in which branch it is.
     """
-    # The token is (the run's state in memory, the path of the step). `core` is the run's state machine.
+    # The driver has labelled the attempt with a `token`: (the run in memory, the path of the step). `core` is the run's
+    # state machine.
     cached, _ = attempt.token
     owner: RunOwner = cached.core
     now, run = owner.now(), owner.run
@@ -64,15 +65,18 @@ def _due_of(wait: Wait, now: Millis) -> Millis | None:
         # `due` is set once the timer is recorded in the history.
         case TimerWait() | SignalWait():
             return wait.due or timer_due(wait.effect, now)
+        # A call of an activity, which may have a deadline for all its attempts together.
         case ComputeWait():
             return wait.due or _after(wait.effect.options.deadline, now)
-        # A callback, which an outside service completes, before it is opened. `beat` is set if the service must send
-        # heartbeats. The replay does not know when the last one came, so such a callback may expire at any time.
+        # A callback is a step that an outside service completes. This one still waits for the token that identifies it.
+        # If the service must send heartbeats (`beat`), it may expire at any time, since the replay does not know when
+        # the last one came. Otherwise its time limit is `within`.
         case TokenWait():
             return now if wait.effect.beat else _after(wait.effect.within, now)
         # The same callback once it is open.
         case CallbackWait():
             return now if wait.beat else wait.due
+        # These have no time of their own at which they expire.
         case UpdateWait() | ValueWait() | ChildWait() | AskWait() | VerdictWait():
             return None
         case _:

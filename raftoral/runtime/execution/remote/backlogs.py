@@ -26,7 +26,15 @@ if TYPE_CHECKING:
 
 
 class Backlog(Line):
-    """The remote steps of one `Shape`, and the sessions that can take them."""
+    """The remote steps of one `Shape`, and the sessions that can take them.
+
+    `Line` provides these fields:
+
+        queued      the steps that must first pass the limits of their own queue
+        waiting     how many steps wait for a slot; ``_heap`` has them, oldest first
+        granted     how many steps have their slot permit
+        on_change   has the dispatcher check whether a permit can be granted
+    """
 
     def __init__(self, shape: Shape, now: float, on_change: Callable[[], None]) -> None:
         super().__init__(on_change)
@@ -42,7 +50,8 @@ class Backlog(Line):
         self.jobs: OrderedDict[RemoteJob, None] = OrderedDict()
         """The jobs that any session may take."""
         self.probes: OrderedDict[RemoteJob, None] = OrderedDict()
-        """The calls that only consult the database row of a transactional step. They need no slot."""
+        """The *probes*: calls of an activity that only ask the application's database whether a step's transaction has
+        committed. They need no slot."""
 
     @property
     def needs_taker(self) -> bool:

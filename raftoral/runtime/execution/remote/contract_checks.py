@@ -61,6 +61,7 @@ def mismatch(declarations: bytes, registry: Registry) -> str | None:
     except Exception:  # Annotations are the application's code, and must not end a session.
         log.exception("this worker cannot compare its functions with a workflow's declarations")
         return None
+    # `visible` escapes unprintable characters.
     return visible(found)[:REASON_LENGTH_MAX]
 
 
@@ -108,7 +109,8 @@ async def check_workers(
             view.mismatches.append(
                 f"{definition} does not match the activities of worker {session.name}: {result}"
             )
-    # An activity that a node has is checked by that node. What is left is only on workers that are not connected.
+    # Warn of the activities that nobody has checked. Each node checks its own (`by_node`). So those that remain among
+    # the activities of other processes (`elsewhere`) are only on workers that are not connected.
     checked = {name for name, _ in chosen}.union(
         *(each.activities for each in offers.by_node.values())
     )

@@ -123,8 +123,8 @@ class Link:
         """End the session when any of its tasks ends, and log the error, if any."""
         error = None if task.cancelled() else task.exception()
         if error is not None and not self.is_closed:
-            # A `UsageError` that was worth repeating comes from a proxy. Otherwise, a session that expires without jobs
-            # is routine, as when its node restarts.
+            # A session that expires without jobs is routine, as when its node restarts. But warn if its requests have
+            # kept failing with a `UsageError`: that points to a proxy which rejects them.
             is_refused = isinstance(self._last_error, UsageError)
             is_routine = isinstance(error, SessionEnded) and not (self.jobs or is_refused)
             log.log(
@@ -281,13 +281,14 @@ class Link:
                 job.permitted_until = max(job.permitted_until, until)
         for data in news.orders:
             order: protocol.Order = protocol.decode(protocol.ORDERS, data)
+            # A deploy asks this worker to compare its functions with the types that a workflow declares.
             if isinstance(order, protocol.Check):
                 found = contract_checks.mismatch(order.declarations, self.taker.registry)
                 self.send(protocol.Checked(order.job, found))
             elif (job := self.jobs.get(order.job)) is not None:
                 job.handle(order)
-            # The job has not started here. An order of any other kind is then about one that has exited, and is
-            # ignored.
+            # This taker has no such job. `Known` brings a part for one that is about to start, and `Run` starts it. Any
+            # other order is about a job that has exited, and is ignored.
             elif isinstance(order, protocol.Known):
                 self._known[order.job][order.part] = order.event
             elif isinstance(order, protocol.Run):
@@ -355,6 +356,7 @@ class Link:
         has_orders = self._news.has_orders or any(self.reserved)
         # Ask for new jobs only when all reports have fitted, and no earlier request is still being filled.
         if not (self._send_buffer.size or any(self.reserved)):
+            # The taker divides its free slots among its sessions. This gets our share, for each pool.
             take = self.reserved = self.taker.share_for(self, self._just_freed)
         # After the last job has ended, its run's next step is likely to follow, so the owner may wait for that.
         lingers, self._just_freed = any(self._just_freed) and not self.jobs, [0, 0]

@@ -94,10 +94,13 @@ class Continuation:
                 "it is parked; migrate it without --as-new, or first fix the code of its version"
             )
             raise self._refusal("it is being cancelled" if run.cancel_asked else parked)
+        # `missing` says what this node lacks to run a version's code.
         if missing := self._trials.loader.missing(new) or self._trials.loader.missing(own):
             raise self._refusal(missing)
         try:
             history = plain_history(self._reader(), self._cached)
+            # The plan says whether the run has only waited since its last `HistoryIsLong`, and has its pending steps
+            # (`waits`).
             plan = await self._trials.plan_continuation(run.id, own, history)
             if plan.refusal:
                 raise self._refusal(plan.refusal)
@@ -148,7 +151,7 @@ class Continuation:
         last = ContinuedAsNew(plan.started.input, migrated=True)
         events = [encode(each, floats=True) for each in (last, *first)]
         if run.encrypted or self._port.encrypts_all():
-            # The checkpoints by which runs are searched may stay in plaintext.
+            # `seal_event` encrypts an event. The checkpoints by which runs are searched may stay in plaintext.
             searched = self._trials.loader.search(new)
             events = [await self._port.sealer().seal_event(each, searched) for each in events]
         if sum(map(len, events)) > SETTLE_BYTES_MAX:
@@ -171,6 +174,7 @@ class Continuation:
     def _open_work(self, plan: idle_loops.Plan) -> MoveView:
         """Return the view of a move now, with the children, callbacks and updates that it would end."""
         reader, run_id = self._reader(), self._run.id
+        # A child ends with its parent's history, unless its `close` policy is to abandon it.
         ended = (child for _, child in children.open_children(reader, run_id))
         callbacks = (each for each in plan.waits if isinstance(each, CallbackWait))
         return MoveView(

@@ -92,8 +92,8 @@ class Decryptor:
             vault.ensure_decrypted(runs.live_history(reader, cached.id))
         if vault.backlog and not self._feed_backlog(cached, vault):
             return False
-        # What the run reads next is known only once its code has processed all events. If one time slice is not enough,
-        # have the run processed again.
+        # What the run reads next is known only once its code has processed all events. `unfed` has those that are left.
+        # If one time slice is not enough, or the code was aborted as too slow, have the run processed again.
         if (replay := core.replay) is not None and replay.unfed:
             self._replayer.advance(cached, replay)
             if replay.unfed or cached.is_aborted:

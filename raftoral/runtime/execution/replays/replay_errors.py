@@ -37,6 +37,7 @@ def describe_divergence(error: NonDeterminismError, divergence: Divergence | Non
     # Parked runs are grouped and counted by the start of their reason, so that must not name the run.
     lines = [str(error).removeprefix(f"run {run_id}").lstrip(":, ")]
     if divergence is not None:
+        # A sentence on the step that differs, and one indented line for each difference.
         lines += [divergence.words, *(f"  {each}" for each in divergence.differences)]
     lines.append(
         f"{_COMMANDS}`raftoral history {shlex.quote(run_id)} --export run.rhx`, then `raftoral replay run.rhx`"
@@ -67,6 +68,8 @@ def log_and_describe(run: Run, error: BaseException, guard: Guard) -> str:
         return f"{name!s}: {message!s}"
 
     try:
+        # The guard charges the time to this workflow version. `is_final` grants the full time limit, since there is no
+        # second try.
         description = guard.run((RUN, run.name, run.version), describe, run, is_final=True)
     except StepTooLong:
         abort = guard.watchdog.describe_abort()

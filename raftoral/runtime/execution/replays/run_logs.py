@@ -37,10 +37,12 @@ def write_log(run: Run, cached: CachedRun | None, data: bytes) -> None:
     line = decode(data)
     assert isinstance(line, Logged)
     replay = None if cached is None else cached.core.replay
-    # The event has no source location. The replay has noted it, by the step's path.
+    # The event has no source location. The run's replay has noted (file, line) in `logged_at`, under the step's name
+    # (`path`).
     location = None if replay is None else replay.logged_at.pop(line.path, None)
     if log.isEnabledFor(logging.INFO):
         file, line_number = location or (run.name, 0)
+        # `visible` escapes unprintable characters.
         args = run.id, "encrypted" if run.encrypted else visible(line.text)
         extra = {**log_fields(run), "step": line.path}
         log.log_at((file, line_number, run.name), logging.INFO, "run %s: %s", args, extra=extra)

@@ -1,11 +1,12 @@
 """Reads and decrypts what a trial needs.
 
 Before a run moves to another version, a *trial* replays it on that code, without changing anything (`trials`). The
-trial needs the run's history, the earlier histories whose results a retry reuses, and the messages that the run has yet
-to read. It runs in a thread, where it must not touch the store. So these functions fetch its inputs on the node's loop,
-in plaintext.
+trial needs the run's history, and the messages that the run has yet to read. If the run was retried, it also needs the
+earlier histories, since the run reuses the results of steps that completed there. A trial runs in a thread, where it
+must not touch the store. So these functions fetch its inputs on the node's loop, in plaintext.
 
-A ``sealer`` wraps the application's encryption codec. It is None for a run that is not encrypted.
+A ``sealer`` wraps the application's encryption codec. To *open* is to decrypt. It is None for a run that is not
+encrypted.
 """
 
 from __future__ import annotations

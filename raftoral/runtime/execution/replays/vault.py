@@ -125,6 +125,7 @@ class Vault:
         Returns None if the codec may await, there are too many values, or ``work`` fails. The caller then repeats
         the work in a task, which reports any error.
         """
+        # A variant that never awaits. It is None if the application's codec may.
         sealer = self.sealer.immediate
         if sealer is None or count > INLINE_MAX:
             return None
@@ -211,6 +212,7 @@ class Vault:
         """
         if plain in map(str.encode, VALUE_KINDS) or (self.readable and self.readable.has(plain)):
             return plain
+        # `bare` returns only the keyed digest of a value, without any ciphertext.
         return self.sealer.bare(plain)
 
     def plain_call(self, stored: bytes) -> bytes:
@@ -252,14 +254,17 @@ class Vault:
 
     async def _encrypt(self, settle: Settle, sealer: Sealer) -> Settle:
         """Return a settlement with its events encrypted, and its history digest (``chain``) translated to match."""
+        # These stay in plaintext: the checkpoints by which runs are searched, and the `readable` calls.
         search, calls = self._run.search, self.readable
         events = [await sealer.seal_event(data, search, calls) for data in settle.events]
         # If this settlement does not follow the last one that was encrypted here, its `chain` is used as it is.
         if settle.chain not in self._tips:
-            # Leftovers were rejected, or else are decrypted like any other event.
+            # The earlier events in `_proposed` were then probably rejected. If one does commit, it is decrypted like
+            # any other.
             self._proposed.clear()
         self._proposed.update(zip(events, settle.events, strict=True))
         self.problem = ""
+        # Translate the hash of the history so far. Then note both hashes as they will be after this settlement.
         chain = self._tips.get(settle.chain, settle.chain)
         tip = extend_chain(settle.chain, filter_history_events(settle.events))
         self._tips = {tip: extend_chain(chain, filter_history_events(events))}

@@ -121,7 +121,8 @@ class Watchdog:
         self._watched, _local.watchdog = threading.get_ident(), self
         if hasattr(time, "pthread_getcpuclockid"):
             self._cpu_time = partial(time.clock_gettime, time.pthread_getcpuclockid(self._watched))
-        # This installs the hook for log records, which calls `record_hooks`.
+        # Have `_before_record` called before each log record is created. `mute_replays` installs the hook in `logging`
+        # that calls the `record_hooks`.
         mute_replays()
         record_hooks.append(self._before_record)
         self._thread.start()

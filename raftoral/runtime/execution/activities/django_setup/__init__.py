@@ -24,5 +24,8 @@ class ProjectNotImported(UsageError):
     __module__ = "raftoral.runtime.execution.activities.django_context"
 
     outcome = "unknown"
-    """Before a transactional step fails, a call of its activity checks whether it has committed after all. If that call
-    ends with this error, it has not found out."""
+    """Says that this error does not show whether the step has done its work.
+
+    Before a step that commits a database transaction is recorded as failed, its activity is called once more, only to
+    check whether the transaction has committed after all. If that call raises this error, it has checked nothing.
+    """

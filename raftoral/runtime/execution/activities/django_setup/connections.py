@@ -40,6 +40,7 @@ def with_request_cleanup(call: Callable[[], Any]) -> Callable[[], Any]:
     async def on_loop(work: Callable[[], Any] = call) -> Any:
         from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
+        # Import the project's URLconf and template tags, which may connect signal receivers.
         if not surroundings.is_imported:
             await asyncio.to_thread(surroundings.import_project_once)
         with surroundings.Surroundings():

@@ -71,11 +71,12 @@ def _changes() -> dict[str, Any]:
 def _encode(value: object) -> bytes | None:
     """Return a setting's packed value, or None if it has objects, which the helper process could not rebuild."""
     try:
+        # Convert it as the values of workflows are converted for storage, which keeps exact types such as tuples.
         stored = EXACT_VALUES.encode(value)
-        # It cannot be stored at all.
+        # An instance of an application's class could only be read back with that class.
         return None if holds_objects(stored) else pack(stored, floats=True)
     except Exception:
-        return None
+        return None  # It cannot be stored at all.
 
 
 @functools.cache
@@ -96,5 +97,6 @@ def apply(changed: str) -> None:
     holder = UserSettingsHolder(settings._wrapped)  # noqa: SLF001
     encoded: Any = unpack(b64decode(changed))
     for name, data in encoded.items():
+        # `result_as` reverses the conversion in `_encode`.
         setattr(holder, name, result_as(unpack(data)))
     settings._wrapped = holder  # noqa: SLF001 - as `override_settings` does, which needs the apps
