@@ -35,12 +35,14 @@ def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> A
 
     ``last`` is the outcome of its last attempt, unless the failure itself says that this may have taken effect.
     """
-    # An attempt that never started says nothing, so the outcome of the earlier ones counts.
+    # `wait` is the pending step, and `wait.outcome` the outcome of its earlier attempts. That counts if the last
+    # attempt never started.
     outcome = wait.outcome if last is AttemptOutcome.NOT_STARTED else last
     if (implied := outcome_of_failure(failure)).may_have_effect:
         outcome = implied
     elif outcome is AttemptOutcome.UNKNOWN:
         failure = keep_outcome_unknown(failure, always=True)  # Workflow code can read that mark.
+    # The step has recorded `parts`, or an attempt has `reached` some.
     elif wait.parts or wait.reached or wait.outcome is AttemptOutcome.PARTIAL:
         outcome = AttemptOutcome.PARTIAL  # Some attempt has done part of the work.
     # The events of early releases have no such field, and their runs keep that form.
@@ -52,6 +54,8 @@ def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> A
 
 def outcome_of_raising(wait: ComputeWait, name: str, classes: Sequence[str]) -> AttemptOutcome:
     """Return the outcome of an attempt that started and failed, unless its failure implies another one."""
+    # `name` and `classes` are the exception's. `cancelling` says that the step's branch has been cancelled, and `undo`
+    # is the step's compensation.
     if wait.cancelling and name == "Cancelled":
         if wait.outcome is AttemptOutcome.UNKNOWN:
             return AttemptOutcome.UNKNOWN  # A cancellation says nothing about earlier attempts.
@@ -126,7 +130,8 @@ def mark_outcome(failure: Failure, *, done: bool) -> Failure:
     assert isinstance(details, dict)
     if done:
         return [name, message, {**details, "outcome": AttemptOutcome.DONE.value}, *rest]
-    # The mark belongs to another run, which the activity awaited.
+    # If the failure says "done" all the same, it was raised by another run, which the activity awaited. That says
+    # nothing about this step's work.
     if details.get("outcome") == AttemptOutcome.DONE:
         return [name, message, {**details, "outcome": "unknown"}, *rest]
     return failure

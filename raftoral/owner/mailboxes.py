@@ -40,8 +40,9 @@ if TYPE_CHECKING:
 OPEN_TAKES: Final = 2
 """A backlog includes new messages until this many were taken from it.
 
-When a timer becomes due, this node may not have applied all earlier messages yet. The first one that it takes may have
-been proposed before that time. Once the second is committed, it has applied every entry from before that time.
+A timer is due at 12:00, but this node's copy of the log may lag, and lack messages from 11:59. The node is sure to have
+them once an event that it proposed after 12:00 is committed. Its event for the first message may have been proposed
+before 12:00, so only the event for the second message proves that.
 """
 
 
@@ -90,7 +91,8 @@ def rivals(replay: Replay, fired: Sequence[str]) -> Iterator[tuple[str, MessageW
 
 def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[MessageWait]:
     """Yield the waits for a message that are siblings or rivals of a ``fired`` timer."""
-    # A timer's path is `group/branch/step`. Its siblings are the waits anywhere in that group.
+    # A timer's path is `group/branch/step`. Its *siblings* are the waits anywhere in that group of parallel branches,
+    # whether or not the group is a race.
     groups = {path.rpartition("/")[0].rpartition("/")[0] for path in fired}
     prefixes = tuple(f"{group}/" for group in groups if group)
     for wait in replay.waits.values() if prefixes else ():

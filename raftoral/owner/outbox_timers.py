@@ -75,6 +75,7 @@ def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | 
 
 def _is_clear(core: OwnerState, at: int) -> bool:
     """Return whether the outbox has delivered all that it had for the run at that time."""
+    # `passed` returns those of the given times up to which the source has been read.
     return bool(core.barrier.passed(core.run, Sources.OUTBOX, [at]))
 
 

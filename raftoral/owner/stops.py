@@ -46,6 +46,7 @@ def announces_call(part: str) -> bool:
 
 def is_held_if_cut_off(wait: ComputeWait, state: RunState) -> bool:
     """Return whether a stop must not let a step be repeated. An ``at_most_once`` step has its own claim."""
+    # `declared` is what the activity says about repeating it, such as `idempotent=True`.
     declared, is_transactional = state.repetition(wait), state.is_transactional(wait)
     is_safe = doubt.may_repeat(wait, declared, is_transactional=is_transactional)
     return not (is_safe or wait.effect.options.once)
@@ -54,7 +55,8 @@ def is_held_if_cut_off(wait: ComputeWait, state: RunState) -> bool:
 def claim(wait: ComputeWait, *, is_editable: bool) -> bytes:
     """Return the event by which a stopping owner claims the running attempt of a step."""
     event = AttemptClaimed(wait.path, wait.claimed_attempt, by_stop=True)
-    # The next owner may have edited Python code, so record the call for its replay to compare.
+    # The next owner may have edited Python code, so record the call for its replay to compare: its
+    # arguments, whether they may change (`any_arguments`), and its explicit idempotency key.
     if is_editable:
         is_marked = wait.effect.options.any_arguments
         event = event._replace(
@@ -68,7 +70,8 @@ def failure(wait: ComputeWait, cause: str, heartbeat: Value = None) -> WorkflowF
     last = wait.last_heartbeat if heartbeat is None else heartbeat
     details = {} if last is None else {LAST_HEARTBEAT: last}
     message = f"{cause} while it ran"
-    # The same hold follows a crash if the workflow was edited meanwhile, since a repetition might then differ.
+    # The same hold follows a crash if the workflow was edited meanwhile (`has_lost_code`), since a repetition might
+    # then differ.
     if wait.has_lost_code:
         message = "its node was lost, and may have attempted it with other code, under another key or other arguments"
     return WorkflowFailed("Interrupted", message, details)

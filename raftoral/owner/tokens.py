@@ -47,6 +47,7 @@ _RESULTS: Final = (history.ActivityEnded, history.AskEnded, history.ChildEnded)
 
 def derive(key: bytes, run: Run, path: str, request: bytes) -> str:
     """Return the token of the callback at ``path``."""
+    # `generation` numbers the run's histories: it grows when the run continues as new or is retried.
     subject = pack_record([run.id, lineage.of_run(run), run.generation, path, request])
     secret = hmac.digest(key, subject, "sha256")[: callbacks.SECRET_BYTES]
     return callbacks.Token(run.id, run.generation, path, secret).encode()
@@ -100,10 +101,12 @@ def is_tied(reader: Reader, run: Run, replay: Replay, path: str, secret: TokenSe
     This assumes that the messages which the restore has lost were sent again.
     """
     restored_at = restored_runs.lost_until(reader)
+    # `secret` is the cluster's key for tokens, and `since` the time at which it was created.
     if not secret.data or secret.since >= restored_at:
         return False  # The lost cluster did not have this key.
     # A run that was started again after the restore has its earlier lineage only if an outbox, a schedule or a parent
-    # has started it. A child (its id has a slash) does not count, since its parent may pass another input.
+    # has started it. A child (its id has a slash) does not count, since its parent may pass another input. Nor does a
+    # run that has started a further history, whose `generation` is above 0.
     has_same_start = lineage.is_inherited(run) and "/" not in run.id and not run.generation
     if _is_repeated(reader, run, 0) and not has_same_start:
         return False
