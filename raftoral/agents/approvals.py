@@ -4,8 +4,8 @@ A person approves the call ``refund(order=7)``. While it waited, a release has r
 Pydantic AI would drop the call and tell only the model, so the approver would believe in a refund that never happens.
 Instead the run is *parked*: blocked until a release restores the tool, or it is cancelled.
 
-`Durable`'s hooks fill an `ApprovedCalls` during one run of the agent (a `Turn`), and check it after each node of the
-agent's graph.
+`Durable` is the plug-in that stores the work of a Pydantic AI agent. Its hooks fill an `ApprovedCalls` during one run
+of the agent (a `Turn`), and check it after each node of the agent's graph.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ class ApprovedCalls:
             result = node.tool_call_results.get(call.tool_call_id)
             if not (isinstance(result, ToolApproved) and self._is_dropped(call, result)):
                 continue
+            # The name under which the call is stored. `has_stored` says whether an earlier attempt has started it.
             part = turn.name_call(request, call, is_approved=True)
             if not turn.has_stored(part):
                 turn.park(

@@ -50,7 +50,7 @@ def encode_output(result: Any) -> ToolPart:
         is_exact = bool(decode_output(json.loads(text)) == result)
     except Exception:  # The serializers and comparisons are the application's.
         is_exact = False
-    # Runs of early releases cannot store large values.
+    # `current().rules` are those of the release that has started this run. Early ones cannot store large values.
     limit = LARGE_BYTES_MAX if current().rules.large_values else VALUE_BYTES_MAX
     if is_exact and size <= limit - _SPARE_BYTES:
         return ToolPart("Output", text)
@@ -94,6 +94,7 @@ def _packed_unless_json_is_exact(value: Any) -> bytes | None:
     """Return the stored form of an object, if it has one, and Pydantic's JSON would give another back."""
     kind = type(value)
     try:
+        # `EXACT_VALUES` converts an object to the stored form, and `pack_value` serializes that to bytes.
         packed = pack_value(EXACT_VALUES.encode_as(value, kind))
     except InvalidInput:
         return None
@@ -124,6 +125,7 @@ def decode_output(stored: Any) -> Any:
     return _adapter(kind).validate_json(json.dumps(data))
 
 
+# `by_type` caches the result for each class.
 @by_type
 def _adapter(kind: type) -> TypeAdapter[Any]:
     try:

@@ -25,6 +25,7 @@ T = TypeVar("T")
 
 def widened(restored: T) -> T:
     """Make each image in a value that was just read from JSON a `BinaryContent`, and return the value."""
+    # The context of the running activity, if any. Its `rules` say which release has started the workflow's run.
     context = attempt_context.get(None)
     # A run of release 0.4 or earlier keeps the subclass: it is part of the digests by which its responses are found.
     if context is None or context.rules.number > RELEASE_0_4.number:

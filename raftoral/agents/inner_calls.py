@@ -70,5 +70,6 @@ def count_as_reached(entries: Iterable[list[Any]]) -> None:
     """Count the inner calls of a reused result as made by this attempt, so that they do not look lost."""
     for entry in entries:
         part, *_ = entry
+        # `memory` is the attempt's record of the stored parts, and of those that it has come to.
         current().memory.note_used(part)
         report(entry)

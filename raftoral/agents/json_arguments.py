@@ -45,6 +45,7 @@ def as_text(value: object) -> str:
 
 def read_json(function: Callable[..., Any], text: str) -> dict[str, Any]:
     """Return the keyword arguments that a function gets for the JSON of a call, validated as release 2.0 did."""
+    # `arguments_by_name` converts data to a function's declared types, and `as_in_2_0` makes it use the old rules.
     _, kwargs = as_in_2_0(arguments_by_name)(function, args=(), kwargs=json.loads(text), form=None)
     return kwargs
 
@@ -53,6 +54,7 @@ def effect_of_reading(function: Callable[..., Any], text: str) -> str:
     """Return `_KEEPS` or `CHANGES`: what validating a call's JSON for a function does to it; "" if that is unclear."""
     with suppress(Exception):  # The serializers and validators are the application's.
         once = as_text(read_json(function, text))
+        # `agree` compares JSON values, and ignores the fields that only one of them has.
         if agree(json.loads(text), json.loads(once)):
             return _KEEPS
         # The data differs, but perhaps only in form, such as another spelling of a time. A second validation then
@@ -91,6 +93,7 @@ def _is_changed_by_own_class(value: Any) -> bool:
         return any(map(_is_changed_by_own_class, value.values()))
     if isinstance(value, list | tuple | set | frozenset):
         return any(map(_is_changed_by_own_class, value))
+    # Of the rest, only models and dataclasses are checked.
     if members_of(value) is None:
         return False
 

@@ -89,6 +89,7 @@ def _original_class(kind: type) -> Any:
     return vars(kind).get("_unmeasured", kind)
 
 
+# `by_type` caches the result for each class.
 @by_type
 def _make_reporting_class(plain: Any) -> type:
     """Return a variant of the usage class ``plain`` that reports each change of a counter."""

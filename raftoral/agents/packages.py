@@ -35,6 +35,7 @@ def is_own(module: str, file: str) -> bool:
     if (folder := next(folders, None)) is None:
         return False
     package = module.partition(".")[0]
+    # The module of the running activity's function.
     home = getattr(context.memory.activity, "__module__", None) or ""
     top = PurePath(file).relative_to(folder).parts[0]
     return package == home.partition(".")[0] or _is_application(str(folder), top)

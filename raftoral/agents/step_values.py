@@ -12,6 +12,10 @@ The step's function may declare another class than the tool. That class must be 
 of classes. It gets the tool's values under the keys that the approver saw, such as the alias ``orderId``. Building it
 runs its validators, so the result is compared with what was given (`_keeps`). It is refused if a value has changed, or
 if one was dropped while another field took its default.
+
+`EXACT_VALUES.encode` turns an object into the stored form, and `EXACT_VALUES.read` turns that into an object of a given
+type. `tagged` gives data a tag, and `outer_tag` returns it, or "". A tag's first character is its kind, such as
+`RECORD`. `read_argument` converts data to the type that a function declares for a parameter.
 """
 
 from __future__ import annotations
@@ -66,6 +70,7 @@ def pack_arguments(args: Mapping[str, Any]) -> bytes:
         return pack_value(stored)
     # It is longer than the name of any argument.
     unused_name = f"~{max(stored, key=len)}"
+    # The last argument marks the first field as `HIDDEN`.
     return pack_value(tagged(f"{RECORD}Arguments", {unused_name: other, **stored}, bytes([HIDDEN])))
 
 
@@ -296,6 +301,7 @@ def result_text(result: object) -> str:
 
 def _known_to_pydantic(value: Any) -> Any:
     """Return data for a value of a class that Pydantic does not know. Models in it keep their serializers."""
+    # A *layout* lists the fields of a class.
     layout = layout_of(type(value))
     if layout is None:
         return json.loads(to_json(EXACT_VALUES.encode(value)))

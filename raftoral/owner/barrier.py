@@ -72,10 +72,14 @@ class Barrier(NamedTuple):
     def sources(self, reader: Reader, run: Run, inlets: Iterable[Inlet]) -> Sources:
         """Return the sources that may have a message for one of these inlets."""
         found, has_outbox = Sources.NONE, self.has_outbox()
+        # `run.subscribes` says that the run subscribes to topics, and `inlet.outbox` that an outbox can send this
+        # signal.
         for inlet in inlets if has_outbox or run.subscribes else ():
             if inlet.outbox and has_outbox:
                 found |= Sources.OUTBOX
             may_be_event = inlet.kind == SIGNAL and run.subscribes
+            # A topic's event is delivered as a signal. If only parts of the name are known (`is_pattern`), it may be
+            # any topic's.
             if may_be_event and (
                 inlet.is_pattern or subscriptions.has_topic(reader, run.id, inlet.name)
             ):
@@ -100,12 +104,15 @@ class Barrier(NamedTuple):
 
         The caller deals with older messages that rivals are already waiting for.
         """
+        # `rivals.open` are the inlets at which the rivals wait now, and `rivals.ahead` those that they have yet to
+        # reach.
         if earlier_at(reader, run, replay, rivals.ahead, arrival):
             return Behind.STEP
+        # A rival is still subscribing to a topic, which may then deliver an earlier event.
         if rivals.is_subscribing:
             return Behind.DELIVERY
         sources = self.sources(reader, run, rivals.open | rivals.ahead)
-        # A message from before format 10 has no time.
+        # A message that an early release has stored has no time (`at` is 0), so no source can be asked about it.
         if sources and arrival.at and not self.passed(run, sources, [time_before(run, arrival)]):
             return Behind.DELIVERY
         return None
@@ -113,6 +120,7 @@ class Barrier(NamedTuple):
 
 def time_before(run: Run, arrival: Arrival) -> int:
     """Return the run's time just before a message. Its own time would not do, since an outbox may still list it."""
+    # `clock_offset` converts from the time of the Raft log to the run's own clock.
     return arrival.at - run.clock_offset - 1
 
 

@@ -20,6 +20,10 @@ Three refinements keep this from blocking a run:
 
 The ends of children and callbacks are normally appended by the run's group, and would come out of order. So after a
 retry the group *withholds* them, until this module appends them or releases them with `MarkCallback`.
+
+A wait is identified by its *path*, and ``replay.waits`` has the open ones. ``core`` is the run's state on its node. An
+`Outcome` is the record of how a wait had ended, with its rank. A `WorkWait` is an activity's step or an ask. The
+decision `Later` leaves a wait open, and `Settle` appends an event for it.
 """
 
 from __future__ import annotations
@@ -128,6 +132,7 @@ class Retracing:
         if outcome is None or not order:
             self._ranks.pop(path, None)
             return False
+        # `reused_answer` is the step's result from before the retry, if that still applies.
         is_attempted = isinstance(wait, WorkWait) and core.reused_answer(path, wait.call) is None
         # The third refinement: such an ask is ranked apart, so that it defers only its rivals.
         if is_attempted and isinstance(wait, AskWait) and wait.effect.verb in ("update", "result"):
@@ -135,7 +140,8 @@ class Retracing:
             self._asks[path] = _Rank(tuple(order), True, replay.contests(path), outcome.carries)
             return False
         if is_attempted and isinstance(wait, WorkWait) and wait.cancelling:
-            # It will not start, so it stands in for its compensation, which had kept its group open.
+            # The step is cancelled, so it will not start. Before the retry, its group of branches had stayed open until
+            # the step was compensated. So the step takes the rank of that compensation.
             order, is_attempted = _last_rank(core, reader, path, order), False
         contests = replay.contests(path)
         self._ranks[path] = _Rank(tuple(order), is_attempted, contests, outcome.carries)
@@ -147,6 +153,7 @@ class Retracing:
             return False
         rank = self._ranks.get(wait.path) or self._asks.get(wait.path)
         if isinstance(wait, WorkWait):
+            # The path of a compensation starts with `UNDO`.
             is_ending = wait.cancelling or wait.cleanup or wait.path.startswith(UNDO)
             # A step that has started cannot be deferred any more. Nor is a cancelled step or clean-up, unless it has a
             # rank and the run is not cancelled.
@@ -188,7 +195,8 @@ class Retracing:
             return decisions.Later()
         self.deferred.pop(path, None)
         if isinstance(wait, AskWait) and core.replay is not None and core.replay.yielded:
-            self.unstarted[path] = None  # Those events may replace its target, if that is a child.
+            # The code has `yielded` events that are not committed yet. They may replace a child that is the target.
+            self.unstarted[path] = None
             return decisions.Later()
         outcome = None if isinstance(wait, WorkWait) else _outcome_of(core, reader, wait)
         if outcome is None:
@@ -251,6 +259,7 @@ def _is_withheld(wait: Wait, outcome: Outcome | None) -> bool:
 
 def _last_rank(core: OwnerState, reader: Reader, path: str, rank: Sequence[int]) -> Sequence[int]:
     """Return the rank of the end of a step's compensation, or else the step's own ``rank``."""
+    # The paths of the compensation, and of the step by which a saga finds out whether it must compensate.
     for each in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
         compensation = outcomes.find(reader, core.run, each, outcomes.ACTIVITY)
         if compensation and compensation.rank[:1] == rank[:1]:  # In the same generation.

@@ -90,7 +90,8 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
     """Return whether the owner must act on a wait that has no work in flight. This runs no workflow code."""
     match wait:
         case ComputeWait():
-            # An activity's step, unless its next attempt is for later, or it waits to hear from a former owner.
+            # An activity's step, unless its next attempt is for later (`not_before`), or it still waits to hear whether
+            # a former owner has attempted it (`unsafe_from`).
             return max(wait.not_before or 0, wait.unsafe_from or 0) <= now
         case TimerWait():
             # Without `due`, the owner has yet to record the timer's start.

@@ -54,7 +54,7 @@ def attention_of(
     ``queue_of`` returns the queue of a pending activity call. ``selection`` limits the causes; None means no limit.
     """
     state = world.reader
-    # The counters are complete only once this command has gone through all runs.
+    # The counters are complete only once this command has gone through all runs. `CURSOR` stores how far it is.
     while state.get(counters.CURSOR) != counters.ALL:
         world.propose(CountRuns(COUNTED_AT_ONCE))
     # The rows from the stored state, and those of schedules that keep skipping their times. `messages` gets, by run id,
@@ -70,6 +70,7 @@ def attention_of(
                 kind, run.name, run.version, step.name, step.error if kind == "failing" else ""
             )
             rows.append((cause, 1, [(step.since, run.id)]))
+    # Join the rows with equal causes, and turn those that are to be listed into the views that users see.
     merged = causes.merge_rows(rows, selection)
     views = [causes.view_of(*row) for row in causes.listed_rows(merged, selection)]
     views = [
@@ -110,6 +111,7 @@ def _is_expected(world: World, cause: Cause, first: Run) -> bool:
     workflow declares. A node has more cases, but a world has no retired version, and no queue without limits.
     """
     if cause.kind == runs.PAUSED:
+        # A run that waits for a place is stored as paused. `TURN_REASON` marks one that needs it back after a hold.
         return cause.detail == held_runs.TURN_REASON or queued_runs.is_waiting(first)
     # An `unstarted` run has no code that could declare errors.
     if cause.kind == runs.FAILED and not first.unstarted:
@@ -132,6 +134,7 @@ def _pending_steps(
         step = StandingView(
             path, kind, name, line, since, unattended=unattended, cancelling=cancelling
         )
+        # `first_hold` is set only if some step of the run waits for an operator, which saves the lookup otherwise.
         hold = held_steps.find(world.reader, run, path) if run.first_hold else None
         if hold is not None and not hold.has_ended:
             # `in_doubt` means that an attempt may have done the work.

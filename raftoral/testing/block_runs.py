@@ -54,6 +54,8 @@ class OtherRuns:
         elif isinstance(event, RunEnded):
             self._ended.add(run_id)
         elif isinstance(event, RunAsked):
+            # `RunAsked` is the event that sends an ask. `wait_at` finds its pending step, whose `effect` is what the
+            # code has yielded.
             effect = getattr(self._world.wait_at(run_id, event.path), "effect", None)
             if isinstance(effect, DeclaredAsk):
                 self._effects[event.id] = effect
@@ -71,7 +73,7 @@ class OtherRuns:
             return None
         if mock := self._mock_of(effect.subject, arguments_of(effect), effect.is_void):
             return mock
-        # The target runs its own code, or this step starts it.
+        # The target runs its own code. If it does not exist yet, `request.start` is the workflow that this step starts.
         if self._workflows.get(target, request.start) in self._real:
             return None
         # A stand-in that is still running can really be cancelled.

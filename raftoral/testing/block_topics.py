@@ -59,7 +59,8 @@ class Publisher:
 
     def publish(self, world: World, line: Span, topic: str, key: Any, payload: object) -> None:
         """Publish the event of a line."""
-        # The event's id comes from the position of its line, so the signal that delivers it can be recognized.
+        # The event's id comes from the position of its line. The hub delivers it as a signal, whose id (`delivered_id`)
+        # derives from that, so the signal can be recognized.
         hub, given = topic_ids.hub_id(topic, key), f"line-{line.start}"
         self._unreceived[topic_ids.delivered_id(hub, topic_ids.event_id(given))] = line, hub
         world.publish(topic, key, payload, id=given)
@@ -70,7 +71,7 @@ class Publisher:
             self._unreceived.pop(event.signal_id, None)
         elif isinstance(event, RunAsked) and event.name == topic_ids.SUBSCRIBE:
             self._subscribed[event.target] = None
-            # The subscription has a `since`.
+            # A subscription has a value only if it asks for the events `since` some time.
             if event.value is not None:
                 self._leaving_out.add(event.target)
 

@@ -51,6 +51,7 @@ class BlockValues:
 
     def value(self, node: Node, frame: Sequence[Any] = ()) -> Any:
         """Evaluate an expression. ``frame`` holds the values of its variables, by slot."""
+        # Turn the node into a function of the slots.
         run = expression(number_calls(node, self._trial.numbers), self._context)
         meter = Meter(FUEL, Shared({"started": self.started}))
         # The meter counts down from `FUEL`. The variables that `frame` does not supply are None.

@@ -43,7 +43,8 @@ class Openings:
         if isinstance(event, CallbackOpened):
             if not event.approval:
                 return event
-            # The two paths differ only in their last part.
+            # A step's *path* is its unique name. That of an approval's callback ends with `DECISION`, and that of its
+            # checkpoint has `REQUEST` there.
             self._approvals[run_id, event.path.removesuffix(DECISION) + REQUEST] = event
         elif isinstance(event, CellSet):
             return self._approvals.pop((run_id, event.path), None)
@@ -52,7 +53,8 @@ class Openings:
 
 def schedule_callback(world: World, opened: CallbackOpened, outcome: Any) -> None:
     """Schedule the heartbeats and the ``outcome`` of a callback that has just opened, until it times out."""
-    # A plain outcome comes at once, and a `Takes` after its own duration. Times are milliseconds from now.
+    # A plain outcome comes at once, and a `Takes` after its own duration. `beats` are the times of its
+    # heartbeats. All times are milliseconds from now.
     takes = as_takes(Takes("0s", outcome))
     span = millis_of(as_span(takes.span))
     beats = sorted(millis_of(as_span(each)) for each in takes.beats)

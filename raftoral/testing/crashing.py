@@ -71,6 +71,8 @@ def crash_at_every_event(
     attempt ends in ``Interrupted`` or is held, and a saga may check the outcome of a lost attempt, provided that
     the run ends the same way.
     """
+    # A `Plan` is a test that can be run many times, each time in a new `World`, an in-memory cluster. `plan.run` first
+    # calls its argument with that world and the test's mocks.
     plan: Plan[R] = build_plan(workflow, args, options)
     settled: list[tuple[str, Event]] = []
 
@@ -299,7 +301,7 @@ def _all_events(tested: Tested[Any]) -> list[Event]:
 def _count_parts(tested: Tested[Any]) -> int:
     """Count the intermediate results (*parts*) that activities have saved with `remember`.
 
-    The model responses in a keyed agent's turn are left out.
+    The responses of an AI agent's model, and the outcomes of validating them, are left out.
     """
     parts = (each.part for each in _all_events(tested) if isinstance(each, Remembered))
     return sum(not is_keyed_response(part) for part in parts)

@@ -84,6 +84,7 @@ class ExecutedCode:
             return False
         code, home = frame.f_code, Path(definition.location_of(workflow).file)
         module = _module(frame, home)
+        # `missed_diagnostics` lints the function, and leaves out what the first lint has found.
         if module is None or not (found := missed_diagnostics(workflow, module, code)):
             return True
         # It was reached through a test's fake or a library's hook. The workflow may still call it directly.
@@ -144,7 +145,8 @@ def _is_hook(stack: list[FrameType], home: Path) -> bool:
     """
     for callee, caller in pairwise(stack):
         module = _module(callee, home)
-        # The callee is the project's. The caller is not, and is a module that the lint does not accept as pure.
+        # The callee is the project's. The caller is not, and is a module that the lint does not accept as pure:
+        # `rule_of` returns the rule that forbids it.
         if module and rule_of(module_of(caller)) and not _module(caller, home):
             function = function_of_code(module, callee.f_code)
             if function is None or not function.node.decorator_list:

@@ -61,8 +61,10 @@ def fault_trial(
         for unit in units
         if (unit.name, unit.version) == (trial.workflow, trial.version)
     )
-    # The errors that a workflow need not declare. A name in `RUN_ERRORS` counts only if the file defines no such error.
+    # The errors that a workflow need not declare. `RUN_ERRORS` are further built-in names, which count only if
+    # the file defines no error of that name.
     built_in = ERRORS | (RUN_ERRORS - {name for unit in units for name, _ in unit.errors})
+    # `whole` is the result of the test without faults, and its `attempts` name the activity of each attempt.
     for number, name in enumerate(whole.attempts):
         for failure in failures.get(name, ()):
             verdict = run_trial(trial, compiled, fault=Fault(number, failure), coverage=coverage)

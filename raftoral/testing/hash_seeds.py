@@ -60,6 +60,7 @@ def run_twice(workflow: Testable[R], /, *args: Any, **options: Unpack[Options]) 
             "`run_twice` imports the workflow's module in another process, and that import calls it again; "
             'call it in a test function, or under `if __name__ == "__main__":`'
         )
+    # A `Plan` is a test that can be run many times, each time in a new `World`, an in-memory cluster.
     plan: Plan[R] = build_plan(workflow, args, options)
     location = locate_workflow(workflow)
     # With other latencies, concurrent branches may finish in another order, and so take other paths.
@@ -114,10 +115,12 @@ def _add_latencies(world: World, mocks: Mocks) -> None:
             outcome = function(*args, **kwargs)
             latency = f"{rng.randrange(1, 50)}ms"
             has_duration = isinstance(outcome, Takes) or inspect.iscoroutine(outcome)
+            # `Takes` is a mocked outcome with a duration on the virtual clock.
             return outcome if has_duration else Takes(latency, outcome)
 
         return call_with_latency
 
+    # The world calls `choose` to get the function for each attempt: a mock, or the `real` one.
     world.choose = choose
 
 

@@ -84,6 +84,7 @@ class MockRuns:
             # `outcome` says whether the failed step may have had an effect. It is empty for a success.
             outcome = mocked_outcome(value)
         else:
+            # Only an update and a wait for the result return a value. `EXACT_VALUES` converts it to plain data.
             has_value = ask.verb in ("update", "result")
             value, outcome = EXACT_VALUES.encode(takes.result) if has_value else None, ""
         data = pack(value, floats=True)

@@ -237,6 +237,7 @@ class Comparer:
     """Compares runs with one version. It has a thread that interrupts infinite loops, so close it."""
 
     def __init__(self, code: Workflow[..., Any] | Definition) -> None:
+        # A `Begin` is the function that starts a workflow's code for a replay.
         self._code, self._begin = code, begin_of(code)
         self._own: dict[bytes, Begin] = {}
         """For each compiled `.rwf` program met so far, the function that starts a run of it."""
@@ -266,6 +267,7 @@ class Comparer:
         except InvalidInput as error:
             refused = Difference(line="", what="the input is refused", position=0, new=error)
             return WhatIf(Outcome.DIFFERS, [refused])
+        # `what_if` replays this recorded run on the new code, and returns the differences as a `WhatIf`.
         past = Past(RunId(view.run_id), view.events, view.times, self._own_code(view))
         try:
             with limit_steps(self._watchdog):
@@ -278,7 +280,8 @@ class Comparer:
     def _parameters(self, call: Invocation) -> list[str]:
         """Return the names of an activity's positional parameters, by which the report names a changed argument."""
         if isinstance(self._code, Definition):
-            # A row is [name, parameters, ...], and a parameter is [name, type, default].
+            # A `Definition` is a workflow in Raftoral's own language `.rwf`, and `ir` its compiled code. There, an
+            # activity is [name, parameters, ...], and a parameter is [name, type, default].
             rows = language.load(self._code.ir).unit.activities
             return [
                 each[0] for name, params, *_ in rows if name == call.activity for each in params

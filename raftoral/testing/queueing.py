@@ -93,7 +93,8 @@ class WorldQueues:
 
     def warnings(self, what: queue_warnings.Queued, place: Place | Begin) -> list[str]:
         """Return the warnings that a node gives for a call in a queue."""
-        # A `Place` is a named tuple, and a `Begin` has its limits as text.
+        # The calling code may state the queue's limits itself. A `Place`, which is a named tuple, has them in
+        # `declared`, and a `Begin` has them as text.
         if isinstance(place, tuple):
             stated = place.declared.limits if place.declared else None
         else:
@@ -112,7 +113,7 @@ class WorldQueues:
         elif (name, limits, source) in self._declared:
             return
         self._declared.add((name, limits, source))
-        # A run of an older version must not replace the limits that other code has declared.
+        # A run of an older version `defers`: it must not replace the limits that other code has declared.
         defers = run is not None and run.version != self._newest(run.name)
         self._propose(queues.command_for(name, limits, declared=True, source=source, defers=defers))
 
@@ -205,6 +206,8 @@ class WorldQueues:
         for number, place in zip(requests, places, strict=True):
             limits = None if place.declared is None else place.declared.limits
             self._declare(place.queue, limits, self._waiting[number].run_id)
+        # A world has no node's id. `back` are the numbers to release and `asks` those to request. The next four lists
+        # have one item for each request, and the last three one for each delay.
         renewal = AskPermits(
             NO_NODE,
             _SESSION,

@@ -37,13 +37,14 @@ class WorldSchedules:
         for each in world.registry.schedules.values():
             assert isinstance(each, Schedule), "no other class declares a schedule"
             spec, code = each.spec, definition(each.name, each.version)
-            # A workflow in Raftoral's own language `.rwf` takes plain data. The next line raises if the input is
-            # invalid.
+            # A workflow in Raftoral's own language `.rwf` takes plain data, so convert objects for it.
             given = PLAIN_VALUES.encode(spec.input) if code.kind == "rwf" else spec.input
+            # Raise now if the input does not fit the workflow's parameters.
             loader.checked_input(code, loader.bind(code, given, spec.parameters), for_caller=True)
             # `Calendar.after` is exclusive, and the schedule may fire at `start_at` itself. A time of 0 means never.
             after = Millis(max(world.clock, spec.start_at - 1))
             next_at = Calendar(spec.when, spec.zone).after(after) or Millis(0)
+            # Store the settings. `instead_of` is the revision that they replace, which is 0 for a new schedule.
             stored = stored_form(spec, pack_value(given), spec.parameters)
             world.propose(
                 PutSchedule(each.id, stored.encode(), instead_of=Index(0), next_at=next_at)
@@ -64,13 +65,15 @@ class WorldSchedules:
         ):
             return False
         next_at = Calendar(schedule.plan.when, schedule.plan.zone).after(at) or Millis(0)
+        # The runs of this schedule that have not ended.
         live = (
             runs.find(world.reader, runs.check_known_id(each))
             for each in schedules.occupants(world.reader, schedule)
         )
-        # The command reports whether an earlier run of the schedule is parked: blocked until code or an operator
-        # changes something.
+        # A time that overlaps an earlier run may be skipped. But if that run is *parked*, blocked until its code is
+        # fixed or an operator acts, the time `is_kept`: it counts as missed, so that the schedule can catch up on it.
         is_kept = any(run is not None and run.status == runs.PARKED for run in live)
+        # With `recorded`, the state machine remembers the time, and starts no run for one that has fired before.
         world.propose(Fired(name, schedule.revision, at, next_at, recorded=True, is_kept=is_kept))
         return True
 

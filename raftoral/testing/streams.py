@@ -47,7 +47,7 @@ class AttemptItems:
             while self._buffer:
                 count, items = self._buffer.take()
                 # The command names the owner's `epoch` (its fencing token), and the length `base` that it expects the
-                # stream to have. A batch names the run's history in which it was emitted.
+                # stream to have. A batch names the run's history in which it was emitted, by `key_generation`.
                 base = streams.head_of(self._reader, run.id).end
                 self._apply(
                     Emit(run.id, run.epoch, base, count, encode_batch(run.key_generation, items))
@@ -56,6 +56,7 @@ class AttemptItems:
 
 def stored_items(reader: Reader, run_id: RunId, returns: Any) -> list[StreamItem]:
     """Return all that is stored of a run's stream, with values of the type ``returns``."""
+    # The *head* is the stream's own record, which says where it ends.
     head, batches = streams.head_of(reader, run_id), list[tuple[int, bytes]]()
     # A batch is (its end in the stream, data). Each page continues after the last batch so far.
     while page := streams.page(reader, run_id, head, batches[-1][0] if batches else 0):

@@ -69,6 +69,7 @@ class Tables:
         transactional = [
             each for each in (function, *wrapped) if each and is_transactional(each, once=once)
         ]
+        # An empty `probe` means an ordinary attempt. `results.is_used` later says whether it has used the table.
         results = self._attach(
             run, wait, context, probe="", failure=None, transactional=bool(transactional)
         )
@@ -83,6 +84,7 @@ class Tables:
                 self._calls[run.id, wait.path] = partial(
                     transactional[0], *probe_args, **probe_kwargs
                 )
+        # As on a node, raise if the activity has swallowed an error that had to end its attempt.
         context.memory.check_result()
         warn_of_dropped_calls(context)
         return result

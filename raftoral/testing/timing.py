@@ -48,6 +48,7 @@ def with_timeouts(
             try:
                 outcome = function(*args, **kwargs)
                 if inspect.iscoroutine(outcome):
+                    # Run the coroutine to its end, as a task that the watchdog can cancel.
                     work = keeping_parts(outcome, wait)
                     outcome = django_support.run_coroutine(watchdog.run_cancellable(work))
             except Exception, asyncio.CancelledError:
@@ -68,6 +69,7 @@ async def keeping_parts(work: Coroutine[Any, Any, Any], wait: ComputeWait) -> An
     try:
         return await work
     except Exception as error:
+        # `memory` tracks the attempt's parts, and `may_resume` says whether a next attempt could use them.
         context = current()
         if context.memory.is_in_progress() and may_resume(wait.effect, context, error):
             await finish_parts(context)

@@ -17,9 +17,9 @@ Two capabilities enclose the application's:
 
 Outside an activity, they store nothing.
 
-`Durable` itself stores responses and tool results. An engine that did so would buffer streams and refuse
-``ctx.cancel``, so this one wraps neither the model nor the toolsets. Its model hooks override those of the base
-class, which would replace the request's model with a durable wrapper.
+Responses and tool results are stored by `Durable`, Raftoral's own capability, which has that option. An engine that
+stored them would buffer streams and refuse ``ctx.cancel``, so this one wraps neither the model nor the toolsets. Its
+model hooks override those of the base class, which would replace the request's model with a durable wrapper.
 """
 
 from __future__ import annotations
@@ -125,6 +125,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         if not is_in_attempt():
             return None
         context = current()
+        # `shared` calls the function once in each attempt, and then returns the same counter.
         numbers = context.memory.shared(_run_numbers)
         key = context.part, self.agent and self.agent.name
         numbers[key] += 1

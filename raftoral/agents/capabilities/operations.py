@@ -70,6 +70,8 @@ class Operations:
 
     def __init__(self, run_id: str | None, start: str) -> None:
         self.run_id = run_id
+        # A context says under which name (`part`) results are stored, and its `memory` has the attempt's stored parts.
+        # `_outer` is the context in which the agent has started.
         self._outer = current()
         self._scope = self._outer.inside(start)
         """The scope of the operations outside requests and calls."""
@@ -149,6 +151,7 @@ class Operations:
             return await body()
         scope = self._scope if current().part in self._turn_parts else current()
         name = f"~operation.{quote(name, safe='')}.{digest_arguments(arguments)[:16]}"
+        # Number equal operations in one scope. `shared` returns the same counter throughout an attempt.
         numbers = scope.memory.shared(_numbers)
         numbers[scope.part, name] += 1
         name += f".{numbers[scope.part, name]}"
@@ -193,6 +196,7 @@ class Operations:
             # Forgetting may reach a limit, so start with the latest operations, which are the likeliest causes.
             with suppress(LimitExceeded):
                 for each in reversed(own or self._pending):
+                    # The part stays after all if the activity catches this error and goes on.
                     self._outer.memory.forget_unless_handled(each.part, self._outer.part, error)
 
 

@@ -60,6 +60,7 @@ _INSIDE_CALLS: Final = (
 """The methods with which a capability takes part in a call, which is not repeated once it is stored."""
 
 
+# `by_type` caches the result for each class.
 @by_type
 def declared_states(kind: type) -> dict[str, Any]:
     """Return the `CapabilityState` attributes of a class, by name."""
@@ -85,6 +86,7 @@ def _is_copy(ctx: RunContext[Any], capability: AbstractCapability[Any]) -> bool:
 
     A copy does not count if a ``for_run`` of Pydantic AI or of Raftoral has made it.
     """
+    # `for_run` is the method with which a capability may make a copy of itself for each run of the agent.
     kind = type(capability)
     has_builtin_for_run = kind.for_run.__module__.startswith(("pydantic_ai.", "raftoral."))
     if has_builtin_for_run or not takes_part_in_calls(kind):
@@ -179,6 +181,7 @@ def _assign(value: Any, name: str, new: Any) -> None:
     old = _fields(value).get(name)
     if isinstance(old, _CONTAINERS) and isinstance(old, type(new)):
         new = _refill(copy(old), new)  # It keeps its `default_factory` or `maxlen`.
+    # This sets the field without validators, even if the object is frozen.
     Member(name, old, value, name).assign(new)
 
 

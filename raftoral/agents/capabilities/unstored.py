@@ -48,6 +48,7 @@ def refuse_unstored(ctx: RunContext[Any], agent: str) -> None:
         )
 
 
+# `by_type` caches the result for each class.
 @by_type
 def _loss(kind: type) -> str:
     """Return what a later attempt loses of a class of capabilities, such as "state"; "" if nothing."""
@@ -64,7 +65,10 @@ def _loss(kind: type) -> str:
 
 
 def _is_plain_handler(capability: object) -> bool:
-    """Return whether it handles deferred calls without a token, and so never calls its operation."""
+    """Return whether it is Pydantic AI's handler of deferred tool calls, in a form that has no work to lose.
+
+    That class has an operation, but calls it only if the application's function takes a token as a further argument.
+    """
     if type(capability) is not HandleDeferredToolCalls:
         return False
     try:

@@ -1,7 +1,7 @@
 """Stores and restores what an agent's tool call changes in ``deps``, the object that the application gives its tools.
 
 The tool ``search`` appends to ``deps.findings``, and the node dies. The activity's next attempt builds new deps, and
-reuses the tool's stored result without calling it. The findings would be empty. So with
+reuses the tool's stored result without calling it. The findings would be empty. So with the agent's option
 ``stored_deps="deps.findings"``, `Deps.watch` finds the call's *changes*, which are stored with its result, and
 `Deps.restore` repeats them:
 
@@ -90,6 +90,7 @@ class Deps:
             key = f"{depth} {id(shared)} {name}"
             # The entry keeps `shared` alive, so that no other object gets its address.
             first_turn_id, _ = first_users.setdefault(key, (turn_id, shared))
+            # `running_names` has the keys of the turns that are running now.
             is_in_use = key in memory.running_names
             belongs_to_other_id = first_turn_id != turn_id and depth == 0
             if is_in_use or belongs_to_other_id:

@@ -59,6 +59,7 @@ async def call_once(
     ``part`` is the name under which the call's result will be stored. ``turn``, the agent's run, stores names with
     ``save_outcome``, and finds those of earlier attempts with ``peek``.
     """
+    # The first request that is not closed.
     number = next(each for each in count() if turn.peek(f"{part}/~closed-{each}") is None)
     sent, closed = f"{part}/~sent-{number}", f"{part}/~closed-{number}"
     if turn.peek(sent) is not None:
@@ -87,7 +88,9 @@ def _is_broken_off(error: BaseException) -> bool:
 
 
 def _hold(tool: str) -> NoReturn:
-    """End the attempt. Since ``memory.doubt`` is set, the step is held, and not retried or failed."""
+    """End the attempt so that its step is held, and not retried or failed."""
+    # `memory` is the attempt's own state. If `doubt` has a text when the attempt ends, the step is held, and the
+    # operator is shown that text.
     memory = current().memory
     memory.doubt = (
         f"the MCP tool {tool} was called and has not responded, and it gets no idempotency key. Check what it has "
