@@ -61,7 +61,10 @@ _CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
 _CONSTANT_BASES: Final = _IMMUTABLE_TYPES | {
     object, Decimal, date, datetime, time, timedelta, timezone, Pattern, MethodDescriptorType,
 }  # fmt: skip
-"""Native bases (`layouts.native_base`) whose instances can change only in their attributes."""
+"""The *native bases* whose instances can change only in their attributes.
+
+A class's native base is the nearest one that stores more than attributes, such as `list` for ``class Cart(list)``.
+"""
 
 _READABLE_BASES: Final = frozenset(
     {
@@ -232,6 +235,7 @@ class Snapshot:
             self._follow(variable, (item.__self__,))
         elif isinstance(item, CellType):
             self._visit_attribute(variable, item, "cell_contents")
+        # A `Cell` is a checkpoint of the workflow: a variable whose value is stored in the history.
         elif isinstance(item, Cell):
             self._visit_attribute(variable, item, "value")
             self._visit_attribute(variable, item, "changes")
@@ -278,7 +282,8 @@ class Snapshot:
     def _visit_function(self, function: FunctionType) -> None:
         """Queue a function's closure and defaults, and exclude its globals."""
         if _is_opaque(module := function.__globals__.get("__name__", "")):
-            # The handlers of `.rwf` evaluate an expression on a copy of their frame.
+            # A handler in Raftoral's own language `.rwf` (`raftoral.lang`) changes nothing: it evaluates an expression
+            # on a copy of its variables.
             self.is_complete &= not function.__closure__ or module.startswith("raftoral.lang.")
             return
         self._seen.update({id(each): each for each in [*function.__globals__.values()]})
