@@ -69,13 +69,15 @@ async def is_repeated_start(
                 RunId(run_id), name, started.version, given, parameters=op.parameters
             )
             now = unpack_trusted(command.input)
-            # If the inputs are the same, the conflict has another cause. The comparison at the end would then find them
-            # equivalent, and wrongly report a repetition.
+            # If the two inputs are equal, the start was refused for another reason, and is no repetition. `is_other`
+            # keeps the last comparison below from accepting it. `normalize` makes stored values plain data.
             is_other = any(_differences("input", normalize(started.input), normalize(now)))
             now, stored = _trim_zeros(now), _trim_zeros(started.input)
             fields = _differences("input", normalize(stored), normalize(now))
             if named := ", ".join(visible(each[:200]) for each in islice(fields, FIELDS_MAX)):
+                # Append this to the error's message, marked as data of the run.
                 error.quoting(f"this start differs in {named}")
+            # The types of the workflow's parameters and result, if this node has its function.
             code = starts.loader.local_workflow(name, started.version)
             declared = hints_of(code.function).values() if code else ()
             if _lacks_only_lost_fields(now, stored, [*declared, *_classes_of(given)]):
@@ -116,12 +118,14 @@ def _classes_of(given: object) -> set[type]:
 
 def _lacks_only_lost_fields(value: Value, stored: Value, kinds: list[Any]) -> bool:
     """Return whether ``value`` is ``stored`` without some fields that the classes in ``kinds`` cannot omit."""
-    # ``lacked`` and ``optional`` hold pairs of a class's tag and a field's name. A stored object has a tag that names
-    # its class.
+    # A stored object has a *tag* that names its class. ``lacked`` has a ``(tag, field)`` for each field that only
+    # ``stored`` has.
     if not (lacked := lacked_fields(value, stored)):
         return False
+    # Find the classes inside those types, such as `Item` in `list[Item]`. A class's layout describes its stored fields.
     nested = (each for kind in kinds for each in parts_of(kind, declared_types))
     layouts = [*filter(None, (layout_of(each) for each in nested if isinstance(each, type)))]
+    # The fields that an object may omit although its class has them.
     optional = {(each.tag, name) for each in layouts for name in each.optional_keys()}
     known = {each.tag for each in layouts}
     # Without the class of a tag, this node cannot tell whether the field is lost or was only omitted.

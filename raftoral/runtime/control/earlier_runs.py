@@ -71,7 +71,7 @@ class EarlierRuns:
             ids = by_input.setdefault(run.input_hash, [])
             ids.append(run_id)
             # The stored input changes with encryption, or if a parameter gains a default. The input as the caller sent
-            # it does not, so note its digest too.
+            # it does not, so note its digest too. `run.request` has the digest of the whole start, which contains it.
             _, start_digest = runs.split_start(run.request)
             if sent := deduplication.input_digest(start_digest):
                 by_input.setdefault(sent, ids)
@@ -89,6 +89,7 @@ class EarlierRuns:
             await self._routing.barrier(group)
         if not (by_input := self._ids.get(command.name)):
             return
+        # Look the input up by both digests: as the caller has sent it, and as it would be stored.
         as_sent = deduplication.input_digest(command.sent)
         ids = by_input.get(as_sent) or by_input.get(starting.input_hash(command))
         # If the start's generated id is among them, a client is only sending the earlier run's own start again. And if
@@ -102,12 +103,13 @@ class EarlierRuns:
             "Unless it was stopped, such a run continues by itself, so"
         )
         result = f"To get its result, add `id={quoted}` to this call"
-        # Only `Node.run` sets this flag.
+        # `awaits_new_id` marks a call of `Node.run`. Any other start only gets a warning, through its `screening`.
         if not op.awaits_new_id:
             op.screening.warn([f"{problem} this start without an id repeats its work. {result}"])
             return
         # Only the first equal call is refused.
         ids.clear()
+        # `quoting("")` marks the message as free of run data, so that any caller may see all of it.
         raise RunConflict(
             f"{problem} another would repeat its work. {result}. To start another all the same, pass a new `id`"
         ).quoting("")

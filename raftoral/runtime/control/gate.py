@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 
 log = OwnLogger("raftoral.node")
 
-# A lane is a class of requests. `WORK` and `CONTROL` have the starts, messages, cancellations and the like.
+# Each kind of operation belongs to a *lane*, a class of requests. The lanes `WORK` and `CONTROL` have the starts,
+# messages, cancellations and the like.
 _CHANGES: Final = {
     *(kind for kind, lane in lanes.LANES.items() if lane in (lanes.WORK, lanes.CONTROL)),
     runs.Migrate,
@@ -66,6 +67,7 @@ class Gate:
         self.is_open = False
         """Whether the cluster is known to be open. False also while a joining node has yet to receive group 0."""
         self.refresh()
+        # `topology` is this node's replica of group 0.
         if reopening.read(routing.topology).is_closed:
             log.warning("%s. %s", _CLOSED, _WAY_ON)
 
@@ -87,6 +89,7 @@ class Gate:
         # Wait until this node's replica of group 0 has caught up, since another node may have reopened the cluster.
         await self._routing.barrier(MANAGEMENT)
         if reopening.read(self._routing.topology).is_closed and not await self._only_joins(op):
+            # `quoting("")` marks the message as free of run data, so that any caller may see all of it.
             raise Unavailable(
                 f"{CLUSTER_CLOSED}, so it takes no changes from applications. {_WAY_ON}"
             ).quoting("")
@@ -95,7 +98,8 @@ class Gate:
         """Return whether ``op`` is the start of an existing run, which a service may send at each of its own starts."""
         if not isinstance(op, runs.Start) or not op.id or op.policy != JOIN:
             return False
-        # A run's `lineage` tells it from other runs that have had its id. It is empty if there is no such run.
+        # Find out whether the run exists. The receipt for an id has a `lineage`, the identity of its run, only if there
+        # is one.
         return bool((await self._receipts.receipt(op.id)).lineage)
 
     async def reopen(self) -> bool:

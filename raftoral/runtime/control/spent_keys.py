@@ -36,6 +36,7 @@ class SpentKeys:
 
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
+        # The handle through which a node calls `_read_here` on a member of a run's group.
         self._method = routing.serve_plain("run.spent_keys", self._read_here)
 
     async def of_family(self, run_id: str) -> list[str]:
@@ -53,6 +54,7 @@ class SpentKeys:
         """Record in a run that it has a fork, so that `of_family` finds the fork. Call it before the fork starts."""
         await self._routing.propose_for_run(source_id, NoteFork(source_id, fork_id).encode())
 
+    # `rerouted` repeats the read if this node gives up its replica meanwhile.
     @rerouted
     async def _read(self, run_id: str) -> list[list[str]]:
         """Return the result of `_read_here` from a member of the run's group."""
@@ -71,4 +73,5 @@ class SpentKeys:
         if runs.find(state, checked_id) is None:
             return [[], []]
         relatives = renewed_keys.relatives(state, checked_id)
+        # `after_run` returns this run's own entries: the keys that a run which follows it must not use again.
         return [renewed_keys.after_run(state, checked_id), relatives[:RUNS_MAX]]

@@ -45,10 +45,11 @@ class UndeliveredEvents:
         routing = self._routing
         # This raises if the group has left this node, which can happen during each wait.
         routing.check_here([group])
+        # The run's subscriptions, by the id of their hub.
         own = subscriptions.of_run(routing.state(group), run_id)
         by_group: defaultdict[GroupId, list[str]] = defaultdict(list)
         for hub_id, each in own.items():
-            # A subscription's `token` is the number of the message that has requested it.
+            # The run's group has sent the hub a numbered message to subscribe. `token` is that number.
             await self._wait_for_request(group, each.token)
             by_group[await routing.find_group(hub_id)].append(hub_id)
         for hub_group, ids in by_group.items():
@@ -63,8 +64,8 @@ class UndeliveredEvents:
     async def _wait_for_request(self, group: GroupId, number: int) -> None:
         """Wait until a hub has got the request for a subscription, which is the outgoing message ``number``.
 
-        Normally the step `Subscribe` has waited for that. But a cluster that is rebuilt from surviving disks sends each
-        request again, and no step waits for those.
+        A workflow's step `Subscribe` normally ends only after that, so this returns at once. But a cluster that is
+        rebuilt from surviving disks sends each request again, and no step waits for those repetitions.
         """
         pause_s = PAUSE_FIRST_S
         self._routing.check_here([group])
@@ -76,7 +77,7 @@ class UndeliveredEvents:
         self, group: GroupId, run_id: RunId, hub_group: GroupId, hub_ids: list[str]
     ) -> None:
         """Wait for the last event that each hub has sent by now, and not for later ones, which may never cease."""
-        # The id of the last undelivered event, by hub.
+        # Call `_serve` on a member of the hubs' group. It returns the id of the last undelivered event, by hub.
         awaited = await self._method.on_group(hub_group, hub_group, run_id, hub_ids)
         pause_s = PAUSE_FIRST_S
         while awaited := self._without_arrived(group, run_id, awaited):
@@ -92,7 +93,10 @@ class UndeliveredEvents:
         self._routing.check_here([group])
         state = self._routing.state(group)
         return {
-            hub: each for hub, each in events.items() if not mail.SIGNAL.find(state, run_id, each)
+            # An event is stored in the mailbox as a signal with the event's id.
+            hub: each
+            for hub, each in events.items()
+            if not mail.SIGNAL.find(state, run_id, each)
         }
 
     async def _serve(self, group: int, run_id: str, hub_ids: list[str]) -> dict[str, str]:

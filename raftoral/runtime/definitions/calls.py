@@ -125,6 +125,7 @@ class CallChecks:
         if not relevant:
             return []
         try:
+            # `extend` adds the time for four round trips to the farthest node.
             async with asyncio.timeout(self._routing.extend(COUNT_TIMEOUT_S, trips=4)):
                 counts = await self._counts.count(["status", "workflow", "version"], "")
                 schedules = await self._schedules.listed()
@@ -157,6 +158,8 @@ class CallChecks:
         # Import this first, so that the import does not count against that limit.
         await preload("raftoral.registry.child_calls")
         try:
+            # The guard enforces the limit through the `watchdog`. The tuple says what the time is charged to: a trial
+            # of code, of no particular workflow.
             return await self._guard.run_job(
                 (TRIAL, "", 0), lambda watchdog: [*map(function, watchdog.each(items))]
             )
@@ -218,6 +221,7 @@ class CallChecks:
         results = dict(zip(distinct, await self._in_job(self._compare_here, distinct), strict=True))
         of_peers = await self._ask_peers([call for call in distinct if results[call] is None])
         results |= of_peers
+        # The calls whose differences only warn.
         doubtful = () if trusts_peers else of_peers
         return [
             _view(call.name, caller, call, found, is_doubtful=call in doubtful)
@@ -231,6 +235,7 @@ class CallChecks:
 
         The workflows that this node starts with are left out, since the check of its code has compared those.
         """
+        # A storage-only node runs no application.
         if self._routing.node not in self._routing.storage_only:
             self._guard.spawn(self._log_python_targets())
 
@@ -270,6 +275,7 @@ class CallChecks:
             # A comment in the source has allowed this call to differ.
             if not each.is_allowed
         ]
+        # Each call once, in order. Its `target` is the name and version that it calls.
         distinct = [*{call: None for _, call in calls if select(call.target)}]
         targets = {
             each.target: given.get(each.target) or catalog.find(topology, *each.target)
@@ -380,6 +386,7 @@ def _view(
     from raftoral.registry.child_types import are_cautions
 
     is_refused = not (is_doubtful or are_cautions(found))
+    # The last field names the version that this finding refuses; empty if it only warns.
     return CallWarningView(target, caller.warning(call, found), caller.label if is_refused else "")
 
 

@@ -48,6 +48,7 @@ class Drafts:
     def tick(self) -> None:
         """If there are drafts and a poll is due, check which nodes have their code."""
         group_zero = self._host.groups[MANAGEMENT]
+        # `raw` is the group's Raft state.
         if not group_zero.raw.is_leader:
             return
         self._ticks += 1
@@ -75,6 +76,7 @@ class Drafts:
         for draft, nodes in zip(drafts, await self._versions.missing(drafts), strict=True):
             with_code = [NodeId(node) for node, reason in nodes.items() if not reason]
             if _has_majority(group_zero.state, with_code, self._host.storage_only):
+                # `Enact` activates the draft.
                 command = Enact(draft.name, draft.version).encode()
                 await self._host.propose(MANAGEMENT, command, timeout=2.0)
 

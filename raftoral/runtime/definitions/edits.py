@@ -92,9 +92,10 @@ class Edits:
                 if is_encrypted(stored)
                 else stored
             )
-            # A trial is a replay that executes and stores nothing. It checks only the recorded history, and not what
-            # the code does after it.
+            # A trial replays a history on other code, and executes and stores nothing. A `Move` describes one. With
+            # `replay_only`, it checks just the recorded history, and not what the code would do next.
             move = Move(run_id, history, replay_only=True)
+            # A run also counts as incompatible if this node lacks the new code (`why_missing`).
             fits = not self._trials.why_missing(new) and (await self._trials.check(move, new)).fits
             (edit.compatible if fits else edit.incompatible).append(run_id)
         return edit

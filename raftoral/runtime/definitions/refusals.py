@@ -60,6 +60,7 @@ class Refusals:
 
     async def total(self, name: str, version: int, since: int) -> Refused:
         """Return the refusals of all nodes that respond, for the share that was set at ``since``."""
+        # Call `_serve_count` on every node. A node without refusals responds with an empty list.
         responses = await self._count_method.on_all(name, version, since)
         counts = [
             Refused(starts, example) for starts, example, *_ in filter(None, responses.values())

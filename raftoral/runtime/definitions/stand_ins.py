@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 def retirements(topology: Reader) -> list[bytes]:
     """Return the commands that retire the stand-ins among the drafts."""
     return [
+        # `SetStanding` is the command that changes a version's state.
         SetStanding(each.name, each.version, catalog.RETIRING, by="", note=NOTE).encode()
         for each in catalog.drafts(topology)
         if is_unreleased(topology, each.name, each.version)
@@ -60,6 +61,7 @@ class StandIns:
         """Return whether the catalog lacks a stand-in, and would accept it."""
         topology, name = self._routing.topology, stand_in.name
         state = catalog.state_of(topology, name, stand_in.version)
+        # The catalog's two rules: a removed number is only for the code that had it, and numbers only grow.
         is_free = state.state != catalog.REMOVED or state.meaning_hash == stand_in.meaning_hash
         return is_free and stand_in.version > max(
             catalog.version_numbers(topology, name), default=0
@@ -82,7 +84,8 @@ class StandIns:
             at for at, each in enumerate(definitions) if not is_stand_in(each) or self.can_add(each)
         ]
         kept.sort(key=lambda at: definitions[at].version)
-        # These two lists run parallel to the definitions, but may be shorter.
+        # A deploy says for each definition which checks it has passed, and against which deployed code. These two lists
+        # must be reordered with the definitions, but may be shorter.
         checks, checked = dict(enumerate(command.checks)), dict(enumerate(command.checked_against))
         return replace(
             command,
@@ -99,6 +102,7 @@ class StandIns:
     async def make_room(self, new: Definition, share: Share = ALL) -> None:
         """Let a release be deployed as if the stand-ins of its own and of higher numbers had never existed.
 
+        ``share`` is the percentage of new runs that the release is to get, and its failure limit.
         After a crash, the next deploy continues. Raises `DefinitionRefused` if a later version is released.
         """
         topology, name = self._routing.topology, new.name
@@ -106,7 +110,8 @@ class StandIns:
             return
         # Whether a stand-in has this number.
         is_taken = is_unreleased(topology, name, new.version)
-        # The versions come newest first. If this one or a later one is released, there is no room to make.
+        # `released_versions` yields the numbers that real code has, newest first. If ``new`` or a later version is
+        # among them, removing stand-ins would not help.
         if (newest := next(released_versions(topology, name), 0)) >= new.version:
             if is_taken:
                 raise DefinitionRefused(catalog.older_refusal(new, newest))
@@ -141,7 +146,8 @@ class StandIns:
         if catalog.version_numbers(topology, name)[:1] == [version] and is_unreleased(*key):
             with suppress(DefinitionRefused):
                 await self._remove(name, version)
-        # It could not be removed, because runs need it or a higher one. So it becomes the release in place.
+        # The stand-in could not be removed, because runs need it or a higher stand-in. It has the new code by now, so
+        # activate it as the release.
         if catalog.find(*key) and is_unreleased(*key):
             command = SetStanding(
                 name, version, catalog.ACTIVE, by="", percent=share.percent, limit=[*share.limit]

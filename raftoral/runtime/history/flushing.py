@@ -33,6 +33,7 @@ async def flush_buffers(interceptors: Iterable[Interceptor], grace_left_s: float
     buffering = [each for each in interceptors if isinstance(each, BufferingInterceptor)]
     if not buffering:
         return
+    # Its threads are daemons, so a flush that hangs does not keep the process from exiting.
     threads = DaemonPool(len(buffering), "raftoral-interceptor")
 
     async def flush(interceptor: BufferingInterceptor) -> None:

@@ -46,6 +46,7 @@ RESPONSE_TIMEOUT_S: Final = 60.0
 IDLE_S: Final = 300.0
 _WORKFLOW: Final = record_reader(tuple[WorkflowView])
 _REPLAY: Final = record_reader(tuple[ReplayView])
+"""These two decode a response of the process, which is a record with one view."""
 
 
 class Replays:
@@ -125,6 +126,7 @@ class Replays:
             cached_for, schemas = self._last_schemas
             if cached_for == definition:
                 return schemas
+        # The guard charges the time to this key: the kind of code, and its workflow.
         key = (SCHEMA, definition.name, definition.version)
         function = partial(self._loader.schemas, definition)
         try:
@@ -158,6 +160,7 @@ class Replays:
                     function.__qualname__,
                     code.co_firstlineno,
                 ]
+            # The names of the workflow's queries. For the `.rwf` language, they are in the compiled code, `ir`.
             queries = [*workflow.queries] if workflow else []
             if definition.kind == "rwf":
                 queries = [*lang.compile.interface(definition.ir).queries]
@@ -198,6 +201,7 @@ class _Process:
                 [*command, str(child_socket.fileno())],
                 pass_fds=(child_socket.fileno(),),
                 stdin=subprocess.DEVNULL,
+                # In a Django project, the process needs its settings to import the application.
                 env=django_support.environment(),
                 stdout=subprocess.DEVNULL,
                 process_group=0,  # So that Ctrl-C reaches only the node.
@@ -235,6 +239,7 @@ class _Process:
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._loop.sock_sendall(self._socket, data)
+                # Read the frame's length, and then that many bytes.
                 return await self._read(*LENGTH.unpack(await self._read(LENGTH.size)))
         except TimeoutError:
             self.close()

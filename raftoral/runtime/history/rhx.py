@@ -33,7 +33,12 @@ if TYPE_CHECKING:
 
 FORMAT: Final = 1
 NAMES: Final = tuple(each.name for each in fields(HistoryView) if each.name != "stored")
-"""The fields of a `HistoryView` that a file holds, in order."""
+"""The fields of a `HistoryView` that a file holds, in order.
+
+They include the encoded ``events``, their ``times`` and their ``sha256``, and the workflow's code: its ``source``, and
+for the `.rwf` language its compiled form, ``ir``. A view of an encrypted run has the decrypted events in ``events``,
+and the encrypted ones in ``stored``. A file holds only the latter, as its ``events``.
+"""
 FIELDS_MIN: Final = 11
 """The minimum number of fields in format 1. Legacy files have one fewer, because they lack ``times``."""
 
@@ -99,6 +104,7 @@ def write_rhx(view: HistoryView) -> bytes:
 def _fields(view: HistoryView) -> list[Any]:
     """Return the field values to write, with the events in their encrypted form if there is one."""
     if view.stored:
+        # Put the encrypted events in place of the plain ones, with their digest.
         view = with_events(view, view.stored, stored=[])
     return [getattr(view, name) for name in NAMES]
 
@@ -171,6 +177,7 @@ def _upgrade_legacy(view: HistoryView) -> HistoryView:
 def _decode_view(values: list[object]) -> HistoryView:
     """Build a view from a file's field values, and verify the digest of its events."""
     try:
+        # `from_plain` checks the type of each field. Fields that the file lacks get their defaults.
         view = cast("HistoryView", from_plain(dict(zip(NAMES, values, strict=False)), HistoryView))
     except InvalidInput as error:
         raise CorruptionError(f"the export is damaged: {error}") from None

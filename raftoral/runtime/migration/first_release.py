@@ -61,6 +61,7 @@ def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: N
                 with suppress(OSError):
                     legacy.discard_draft(folder)
                 raise
+        # `kept` is where the old store is now.
         kept = legacy.finish(folder)
     except (OSError, StorageFailed) as error:
         raise StorageFailed(
@@ -94,8 +95,8 @@ def _build_draft(folder: Path, claim: Claim, report: Callable[[str], None]) -> N
             new.retire()
         identity = old.identity()
         assert identity is not None, "its identity showed that the store is old"
-        # A different cluster id on the wire makes old and new nodes refuse each other's connections: neither
-        # could apply the other's entries.
+        # The suffix `MIGRATED` changes the cluster's id, so that old and new nodes refuse each other's connections:
+        # neither could apply the other's entries. `MIGRATED_TO` is the number of the format that was written here.
         new.set_identity(replace(identity, cluster=identity.cluster + MIGRATED, format=MIGRATED_TO))
 
 
@@ -123,11 +124,13 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
     new = node.group(old.group)
 
     def flush() -> None:
+        # Write what has been put so far to the draft, without waiting for the disk.
         new.stage()
         node.flush(sync=False)
         progress.batch_written()
 
     if old.applied:  # Otherwise this member is still waiting for its first snapshot.
+        # Start the new log where the old applied state ends. A store's `machine` is that state, as keys and values.
         new.bootstrap(old.snapshot().meta)
         convert = state.convert_management if old.group == MANAGEMENT else state.convert_execution
         size = 0
@@ -139,6 +142,7 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
             if size >= BATCH_BYTES or len(new.machine.writes) >= BATCH_KEYS:
                 flush()
                 size = 0
+    # Raft's hard state has the term and the vote.
     hard_state, _ = old.initial_state()
     new.set_hard_state(hard_state)
     # Copy the log entries that follow the applied state.

@@ -107,16 +107,18 @@ class AlarmRunner:
         # A cluster that was restored from a backup is idle until an operator reopens it. Time limits do not count
         # before that. The time is 0 for any other cluster.
         reopened_at = reopening.read(self._routing.topology).at
+        # `pauses_timers` is a field that only releases before 2.0 set.
         batch = [
             RingAlarm(each, pauses_timers=False, reopened_at=reopened_at).encode()
             for each in run_ids
         ]
+        # `Many` puts several commands into one entry, and returns the result of each.
         outcomes = value_of(await self._routing.propose(group, Many(batch).encode()))
         for run_id, result in zip(run_ids, outcomes, strict=True):
             if is_refused(result):
                 continue
             rung = results.read(results.Rung, result)
-            # The run has exceeded its time limit.
+            # The alarm was the run's time limit, and the group has requested its cancellation.
             if rung.outcome == "overdue":
                 log.error("the cancellation of run %s is requested: %s", run_id, rung.reason)
         # A refused alarm is still due, and would be proposed again at once.

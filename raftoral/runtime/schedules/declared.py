@@ -80,15 +80,19 @@ class DeclaredSchedules:
         """Record this node's votes once its code is accepted, and store what they decide."""
         registry, routing = self._registry, self._routing
         has_application = bool(registry.workflows or registry.activities or registry.schedules)
+        # This node's votes by schedule id: the workflow's name, and the digest of the settings. They are proposed only
+        # if they differ from those that group 0 (`topology`) has for this node.
         own = {key: Vote(each.name, each.digest) for key, each in registry.schedules.items()}
         if own != schedule_votes.votes(routing.topology).get(routing.node, {}):
             if not has_application:
-                # A node that has a schedule's workflow but not the schedule votes for its removal. This node has no
-                # code any more, so first clear group 0's record of its former workflows.
+                # Group 0 records which workflows each node has. A node that has a schedule's workflow, but no vote for
+                # the schedule, counts as voting for its removal. This node has no application any more and must not
+                # count, so first empty that record with `SetOffers`.
                 await self._propose(SetOffers(routing.node, offers=[], workflows=[]))
             names = [each.workflow for each in own.values()]
             digests = [each.digest for each in own.values()]
             await self._propose(DeclareSchedules(routing.node, [*own], names, digests))
+            # Wait until this node's replica has the votes, and the decisions that they have caused.
             await retry_unavailable(partial(routing.barrier, MANAGEMENT))
         if not has_application:
             return
@@ -111,6 +115,7 @@ class DeclaredSchedules:
                 old.task.cancel()
             new = self._storing[schedule] = _Storing(decision.at)
             own = self._registry.schedules.get(schedule)
+            # A decision has the digest of the settings that have won, or `REMOVED`.
             has_own_won = own is not None and own.digest == decision.digest
             if has_own_won or decision.digest == REMOVED:
                 work = self._store(schedule, decision, new.was_tried)
@@ -147,7 +152,7 @@ class DeclaredSchedules:
 
     async def _store(self, schedule: str, decision: Decision, was_tried: asyncio.Event) -> None:
         """Store or drop a schedule, and try again until that succeeds."""
-        # The record shows `raftoral doctor` whether this keeps failing.
+        # `record.watch` awaits a try and notes its outcome, so that `raftoral doctor` can report repeated failures.
         record, failures = self._background.shared(SCHEDULE, schedule), 0
         while True:
             try:

@@ -44,6 +44,7 @@ def _defaults(omitted: list[str]) -> str:
 
 def kept_warning(view: ScheduleView) -> str:
     """Say that a put has only repeated an earlier one, and that other settings stay in force."""
+    # The settings in force come from an operator (`edited`), or else from a declaration in the code.
     whose = (
         "an operator's edit" if view.edited else "the settings of its `Schedule` in the application"
     )

@@ -56,6 +56,7 @@ class ParkedRuns:
             return True  # The run may be parked, and an outage must not lose a due time either.
         return False
 
+    # `rerouted` repeats the read if this node gives up its replica meanwhile.
     @rerouted
     async def _read(self, run_id: str) -> list[list[str]]:
         """Get the result of `_read_here` from a member of the run's group, which may be this node."""
@@ -66,11 +67,13 @@ class ParkedRuns:
         """Return ``[[the run's id, if it is parked], [the children that it awaits]]``, from the local replica."""
         checked_id, routing = runs.check_known_id(run_id), self._routing
         group = await routing.find_group(checked_id)
+        # Raise if this node has no replica of the group.
         routing.check_here([group])
         state = routing.state(group)
         if (run := runs.find(state, checked_id)) is None or not run.live:
             return [[], []]
         if run.status == runs.PARKED:
             return [[run.id], []]
+        # The run's children that have not ended, without those that it has started and does not wait for.
         awaited = [child.id for _, child in children.open_children(state, run.id) if child.awaited]
         return [[], [*awaited[:RUNS_MAX]]]

@@ -70,6 +70,7 @@ def spec_of(op: PutSchedule) -> SpecView:
     check_argument("zone", partial(Calendar, "@daily"), op.zone)
     check_argument("when", Calendar, op.when or "@daily")  # An edit may leave it empty.
     catch_up_ms = CATCH_UP_MS if op.catch_up is None else millis_of(as_span(op.catch_up))
+    # A start's options have the same time limit for a run, so let them check it and convert it to milliseconds.
     times = StartTimes.of(delay=None, start_at=None, cancel_after=op.cancel_after)
     return SpecView(
         name=op.workflow,
@@ -123,6 +124,7 @@ def in_use(spec: SpecView, arguments: Collection[str]) -> list[str]:
 def merged(new: SpecView, old: SpecView, omitted: Collection[str]) -> SpecView:
     """Return the settings ``new``, with the ``old`` ones for the arguments that their put has ``omitted``."""
     kept = {_FIELDS[name]: getattr(old, _FIELDS[name]) for name in omitted}
+    # `parameters` names the items of an input that is a list, so it stays with that input.
     if "input" in omitted:
         kept["parameters"] = old.parameters
     return replace(new, **kept)
@@ -171,6 +173,7 @@ class Schedule(DeclaredSchedule):
             "cancel_after": cancel_after,
         }
         try:
+            # Check the arguments as those of a put. Some ids and names are reserved for the built-in runs of topics.
             op = PutSchedule.of(id, workflow, when, options)
             check_id(op.id)
             topic_ids.check_not_reserved(op.id, op.workflow)
@@ -192,7 +195,8 @@ class Schedule(DeclaredSchedule):
             OwnLogger("raftoral.django").warning("schedule %s: %s", id, advice)
         self.id, self.name, self.version = op.id, spec.name, spec.version
         self.workflow = workflow if isinstance(workflow, Workflow) else None
-        # The nodes compare their declarations by this digest, so it must be the same in every process.
+        # The nodes compare their declarations by this digest, so it must be the same in every process. Hence the input
+        # and the labels go into it in a canonical form.
         settings = spec.plain() | {
             "input": normalize_packed(pack_value(spec.input)),
             "labels": encode_labels(spec.labels),
@@ -207,7 +211,8 @@ class Schedule(DeclaredSchedule):
             if self.spec.parameters:
                 given = bind_to_function(given, self.spec.parameters, workflow)
             stored = caller_input(workflow, given)
-            # Validate it as a start would, and also refuse any field that the workflow's types do not have.
+            # Validate it as a start under this release's (`CURRENT`) rules would. Also refuse any field that the
+            # workflow's types do not have.
             screen_input(workflow, given, stored, CURRENT, Screening(rejects_unknown=True))
         except InvalidInput as error:
             raise InvalidInput(f"schedule {self.id}: {error}") from None

@@ -5,7 +5,7 @@ account in a child, and that a failover of the database loses this commit. The t
 credit (`raftoral.runtime.transactions.row_guard`). But its own history only says that the child has completed. The
 debit is in the child's history, which may be in another Raft group, so this module reads it from there.
 
-A `RowWatch` stands for one table of such rows.
+A `RowWatch` stands for one table of such rows, and a `Committed` describes one step that must have a row.
 """
 
 from __future__ import annotations
@@ -51,8 +51,10 @@ class ChildRows:
                 steps += [read_response(Committed, row)._replace(position=position) for row in rows]
                 unread += [(run_id, position) for run_id in grandchildren]
         steps.sort(key=lambda each: each.at)
+        # `own` picks the steps whose rows belong in that table.
         return {watch: await watch.own(self._routing, steps) for watch in watches}
 
+    # `rerouted` repeats the read if this node gives up its replica meanwhile.
     @rerouted
     async def _read(self, run_id: RunId) -> Any:
         """Return ``[steps, ids]``: the fields of each committed step of a run, and the ids of its completed children.

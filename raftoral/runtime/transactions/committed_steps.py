@@ -85,7 +85,8 @@ def of_events(
     ends = [offset for offset, data in enumerate(events) if may_have_row(data)]
     if not ends:
         return []
-    # Times in a history are the run's own. Subtracting ``ahead`` makes them comparable with wall clocks.
+    # Times in a history are on the run's own clock, which is ``ahead`` of wall clocks if its group's time was set back.
+    # ``restored_at`` is when the cluster was restored from a backup, on the group's clock; 0 if it never was.
     ahead, restored_at = runs.clock_ahead(reader, run), restored_runs.lost_until(reader)
     completed_at = runs.end_time(reader, run) - ahead if run.status == runs.COMPLETED else 0
     copied, steps = _count_copied(reader, run), []
@@ -95,22 +96,25 @@ def of_events(
         # `undo/debit#outcome` is the step by which a saga has learned that `debit` committed. The row is `debit`'s.
         if path.endswith(OUTCOME):
             path = path.removeprefix(UNDO).removesuffix(OUTCOME)
-        # A retry leaves a record for each step that it has dropped from the history.
+        # A retry drops steps from the history, and leaves a record of each. `record.answer` is the step's end, if the
+        # new history may take that over without an attempt.
         record = reuse.find(reader, run.id, path) if run.retried else None
-        # A fork has copied the first events of its source. A retry of the fork may reuse the end of such a step
-        # (`record.answer`) without an attempt. Those rows are the source's, and have its keys.
+        # A *fork* is a new run that starts with a copy of the first events of another run, its source. The rows of
+        # those steps belong to the source, also if a retry of the fork has taken their ends over. So leave them out,
+        # like the steps that have failed or have no watched row.
         is_of_source = start + offset < copied or (run.forked_from and record and record.answer)
         if not (end.ok and end.outcome) or is_of_source:
             continue
         is_sealed = run.encrypted and not decrypt and may_be_sealed(end.call)
-        # If the step is from before a restore, the original cluster may have completed the run, and purged its rows. So
-        # the run counts as completed since that step.
+        # The rows of a completed run may be purged, so their absence is no loss. If the step is from before a restore,
+        # the original cluster may have completed the run unnoticed. So the run counts as completed since that step.
         is_restored = times[offset] + run.clock_offset < restored_at
         steps.append(
             Committed(
                 run_id=run.id,
                 lineage=lineage.of_run(run),
-                # A record without a call gives its step a new key, of the generation `other`.
+                # The generation in the row's key is normally the run's `key_generation`. But a retry may have given
+                # this step a new key. Its record then has no call, and `other` is the generation of that key.
                 first_generation=record.other if record and not record.call else run.key_generation,
                 last_generation=run.generation,
                 path=path,
@@ -155,8 +159,8 @@ def _count_copied(reader: Reader, run: Run) -> int:
     if not run.forked_from:
         return 0
     first: Any = decode(runs.event(reader, run, 0))
-    # `Run.forked_from` ends with ``@`` and the number of copied events. A copied first event is no later than the
-    # fork's start, unlike that of `ContinueAsNew`.
+    # `Run.forked_from` is like ``order-7@12``, for 12 copied events. If the history's first event is later than the
+    # fork's start, the fork has continued as new, and this history has no copied events.
     return int(run.forked_from.rpartition("@")[2]) if first.at <= run.started_at else 0
 
 

@@ -65,6 +65,7 @@ class DamagedRuns:
         """
         if not (reporters := self._reporters()):
             return []
+        # Call `_known_here` on the reporters only.
         silent = {*self._routing.nodes()}.difference(reporters)
         responses = await self._damaged_method.without(silent).on_all(run_id)
         views = (read_response(DamagedRunView, row) for rows in responses.values() for row in rows)
@@ -72,6 +73,7 @@ class DamagedRuns:
 
     async def _known_here(self, run_id: str) -> Any:
         """Return the fields of each loss that this node has found, as its response to `find` on any node."""
+        # A watch stands for one table. Its `damaged` has the losses that were found there, by run id.
         tables = [watch.damaged for watch in self._watches.by_table.values()]
         if run_id:
             views = [each[run_id] for each in tables if run_id in each]
@@ -97,6 +99,7 @@ class DamagedRuns:
             if not self._routing.is_here(group):
                 kept += [s for lost in by_run.values() for s in lost if s.identity in recorded]
                 continue
+            # Wait until this node's replica has applied all that the group has committed.
             await self._routing.barrier(group)
             for run_id, lost in by_run.items():
                 if run := runs.find(reader := self._routing.state(group), run_id):
@@ -107,9 +110,10 @@ class DamagedRuns:
         self, reader: Reader, run: Run, lost: list[Committed]
     ) -> list[Committed]:
         """Return those ``lost`` steps of one run that it still relies on."""
-        # Find the *generation*, the numbered history of the run, that has each step. It is the current one, or one from
-        # before a retry or a `ContinueAsNew` of the same run (the same *lineage*). A step in neither is dropped: a
-        # restored cluster may have the run without it.
+        # Sort the steps by the *generation* that has them: a run starts a new, numbered history with each retry or
+        # `ContinueAsNew`. A step's `identity` stays the same while its run continues, and its `lineage` tells that run
+        # from others with the same id. A step that no generation has is dropped, since a restored cluster may have the
+        # run without it.
         current = {each.identity for each in committed_steps.of_run(reader, run)}
         by_generation: dict[int, list[Committed]] = defaultdict(list)
         for each in lost:

@@ -32,6 +32,7 @@ READ_ONLY_DATABASE: Final = "read_only_database"
 READ_ONLY_STEPS: Final = "read_only_steps"
 REFUSED_ROWS: Final = "refused_rows"
 LATE_SIGNALS: Final = "late_signals"
+"""The codes above are the kinds of note. This module only sorts by them; the reporter supplies each note's text."""
 WARNINGS: Final = (REFUSED_ROWS, SHARED_OUTBOX, MISSING_ROWS, NO_STANDBY, READ_ONLY_STEPS)
 """The codes that `raftoral doctor` reports as warnings."""
 _CODES: Final = ("lost_runs", REFUSED_ROWS, LATE_SIGNALS, SHARED_OUTBOX)

@@ -32,6 +32,9 @@ SKIPS_SHOWN: Final = 3
 def loss_reason(run: Run, path: str, loss: Loss, skipped: Container[str], *, may_fork: bool) -> str:
     """Return why the step at ``path`` is not attempted.
 
+    ``loss`` has the lost ``steps``, each with its run and its position in that run's history. ``loss.insert`` is the
+    SQL that marks the first of them as redone by hand.
+
     ``skipped`` has the steps whose compensation an operator has skipped already. ``may_fork`` says that a fork, a new
     run with a copy of the history, would repeat only lost work.
     """
@@ -52,6 +55,7 @@ def loss_reason(run: Run, path: str, loss: Loss, skipped: Container[str], *, may
         choices.append(undoing)
     paths = [each.path for each in loss.steps if each.run_id == first.run_id]
     whose = f"this run's committed {step_names(paths)}"
+    # The lost step is a descendant's.
     if first.run_id != run.id:
         whose = f"the committed {step_names(paths)} of run {first.run_id}, whose result this run has got"
     return (

@@ -86,7 +86,7 @@ class Restores(NamedTuple):
             # We were restored from `cluster`. If this group has no record of that, the backup lacked the group, and so
             # all its rows. A group that has the same number now was added since.
             return sources.get(cluster, 0)
-        # We were not restored from `cluster`. It is another restore of one of our sources, or is older than all of
-        # them. For a founding group, take the time of our newest backup of that group. A group that it has added did
-        # not inherit any of our clocks, so take the earliest time of any backup.
+        # We were not restored from `cluster`. It is a sibling, restored from one of our sources, or it is older than
+        # all of those. Its founding groups continue the clocks of ours, so use the time of our newest backup of that
+        # group. A group that it has added has a clock that we do not know, so use the earliest time of any backup.
         return max(sources.values(), default=0) if group <= self.founding_groups else self.since

@@ -169,9 +169,11 @@ class OutboxAnswers:
         """In log time. The group's executor removes the runs that end."""
         self.unanswered = 0
         """How many questions are open."""
+        # ``port`` gives the group's state (`reader`) and its time (`now`). ``on_answer`` is called with a run whose
+        # question is answered or overdue.
         self._port, self._outboxes, self._on_answer = port, outboxes, on_answer
         self._all_clear = 0
-        """The log time until which all runs are clear. So of many timers that are due together, only the first ask."""
+        """The log time until which all runs are clear. It saves the questions of other timers that are due by then."""
 
     def is_overdue(self) -> bool:
         """Return whether one of the outboxes is overdue."""
@@ -183,6 +185,7 @@ class OutboxAnswers:
         ``due`` is the deadline of its timer. If the run is not clear until then, this asks the outboxes, and
         ``on_answer`` is called later.
         """
+        # `at` is the deadline in log time.
         at, times = due + run.clock_offset, self.by_run.get(run.id, _RunTimes())
         clear = max(times.clear, self._all_clear)
         if due <= run.resumed_at and any(

@@ -84,6 +84,7 @@ class Receipts:
         """For each outbox with tasks, a function that counts its undelivered ones on the application's loop."""
         self._receipt_method = routing.serve_plain("run.receipt", self._serve_receipt)
         self._restores_method = routing.serve_plain("group.restores", self._serve_restores)
+        # A *lost period* is the time from a group's backup (`since`) to its restore (`until`).
         self._lost_periods = lost_periods
         self.remote_outboxes = RemoteOutboxes(routing)
 
@@ -93,6 +94,7 @@ class Receipts:
 
     async def cluster(self) -> str:
         """Return the cluster's id. Raises `Unavailable` until this node knows it."""
+        # `topology` is this node's replica of group 0, the Raft group with the cluster's own state.
         formed = management.cluster(self._routing.topology)
         if formed is None:
             raise Unavailable("this node has not received the state of its cluster yet; try again")
@@ -103,6 +105,8 @@ class Receipts:
     async def receipt(self, run_id: str) -> Receipt:
         """Return a receipt whose time is no earlier than that of any acknowledged request to the run."""
         group = await self._routing.find_group(run_id)
+        # Read the receipt here, or else on a member of the group. `locator.run` repeats the local read if the run turns
+        # out to be in another group.
         response: Any = await (
             self._routing.locator.run(lambda: self._serve_receipt(run_id), {run_id: group})
             if self._routing.is_here(group)
@@ -125,11 +129,13 @@ class Receipts:
     async def restores(self) -> Restores | None:
         """Return where the cluster's state comes from; None if it was never restored."""
         routing = self._routing
+        # `founding` is the number of founding groups, which come first in `groups`.
         groups, founding = routing.groups(), management.group_counts(routing.topology)[0]
         # For each group, the clusters from which it was restored, with the time of each backup.
         sources = [await self._sources(group) for group in groups[:founding]]
         if not (times := [at for each in sources for at in each.values()]):
             return None
+        # An added group that has not started yet has no runs, and cannot be asked.
         started = routing.started_groups()
         for group in groups[founding:]:
             sources.append(await self._sources(group) if group in started else {})
@@ -153,9 +159,11 @@ class Receipts:
         group that has the cluster's own state, and only for outboxes that a worker has ever delivered.
         """
         routing, digest = self._routing, sha256(label.encode()).digest()
+        # The cluster for which this outbox last had a pass; None if no worker has ever delivered it.
         last = worker_outboxes.clusters(routing.topology).get(digest)
         is_only_on_nodes = last is None and not by_worker
-        # The last case is a worker that reports a pass for the cluster before this one.
+        # Record nothing if this pass is known, or needs no record, or is a late report for the cluster before a
+        # restore.
         if last == cluster or is_only_on_nodes or cluster != await self.cluster():
             return
         await routing.propose(MANAGEMENT, MarkOutboxes([digest], cluster).encode())
@@ -183,7 +191,7 @@ class Receipts:
         routing, digest = self._routing, sha256(table.encode()).digest()
         standing = outbox_claims.standing(routing.topology, digest)
         if verdict and standing not in (verdict, outbox_claims.OWN):
-            # The command claims the outbox if this is empty, and otherwise shows it to operators.
+            # With an empty label, the command records `OWN`. Otherwise it records `HELD`, and operators see that label.
             held_label = (label or table) if verdict == outbox_claims.HELD else ""
             await routing.propose(MANAGEMENT, ClaimOutbox(digest, held_label).encode())
             await routing.barrier(MANAGEMENT)

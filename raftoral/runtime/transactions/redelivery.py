@@ -53,6 +53,7 @@ class Redelivery:
         self._remaining = databases
         """How many databases have yet to `report` their pass."""
         self._has_outboxes = databases > 0
+        # The callbacks of `when_done`.
         self._waiting: list[Callable[[], None]] = []
         self._routing: Routing | None = None
         """Set while the outboxes of workers may matter, but nothing waits for them yet. When the first timer waits,
@@ -66,8 +67,9 @@ class Redelivery:
     @property
     def is_done(self) -> bool:
         """Whether timers may fire."""
-        # If no worker has ever delivered an outbox, there is none to wait for. That is read only now, when a restored
-        # run asks, since a node that joins has no state of group 0 at its start.
+        # `worker_outboxes.clusters` has those records, as ``{digest of an outbox: cluster id}``. If there are none, no
+        # outbox of a worker needs a wait. They are read only now, since a node that joins has no replica of group 0
+        # (`topology`) at its start.
         if self._routing is not None and not worker_outboxes.clusters(self._routing.topology):
             self._routing = None
         return self._remaining <= 0 and self._routing is None and not self._is_reopening

@@ -40,7 +40,15 @@ its address. The last is for a database server that has restarted or failed over
 
 
 class RemoteOutboxes(Questions):
-    """The questions of one node to all the outboxes that it lacks. Call all methods on the node's loop."""
+    """The questions of one node to all the outboxes that it lacks. Call all methods on the node's loop.
+
+    A `Question` asks whether any signal is pending that was written by its date ``until``. The base class provides:
+
+        open            the unanswered questions
+        _close          answers some of them with "no", so that their timers may fire
+        watch           counts the seconds since the last call of `note_progress`
+        is_overdue      whether that has lasted long enough to ask an operator
+    """
 
     def __init__(self, routing: Routing) -> None:
         super().__init__()
@@ -59,8 +67,8 @@ class RemoteOutboxes(Questions):
 
         ``how`` says what to do if the outbox is not on record. Return whether it is on record afterwards.
         """
-        # `name` is ``outbox:DATABASE.TABLE@SERVER/ADDRESS``. One server may have many addresses, so `outbox` lacks
-        # that.
+        # `name` is ``outbox:DATABASE.TABLE@SERVER/ADDRESS``. One server may have many addresses, so watermarks are kept
+        # by `outbox`, which is the name without its address.
         outbox = outbox_relays.outbox_of(name)
         self._watermarks[outbox] = watermark
         if not by_worker:

@@ -40,12 +40,14 @@ class NewestRows:
 def for_attempt(reader: Reader, cached: CachedRun, path: str) -> list[list[Any]]:
     """Return the fields of each row that an attempt of the step at ``path`` must find.
 
-    They travel to the worker in `StepInfo.failure`, which an attempt has no other use for.
+    They travel to the worker with the attempt's other details, in the otherwise unused field `StepInfo.failure`.
     """
+    # `cached` is what the owner keeps in memory for the run: its record, its replay, and the rows found so far.
     run, replay, rows = cached.core.run, cached.core.replay, cached.newest_rows
     assert replay is not None, "a step is due only in a replay"
     if rows is None or rows.generation != run.generation:
         rows = cached.newest_rows = NewestRows(run.generation)
+    # Add the steps that have committed since the last call. The events of an encrypted run must be decrypted.
     decrypt = cached.core.decrypted.event if cached.core.decrypted else None
     for each in committed_steps.of_run(reader, run, rows.position, decrypt):
         rows.by_table.setdefault(each.table, deque(maxlen=ROWS_PER_TABLE)).append(each)

@@ -129,9 +129,11 @@ class RestoredPaths:
     def check(self, cached: CachedRun, replay: Replay) -> tuple[Obstacle | None, set[str]]:
         """Return why a run must not continue now, if so, and the paths of the steps and timers that must wait."""
         park_reason, steps = self._check_steps(cached, replay)
+        # `cached` is what this node keeps in memory for the run, and `core` is the part that decides its next steps.
         core, awaiting_outbox = cached.core, self._deferred_timers(cached, replay)
         # These rules hold for any restored run, even one without rows: a timer or a signal may have to wait for
-        # messages that the restore has lost.
+        # messages that the restore has lost. They return a reason to park, and the timers and the signals that must
+        # wait.
         reason, overdue, signals = restored_timers.check(
             core, self._port.reader, replay, self._port.reopening()
         )
@@ -149,10 +151,11 @@ class RestoredPaths:
     def _check_timers(self, cached: CachedRun, replay: Replay) -> Verdict:
         """Defer the timers that may be beaten, and park the run before one that is. Rows are read once one is due."""
         core, reader = cached.core, self._port.reader
-        # Rows are listed through a transactional activity of the run, so one that has called none has no listing.
+        # Rows are listed through a transactional activity of the run, so a run that has called none has no listing.
+        # `replay.called` has a finished step for each activity that it has called.
         if not any(map(self._fences.is_transactional, (replay.called or {}).values())):
             return Verdict()
-        # The due times by path, of the timers that had the same due time in the lost cluster.
+        # The due time of each timer, by path. Only timers that had the same due time in the lost cluster count.
         timers, now = restored_timers.with_first_due(core, reader, replay), core.now()
         if not timers or min(timers.values()) > now:
             return Verdict(deferred=timers)
@@ -210,6 +213,7 @@ class RestoredPaths:
     def _is_blocked_by_outbox(self, cached: CachedRun, replay: Replay, paths: list[str]) -> bool:
         """Return whether the outbox is overdue, and the run's next input would be one of the timers in ``paths``."""
         core = cached.core
+        # `fault` is the reason for which the run is parked.
         is_parked_for_outbox = core.run.fault == outbox_timers.NOT_REDELIVERED.text
         if not (self._redelivery.is_overdue or is_parked_for_outbox):
             return False
@@ -251,9 +255,11 @@ class RestoredPaths:
         The run parks only if none of its other steps can change that.
         """
         run = cached.core.run
+        # A row's `stop` is set if the lost cluster has cancelled or terminated its step.
         stopped = [wait.path for wait in waits if (row := rows.steps.get(wait.path)) and row.stop]
         new = [wait.path for wait in waits if wait.path not in rows.steps]
-        # Such a step may have had a row. The run stops before it, so that an operator checks whether it was done.
+        # If the lost cluster has purged rows of its table, a step without a row may have had one. The run stops before
+        # such a step, so that an operator checks whether it was done.
         cached.core.maybe_purged = [
             wait.path
             for wait in waits
@@ -296,7 +302,7 @@ class RestoredPaths:
         if rows.is_listing:
             return None
         assert replay.called is not None, "the replay of a restored run collects them"
-        # `replay.called` has a finished step for each activity that the run has called. One table is listed at a time.
+        # One table is listed at a time.
         for wait in (*waits, *replay.called.values()):
             activity = wait.effect.call.activity
             if activity not in rows.activities and self._fences.is_transactional(wait):
@@ -324,7 +330,8 @@ class RestoredPaths:
                     return
                 rows.tables.add(page.table)
             rows.activities.add(called.effect.call.activity)
-            # Compare the new rows with the whole history, at once unless the replay still lags behind it.
+            # Compare the new rows with the whole history. Do so at once, unless the replay has events yet to process
+            # (`unfed`).
             rows.is_listing, rows.position = False, 0
             if (replay := cached.core.replay) is not None and not replay.unfed:
                 self._unreached(cached, replay, rows)

@@ -72,6 +72,8 @@ class RestoredSagas:
 
     def reason_to_withhold(self, cached: CachedRun, replay: Replay) -> str | None:
         """Return None if a run may continue, "" while probes are in flight, and else the reason to park it."""
+        # `cached` is what this node keeps in memory for the run. `compensable` has the run's finished steps that have a
+        # compensation, by path.
         steps, run = replay.compensable, cached.core.run
         assert steps is not None, "the replay of a restored run collects them"
         # An operator may have changed rows before a resume, so look again after one.
@@ -85,16 +87,19 @@ class RestoredSagas:
             (step, undo) for step, undo in pairs if undo.state == OPEN and not run.cancel_asked
         ]
         steps = replay.compensable = {step.path: (step, undo) for step, undo in (*kept, *opened)}
+        # The pending calls of activities, except compensations and those that are being cancelled.
         waits = [
             wait
             for wait in replay.waits.values()
             if isinstance(wait, ComputeWait) and not (wait.cancelling or wait.path.startswith(UNDO))
         ]
-        # A pending step is looked up too. Once it ends, the code may at once request a child, which cannot be undone.
+        # A pending step with a compensation (`undo`) is looked up too. Once it ends, the code may at once request a
+        # child, which cannot be undone.
         calls = {
             wait.path: self._calls(wait, entry=None) for wait in waits if wait.effect.options.undo
         }
         calls |= {path: self._calls(*each) for path, each in steps.items()}
+        # A `FIND` probe reads one row, here that of each compensation.
         rows = {path: self._probe(cached, FIND, *each) for path, each in calls.items()}
         if None in rows.values():
             return ""  # A probe is in flight.
@@ -112,7 +117,8 @@ class RestoredSagas:
             return None
         if repeats is None:
             return ""  # A probe is in flight.
-        # Not even a cancellation withdraws the request for a child that the code has made.
+        # If the code has already requested a child, in an event that is not committed yet, a cancellation would not
+        # withdraw that request. So advise terminating the run.
         advice = _TERMINATE if any(map(is_child, replay.uncommitted)) else _CANCEL
         return _reason(undone, f"the run would now continue as if it held. {advice}")
 
@@ -141,7 +147,8 @@ class RestoredSagas:
         """
         effect = entry.compensation if entry else step.effect
         assert isinstance(effect, Work), "a step that succeeded is not in doubt"
-        # A message to another run counts as a plain activity: it has no table.
+        # The rest builds the waits that the probe needs, as if the compensation were pending. A probe takes only calls
+        # of activities (`Compute`). So a message to another run is presented as one, which has no table.
         effect = Compute.of(effect.key, effect.call, effect.options)
         if not isinstance(step, ComputeWait):
             step = ComputeWait(step.path, Compute.of(None, step.effect.call), step.call)
@@ -164,6 +171,8 @@ class RestoredSagas:
             # An activity that is not transactional has no row, and needs no probe.
             rows[key] = None if self._fences.is_transactional(called) else ""
             if rows[key] is None:
+                # The context that an attempt of the compensation would get, from which its row's key follows. The
+                # `Pulse` is an attempt's state of heartbeat and cancellation.
                 context = cached.core.context(subject, Pulse())
                 self._fences.find(cached, kind, called, context, on_response)
         return rows[key]

@@ -119,6 +119,7 @@ class RowGuard:
         self, watches: RowWatches, children: ChildRows, group: GroupId, port: Port
     ) -> None:
         self._children = children
+        # `_all` has the watch of each table. `port` gives access to the group's state.
         self._watches, self._all = watches, [*watches.by_table.values()]
         self._group, self._port = group, port
         self._loop = asyncio.get_running_loop()
@@ -126,7 +127,8 @@ class RowGuard:
     def on_loaded(self) -> None:
         """Have all histories of the group compared with the tables, now that this node has loaded it."""
         for watch in self._all:
-            # A new token, so that a scan which began before this load does not count.
+            # `unscanned` has the groups whose histories have yet to be compared with the table. The value is a new
+            # token, so that a scan which began before this load does not count.
             watch.unscanned[self._group] = object()
 
     def on_settled(self, run: Run, base: int, events: Sequence[bytes]) -> None:
@@ -142,6 +144,7 @@ class RowGuard:
             current = run._replace(forked_from="", status=runs.RUNNING)
             steps = committed_steps.of_events(reader, current, base, events, times)
             for watch in self._all:
+                # A background task takes these steps, and looks for their rows in the table.
                 watch.new += watch.candidates(steps)
 
     def watch_of(self, fences: Fences, wait: ComputeWait) -> RowWatch | None:
@@ -164,7 +167,8 @@ class RowGuard:
     ) -> Clearance:
         """Return whether an attempt may start. ``wake`` is called at the end of a look-up that this starts."""
         run, own = cached.core.run, self.watch_of(fences, wait)
-        # A step that is no compensation and not transactional is checked only if a loss is not ruled out.
+        # Check compensations and transactional steps. Check any other step only if the run may have lost a row: it is
+        # suspected of that, or its group has not been compared with a table yet.
         is_guarded = (
             wait.path.startswith(UNDO)
             or fences.is_transactional(wait)
@@ -177,7 +181,8 @@ class RowGuard:
         replay = cached.core.replay
         assert replay is not None, "a step is due only in a replay"
         skipped = replay.compensations.skipped
-        # A skipped compensation excuses its step at once only for other compensations.
+        # `skipped` has the steps whose compensation an operator has skipped, and `unwound` those whose saga has
+        # compensated. A compensation may ignore all skipped steps, and any other step only those in both sets.
         excused = skipped if wait.path.startswith(UNDO) else skipped & replay.compensations.unwound
         state = self._update(cached, frozenset(excused))
         # Park for a loss. Or park for too many misses, but only after the look-up that could name the lost steps.
@@ -229,7 +234,7 @@ class RowGuard:
             excused: EarlierRows(scope, is_suspect=True, fallback=fallback, misses=misses)
             for excused in states or [frozenset()]
         }
-        # Make the run a suspect, so that even its steps that are not transactional are checked.
+        # The runs in `named` are suspected of a loss, so even their steps that are not transactional are checked.
         for watch in self._all:
             watch.named.add(run.id)
 
@@ -242,6 +247,7 @@ class RowGuard:
         core, lost_in = cached.core, self._watches.of_activity(loss.steps[0].activity)
         assert core.replay is not None
         waits = [each for each in core.replay.waits.values() if isinstance(each, ComputeWait)]
+        # Mark the other pending steps as attempted if a lost node may have been running them.
         core.count_losses(core.run, core.replay, [each for each in waits if each is not due])
         for wait in waits:
             is_attempted = (

@@ -44,7 +44,8 @@ class RowWatches:
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        # The registry has a service for each database. Its `watched` is any object that identifies the table, or None.
+        # The application attaches a service to its registry for each database. A service's `watched` is an object that
+        # identifies its table of rows, or None if that is not watched.
         tables = (getattr(each, "watched", None) for each in services_of(registry.attachments()))
         self.by_table = {each: RowWatch(self) for each in tables if each is not None}
 
@@ -90,6 +91,7 @@ class RowWatch:
         plain = []
         for each in steps:
             if each.sealed_call:
+                # Decrypt the call.
                 call: Any = await routing.encryption.open(unpack_trusted(each.sealed_call))
                 # A call starts with the name of its activity.
                 plain.append(each._replace(activity=str(call[0]), sealed_call=b""))
