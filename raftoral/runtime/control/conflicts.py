@@ -70,7 +70,8 @@ async def is_repeated_start(
             )
             now = unpack_trusted(command.input)
             # If the two inputs are equal, the start was refused for another reason, and is no repetition. `is_other`
-            # keeps the last comparison below from accepting it. `normalize` makes stored values plain data.
+            # keeps the last comparison below from accepting it. `normalize` removes what must not count as a
+            # difference, such as the names of classes and the order of keys.
             is_other = any(_differences("input", normalize(started.input), normalize(now)))
             now, stored = _trim_zeros(now), _trim_zeros(started.input)
             fields = _differences("input", normalize(stored), normalize(now))

@@ -73,5 +73,6 @@ class SpentKeys:
         if runs.find(state, checked_id) is None:
             return [[], []]
         relatives = renewed_keys.relatives(state, checked_id)
-        # `after_run` returns this run's own entries: the keys that a run which follows it must not use again.
+        # `after_run` returns the entries for a run that does this one's work again: those that this run has started
+        # with, counted up for each key that it has spent itself.
         return [renewed_keys.after_run(state, checked_id), relatives[:RUNS_MAX]]

@@ -146,7 +146,7 @@ class StandIns:
         if catalog.version_numbers(topology, name)[:1] == [version] and is_unreleased(*key):
             with suppress(DefinitionRefused):
                 await self._remove(name, version)
-        # The stand-in could not be removed, because runs need it or a higher stand-in. It has the new code by now, so
+        # The stand-in could not be removed, because it or a higher stand-in has runs. It has the new code by now, so
         # activate it as the release.
         if catalog.find(*key) and is_unreleased(*key):
             command = SetStanding(

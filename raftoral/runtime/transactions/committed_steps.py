@@ -106,8 +106,8 @@ def of_events(
         if not (end.ok and end.outcome) or is_of_source:
             continue
         is_sealed = run.encrypted and not decrypt and may_be_sealed(end.call)
-        # The rows of a completed run may be purged, so their absence is no loss. If the step is from before a restore,
-        # the original cluster may have completed the run unnoticed. So the run counts as completed since that step.
+        # The rows of a completed run may be purged, which is no loss. If the step is from before a restore, the
+        # original cluster may have completed the run after the backup. So the run counts as completed since that step.
         is_restored = times[offset] + run.clock_offset < restored_at
         steps.append(
             Committed(

@@ -213,7 +213,7 @@ class RestoredPaths:
     def _is_blocked_by_outbox(self, cached: CachedRun, replay: Replay, paths: list[str]) -> bool:
         """Return whether the outbox is overdue, and the run's next input would be one of the timers in ``paths``."""
         core = cached.core
-        # `fault` is the reason for which the run is parked.
+        # `fault` is the reason for parking that the run's node has reported, if any.
         is_parked_for_outbox = core.run.fault == outbox_timers.NOT_REDELIVERED.text
         if not (self._redelivery.is_overdue or is_parked_for_outbox):
             return False
