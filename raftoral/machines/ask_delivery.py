@@ -74,6 +74,7 @@ def command_for(
     message = runs.check_known_id(request.target), request.name, request.id, payload
     if request.verb == "signal":
         if start is None:
+            # With ``ordered``, the signal is ordered among the run's other messages by its arrival.
             return commands.Signal(*message, ordered=True).encode()
         return commands.SignalWithStart(
             *message, start.encode(), pinned=bool(request.version)
@@ -146,6 +147,7 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
         _withdraw(context, waiter, group, apply, awaits=ask.awaits)
     elif _follow_earlier(context, waiter, apply):
         pass  # The same step has sent this ask before, under another number.
+    # ``ask.failure`` is the packed error. Unpacking it only checks that it is well-formed.
     elif ask.failure:  # The sender's leader has found the payload invalid.
         unpack_value(ask.failure)
         waiters.reply(

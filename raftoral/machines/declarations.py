@@ -48,11 +48,12 @@ class Record(NamedTuple):
 def accept(txn: Transaction, key: bytes, record: Record, source: str, settings: str) -> bool:
     """Add a declaration to the ``record`` at ``key``, and return whether its settings are in force."""
     is_change = settings not in record.known
-    # A node's registry is compared with what a registry has declared last. So a rollback to earlier settings counts as
-    # a change, although they are known.
+    # A registry is the exception: its settings are compared only with those that a registry has declared last. If a
+    # release raises a limit from 5 to 10 and is rolled back, 5 then counts as a change, although it is known.
     if source == REGISTRY:
         is_change = settings != record.registered if record.registered else is_change
         record = record._replace(registered=settings)
+    # A change ends the operator's edit.
     is_overridden = record.is_overridden and not is_change
     known = [*(each for each in record.known if each != settings), settings][-KNOWN_MAX:]
     store(txn, key, Record(source, is_overridden, known, record.registered))

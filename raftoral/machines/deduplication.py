@@ -117,6 +117,7 @@ def arguments_of(command: Request) -> list[Value]:
     # An encrypted reason has other bytes each time. `comparable` gives a form that two copies share.
     reason = sealed_texts.comparable(getattr(command, "reason", ""))
     match command:
+        # An operator's decision (``verdict``) on a step. ``digest`` stands for the result that comes with it.
         case commands.ResolveStep():
             return [command.step, command.verdict, command.digest, reason]
         case commands.PauseSchedule():
@@ -173,6 +174,7 @@ def start_digest(options: Sequence[Value], given: bytes) -> str:
     """Return `StartRun.sent`: a digest of the caller's ``options``, then one of the packed input ``given``."""
     # The result has two halves, and each byte takes two hexadecimal digits.
     size = START_DIGEST_LENGTH // 4
+    # `normalize_packed` gives the form of a packed value in which it is compared.
     halves = pack_record(options), normalize_packed(given)
     return "".join([blake2b(each, digest_size=size).hexdigest() for each in halves])
 

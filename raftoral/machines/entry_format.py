@@ -52,6 +52,7 @@ def infer(command: Command) -> int:
     Format 4 had no header yet, so release 0.5 recognized it by fields that only its commands set. Its logs must give
     the same state here, so never change this.
     """
+    # What these fields mean does not matter here. Each was new in format 4, as was the command `SignalWithStart`.
     match command:
         case commands.StartRun():
             is_format_4 = bool(command.sent or command.lineage)

@@ -83,12 +83,15 @@ def _drop(txn: Transaction, run_ids: Collection[RunId]) -> None:
     """
     for run_id in run_ids:
         if (run := runs.find(txn, run_id)) is not None:
+            # Remove the run from the index by which lists filter on its published variables, and then from the other
+            # indexes.
             search.clear(txn, run)
             runs.remove(txn, run)
         keyspace.clear(txn, keyspace.run_prefix(run_id))
         if (tombstone := purged_runs.find(txn, run_id)) is not None:
             purged_runs.release(txn, run_id, tombstone)
         generation_counters.drop(txn, run_id)
+    # The entries that say when to delete the runs' histories.
     expiry_keys = [
         keyspace.removable_key(due, generation, run_id)
         for due, generation, run_id in runs.expiring_histories(txn)
@@ -103,6 +106,7 @@ def _drop(txn: Transaction, run_ids: Collection[RunId]) -> None:
 
 def _is_outdated(message: send_queue.Message, run_ids: Collection[RunId]) -> bool:
     """Return whether an unsent message starts a child of one of these runs, or stops them or a descendant."""
+    # A `Begin` starts a run. Any other message carries a command for the run ``message.to``.
     if isinstance(message, send_queue.Begin):
         parent = parent_of(message.parent)
         # A parent without a step's path is a schedule, whose name may equal a run's id.

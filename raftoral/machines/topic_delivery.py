@@ -49,7 +49,8 @@ def receive(
         if context.origin is None:
             raise UsageError("a subscription comes from a send queue")
         runs.check_known_id(command.subscriber)
-        # ``lost`` are the dates between a restored backup and its restore. It is usually empty.
+        # ``context.origin`` says which message between groups has brought this command. ``lost`` is the period whose
+        # work a restore has lost, from the backup to the restore. It is usually empty.
         _sending_group, message_number = context.origin
         hubs.add_subscriber(
             context, command, token=message_number, lost=restored_runs.lost_dates(context)
@@ -65,14 +66,16 @@ def receive(
     # and never end, and its code reads no payload.
     if hub.encrypted:
         check_sealed(hub, payload)
+    # Remember the event's id, so that a second publication of it is recognized.
     mail.record_event_id(context.txn, hub.id, command.signal_id)
+    # A log entry from before this feature must leave the ids alone, as it did then.
     if context.supports("bounded_topics"):
         # The hub remembers the ids of events, to drop duplicates. If its key stays in use, it never ends, so old ids
         # must expire here. Any other hub is purged with its ids.
         for expired in hubs.take_expired_ids(context, hub):
             context.txn.delete(mail.SIGNAL.seen_key(hub.id, expired))
         hubs.note_id(context, hub.id, command.signal_id)
-    # The dates at which such an event may first have been published.
+    # An event that is published again after a restore may first have been published at any time in the lost period.
     lost = restored_runs.lost_dates(context) if is_repeated else None
     # While a hub has no event, its code waits to be woken. Wake it for the first event, so that it sets a timer for
     # that event's expiry.

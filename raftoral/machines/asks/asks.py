@@ -121,6 +121,7 @@ def request(context: CommandContext, run: Run, event: history.RunAsked) -> Run:
     # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
     # that it had then, or replicas would differ.
     if subscriptions.step_name(event) == topic_ids.SUBSCRIBE and context.supports("topics"):
+        # This flag tells later commands that the run may have subscriptions to look up.
         return run._replace(subscribes=True)
     return run
 
@@ -177,6 +178,7 @@ def wake_hub(context: CommandContext, run: Run) -> None:
             and not ask.value
             and _reply_to_hub(context, run, path, ask)
         ):
+            # The hub has work now, so clear the mark by which a node would put off loading it.
             idle_runs.wake(context.txn, run)
 
 
@@ -213,6 +215,7 @@ def request_again(context: CommandContext, run_id: RunId) -> None:
 
 def resend_refused(context: CommandContext, run: Run) -> None:
     """Post the asks again for which a run has parked."""
+    # A sender parks at `FITS_LATER`. From the feature "parked_starts" on, it does so at any `OpenAsk.refusal`.
     refused = {
         path: ask
         for path, ask in open_asks(context.txn, run.id).items()

@@ -44,9 +44,11 @@ def still_in_doubt(
     """Return the records, from an earlier retry, of the messages whose outcome is still unknown.
 
     An update `reserve(5)` has no response, and the run is retried. Now the code calls `reserve(6)`, which is not sent,
-    because the first may have taken effect. So the step ends without a `RunAsked`, and the run is retried again. This
-    second retry would overwrite the step's record with that end, and so forget `reserve(5)`.
+    because the first may have taken effect. So the step fails without a `RunAsked`, the event of a sent message. If the
+    run is retried again, the step's record would be overwritten with that failure, and `reserve(5)` be forgotten.
     """
+    # ``cut.dropped`` has the positions of the events that the retry drops. ``cut.handled`` has the steps whose failures
+    # the code has caught, and which do not run again. `AskEnded` is the event that ends an ask.
     sent = {each.path for each in events if isinstance(each, RunAsked)}
     return {
         end.path: earlier
@@ -83,7 +85,8 @@ def record(
             )
             if is_repeated and event.path not in cut.handled:
                 reuse.put(context, run, event.path, new_key)  # Its id would get the same refusal.
-    # The messages without a response. The same call keeps its key (`keys`), and any `other` call gets a new one.
+    # The messages without a response. A record names two generations for the step's key. `keys`, the old one, applies
+    # if the code makes the same call again. `other`, the one that this retry starts, applies to any other call.
     for path, event in open_messages(events).items():
         keys = reuse.key_generation(context.txn, run, path, event.call)
         step = ReusableStep(

@@ -108,7 +108,8 @@ def _repeated(
     reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut
 ) -> list[tuple[ChildRequested, bool]]:
     """Return the requests that a retry repeats, each with whether it continues an earlier child."""
-    # A run keeps the behaviour (the *rules*) of the release that started it. This flag is set from release 0.5 on.
+    # A run keeps the behaviour (the *rules*) of the release that started it. `retries_undo_end` is set from release 0.5
+    # on, which is also when refused starts began to be marked.
     marks_refusals = runs.rules_of(reader, run).retries_undo_end
     requests = requested_again(
         events, cut, run.id, run.key_generation, marks_refusals=marks_refusals
@@ -190,6 +191,7 @@ def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cu
     """
     # Store the reused ends as the retry would, in a scratch copy that is never committed.
     scratch = Overlay(reader)
+    # The retries of a run from an early release reuse no ends.
     if runs.rules_of(reader, run).retries_keep_outcomes:
         outcomes.record(scratch, run, events, runs.event_times(reader, run.id), cut)
     return [
@@ -229,7 +231,8 @@ def must_exist(reader: Reader, begin: Begin) -> bool:
     parent = children.parent_of(begin.parent)
     assert parent is not None, "only a parent resumes a run"
     record = _decode(reader.get(keyspace.earlier_child_key(RunId(parent.id), parent.path)))
-    # A request from before the retry that stored the record may be the child's very first start.
+    # `parent.asked` is the log index of this request. If it is from before the retry that stored the record, it may be
+    # the child's very first start.
     if record is None or record.since > parent.asked:
         return False
     return record.request == outcomes.request_digest(_as_request(begin, parent.path))
@@ -269,6 +272,7 @@ def first_generation(reader: Reader, begin: Begin) -> int:
 
     The earlier child may have expired, so the child's group cannot count on from that one's generation.
     """
+    # `RESTART` asks for a child that starts from the beginning, even if the call is the same.
     if begin.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.RESTART):
         return 0
     parent = children.parent_of(begin.parent)

@@ -65,6 +65,7 @@ def split_request(request: str) -> tuple[str, bool]:
 
 def of_run(run: Run) -> str:
     """Return the lineage of a run. Stored rows depend on this formula."""
+    # The field holds the request's id, possibly followed by a digest of the start's options and input.
     request, _digest = runs.split_start(run.request)
     first = request.removeprefix(_PREFIX) if request.startswith(_PREFIX) else str(run.started_at)
     # A restart adds its time, and not the generation's number: after a restore, another signal may restart the run
@@ -79,6 +80,7 @@ def of_restart_by_ask(start: StartRun) -> int:
     later time, and the restarted run must still find its rows. So the number is a digest of the message's id, and not a
     time.
     """
+    # The request of such a start has the message's id, which begins with "ask-".
     if not start.request.startswith(f"{_PREFIX}ask-"):
         return 0
     # It is never 0, and with 40 bits it is smaller than any real time; see `latest_time`.
@@ -123,12 +125,13 @@ def of_start(reader: Reader, start: StartRun) -> str:
     run = runs.find(reader, RunId(parent.id))
     if run is None:
         return ""
-    # The parent has not been retried.
+    # `JOIN` is the ordinary policy for an id that is in use. A parent that has been retried sends another.
     if start.policy == JOIN:
         return of_run(run)
-    # If the first child was purged, the one that a retry starts must not find the rows of steps that were undone. So
-    # add the generation of the retry. If the parent has continued as new since this request, which changes its
-    # `key_generation`, take the generation before that.
+    # The step's first child may have been purged, and its steps undone. The child that the retry starts must not find
+    # those steps' rows, so its lineage ends with the generation of the retry. That is usually the parent's current one.
+    # `key_generation` is the generation at which the parent last continued as new. If it has done so since it made this
+    # request, take the generation just before.
     retried_as = (
         run.generation if run.key_generation == parent.generation else run.key_generation - 1
     )
@@ -140,6 +143,7 @@ def _since_scheduled_time(reader: Reader, schedule: str, start: StartRun) -> int
 
     That time is in the run's id, as in ``nightly@2026-11-25T09:00:00Z``. Return 0 if the schedule has fired by itself.
     """
+    # The schedule has this key for each run that it tracks beside its regular one, such as a backfilled run.
     if reader.get(keyspace.scheduled_key(schedule, start.run_id)) is None:
         return 0
     _schedule, _, scheduled_time = start.run_id.rpartition("@")
@@ -160,6 +164,7 @@ def of_scheduled(txn: Transaction, start: StartRun) -> str:
     # The children of a scheduled run, whose ids have a slash, inherit a lineage that is already counted in periods.
     if scheduled is None or "/" in start.run_id:
         return start.lineage
+    # After a run's end, its history stays for ``retention``, and its id is reserved for ``id_retention``.
     period = _shorten_period(txn, start.run_id, max(start.retention, start.id_retention))
     since_scheduled_ms = int(scheduled[1])
     return f"schedule {since_scheduled_ms // period}"

@@ -38,10 +38,12 @@ class ReadableCalls(NamedTuple):
 
     def has(self, call: bytes) -> bool:
         """Return whether a plain call is already stored."""
+        # `identity` is the digest by which calls and chosen keys are both listed here.
         return bool(call) and explicit_keys.identity(call) in self.calls
 
     def fields_of(self, event: Event) -> list[str]:
         """Return the fields of a plain event that stay readable."""
+        # `ChildRequested` is the event that starts a child, and `request_digest` covers its workflow and its input.
         if isinstance(event, ChildRequested):
             return ["input"] if outcomes.request_digest(event) in self.children else []
         return [name for name in _COMPARED if self.has(getattr(event, name, b""))]
@@ -53,11 +55,13 @@ def of_run(reader: Reader, run: Run) -> ReadableCalls | None:
     if not (run.was_plain and run.retried):
         return None
     calls: set[str] = set()
+    # A retry records the children that the run may request again, and those whose results it will reuse.
     children = {*earlier_children.requests_of(reader, run), *outcomes.requests_of(reader, run)}
     for path, step in reuse.steps_of(reader, run):
         # ``reuse`` has a record of each step that a retry has dropped from the history. A chosen key has a record too,
         # with its digest (`explicit_keys.identity`) in place of a path.
         calls |= {path, step.key, explicit_keys.identity(step.call)}
+    # Then the current history. `decode_lightly` leaves large values as bytes.
     for event in map(decode_lightly, runs.history(reader, run.id)):
         if isinstance(event, ChildRequested):
             children.add(outcomes.request_digest(event))

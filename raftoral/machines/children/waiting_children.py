@@ -35,6 +35,7 @@ def has_any(reader: Reader, run: Run) -> bool:
 
 def record(context: CommandContext, report: ChildWaits) -> None:
     """Store a report, unless it is outdated."""
+    # ``report.waits`` says whether the child needs an operator. Its last report may be in either section.
     keys = {waits: _key(report.parent_id, report.path, waits=waits) for waits in _SECTIONS}
     stored = [context.txn.get(key) for key in keys.values()]
     if all(data is None or keyspace.number_of(data) < report.number for data in stored):
@@ -59,6 +60,7 @@ def forget(context: CommandContext, run_id: RunId, path: str) -> None:
 def check_again(context: CommandContext, run_id: RunId) -> None:
     """Make the group look at a run's time limit at once, by adding a timer (an *alarm*) that is due at time 0."""
     context.txn.put(keyspace.alarm_key(0, run_id), b"")
+    # Wake the group's leader, which watches the alarms.
     context.events.append(AlarmSet())
 
 

@@ -45,8 +45,12 @@ def accept_code(txn: Transaction, code: commands.AcceptCode) -> tuple[Result, Se
     present = [each.id for each in management.nodes(txn)]
     if code.node in present:
         # Node ids only grow. So storing the highest one shows later which nodes have joined since.
+        # ``is_forced``: the check failed, and an operator overrode it. ``is_added``: the code was deployed while the
+        # node was already running.
         record = accepted.Accepted(code.is_forced, max(present), code.is_added)
         accepted.add(txn, code.name, code.digest, code.node, record)
+        # Also keep the text of the function, and of the ``helpers`` that it uses, for the versions ``since`` to
+        # ``version``.
         source = accepted.Source(code.since, code.version, code.source, code.helpers)
         accepted.put_source(txn, code.name, source)
     return ok_result(), ()
@@ -83,6 +87,7 @@ def deploy(
     """
     definition = _definition(data)
     standing = catalog.Standing()
+    # Older releases know no drafts. While the cluster has their format, every version is active at once.
     if supports(management.cluster_format(txn), "standing"):
         before = catalog.for_new_runs(txn, definition.name)
         # A draft is needed only for a newer version of Python code, which each node must have itself, and only if there
@@ -98,7 +103,7 @@ def deploy(
     if refusal:
         return refused_result("definition_refused", refusal), ()
     if standing.state == catalog.ACTIVE:
-        # It may have been deployed earlier as a draft, without code.
+        # The catalog may already have this version as a draft, from a deploy without code. `enact` activates that.
         catalog.enact(txn, definition.name, definition.version, now)
     return ok_result(*results.Deployment(added, index)), (Deployed(definition),) if added else ()
 
@@ -107,8 +112,11 @@ def deploy_all(
     txn: Transaction, index: Index, now: Millis, command: commands.DeployAll
 ) -> tuple[Result, Sequence[Event]]:
     """Add all definitions of one deploy, or none."""
+    # Before a deploy, the runs of a deployed version are replayed on each new definition. ``checked_against`` has the
+    # code hash of that version for each definition, and ``checks`` the summaries of the replays.
     if command.checked_against and len(command.definitions) != len(command.checked_against):
         raise UsageError("either all definitions were checked against what is deployed, or none")
+    # ``limit`` is the failure rate at which a version that is on trial is rolled back.
     standing = catalog.Standing(
         at=now, by=command.by, note=command.note, percent=command.percent, limit=command.limit or ()
     )

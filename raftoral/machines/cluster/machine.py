@@ -108,8 +108,10 @@ class Management:
                     return membership.move_node(txn, move)
                 case commands.RemoveNode() as remove:
                     return membership.remove_node(txn, remove)
+                # Give the groups that lack voters more, from among the nodes that are up.
                 case commands.FillGroups(living):
                     return membership.fill_groups(txn, living)
+                # A group reports which members it has now.
                 case commands.Placed() as placement:
                     return membership.record_placement(txn, placement)
                 case commands.MoveMember() as swap:
@@ -117,6 +119,7 @@ class Management:
                 case commands.Seat() as seat:
                     # A seat is a membership without a vote, by which a node can execute a group's runs.
                     return membership.change_seat(txn, seat)
+                # A node that has left a group reports that it has deleted that group's data.
                 case commands.Closed() as closed:
                     return membership.record_closed(txn, closed)
                 case commands.SetZone(node_id, zone):
@@ -134,14 +137,18 @@ class Management:
                     return deploys.amend(txn, index, definition, instead_of)
                 case commands.DeployAll() as deploy:
                     return deploys.deploy_all(txn, index, now, deploy)
+                # Activate, retire or remove a version.
                 case commands.SetStanding() as new:
                     return deploys.set_standing(txn, now, new)
+                # Withdraw a version that is on trial, because ``bad`` of ``total`` runs have gone wrong.
                 case commands.RollBack(name, version, since, bad, total):
                     seen = Outcomes(bad, total)
                     return ok_result(catalog.roll_back(txn, name, version, since, seen, now)), ()
+                # Let new runs start on a version that was stored as a draft.
                 case commands.Enact(name, version):
                     catalog.enact(txn, name, version, now)
                     return ok_result(), ()
+                # A node may run code that was edited without a new version number.
                 case commands.AcceptCode() as accept:
                     return deploys.accept_code(txn, accept)
                 case commands.RecordNames(groups, workflows, enums):
@@ -171,6 +178,7 @@ class Management:
                 case commands.MarkOutboxes() as marked:
                     worker_outboxes.mark(txn, marked)
                     return ok_result(), ()
+                # Record that some process, a *relay*, delivers an outbox.
                 case commands.NoteRelay() as relay:
                     outbox_relays.add(txn, relay)
                     return ok_result(), ()

@@ -301,6 +301,7 @@ def change_seat(txn: Transaction, seat: commands.Seat) -> tuple[Result, Sequence
     group, node_id = seat.group, seat.node
     if group not in management.stable_groups(txn):
         is_allowed = False
+    # The node takes a seat. Otherwise it gives one up.
     elif seat.takes:
         taken = (*management.target_members(txn)[group], *management.moved_out_nodes(txn, group))
         is_allowed = node_id in management.may_vote(txn) and node_id not in taken
@@ -328,8 +329,8 @@ def _end_seat(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
 def record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
     """Record that a moved-out node has deleted its data of a group, so that it may rejoin."""
     reported = management.last_placement(txn, command.group)
-    # The node names the report that showed it as removed. After another report this may be a late duplicate, and the
-    # node may have new data of the group.
+    # `command.index` identifies the group's report in which the node saw that it was removed. If the group has reported
+    # again since, this command may be a late duplicate, and the node may have rejoined and have new data.
     if reported is None or reported.log_index != command.index or command.node in reported.members:
         return refused_result(
             "stale", f"group {command.group} has since reported different members"

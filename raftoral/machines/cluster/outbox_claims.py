@@ -8,8 +8,8 @@ which it lacks. So an outbox whose receipts name only other clusters is *held*: 
 reopens this cluster. An outbox is *own* once the cluster has delivered from it, whatever its receipts say later.
 `raftoral.transactions.claims` reads the receipts, and proposes the result.
 
-The key ``outbox/<digest>`` has the label of a held outbox's database, and is empty for an own one. It survives a
-restore.
+Each outbox has one key, ``outbox/<digest of its database>``. For a held outbox the value is the database's *label*, the
+text by which an operator is told which database it is. For an own one the value is empty. The keys survive a restore.
 """
 
 from __future__ import annotations

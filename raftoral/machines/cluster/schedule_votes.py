@@ -110,9 +110,10 @@ def decide(txn: Transaction) -> None:
             continue
         if winner is None and not has_application:
             continue  # No release has removed it: the nodes were only started without their code.
-        # If no node has a vote, all of them have lost the schedule together with its workflow.
+        # If nobody has voted, the nodes' code has neither the schedule nor its workflow any more, so remove it.
         winner = winner or Vote(old.workflow, REMOVED)
         if winner.digest != old.digest:
+            # `log_time` is the timestamp of the entry that is being applied.
             at = max(old.at + 1, group_time.log_time(txn))
             txn.put(DECISIONS + schedule.encode(), pack_record(Decision(*winner, at)))
 

@@ -34,6 +34,8 @@ Shares: TypeAlias = "dict[GroupId, dict[NodeId, float]]"
 
 def planned(reader: Reader) -> Shares:
     """Return the shares of the target members. Empty if every node can lead a group: then leaders own new runs."""
+    # The *target* members of a group are those that it should have; it may still be adding them. The *staying* nodes
+    # are all but those that are being removed. ``members`` has one item for each group.
     members = management.target_members(reader)
     return fit(members) if len(management.staying_nodes(reader)) > len(members) else {}
 

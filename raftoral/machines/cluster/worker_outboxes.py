@@ -5,9 +5,13 @@ delivered from it at 11:00, before its run's timer of 12:00. Then the cluster is
 overdue timer must wait until that row has been delivered again. But if only workers reach the database, a node would
 not even know that the outbox exists.
 
-So the key ``offers/outbox/<digest of the database's label>`` has the id of the last cluster that no longer waits for
-the outbox. A restore keeps the key, and gives the cluster a new id. While the two ids differ, the timers of restored
-runs wait (`raftoral.runtime.transactions.redelivery`).
+So each such outbox has a key, ``offers/outbox/<digest that identifies its database>``, whose value is a cluster's id:
+
+    before the restore    the cluster's own id      Nothing waits.
+    after the restore     the old cluster's id      The restored cluster has a new id, so its runs' timers wait.
+    after `mark`          the new id                The timers no longer wait for this outbox.
+
+`raftoral.runtime.transactions.redelivery` does the waiting.
 """
 
 from __future__ import annotations

@@ -40,6 +40,7 @@ def retry(context: CommandContext, command: RetryRun) -> None:
     # The command is a duplicate, or the run cannot be retried.
     if run.generation != command.generation or run.live or run.status == runs.COMPLETED:
         return
+    # Refuse for now if the group has its maximum number of live runs.
     check_capacity(context.txn)
     events, dropped = _split_at_failure([*map(history.decode, runs.history(context.txn, run.id))])
     # The messages that the dropped events had received go back into their mailboxes.
@@ -50,7 +51,8 @@ def retry(context: CommandContext, command: RetryRun) -> None:
     transitions.clear_keys(context, Transition.RETRY, run)
     send_queue.drop(context.txn, run.end_message)
     generation = run.generation + 1
-    # The new record forgets the earlier crashes of the nodes that executed the run, and gets a new such owner.
+    # The run gets a new *owner*, the node that executes it. The two lists of ``losses``, the times at which it has lost
+    # an owner, start empty. ``ended_age``, from which retention counts, stays as it was, since 0.1.0 left it so.
     new = transitions.next_record(
         Transition.RETRY,
         run,
@@ -59,6 +61,8 @@ def retry(context: CommandContext, command: RetryRun) -> None:
         planned_losses=(),
         **owners.owner_fields(context, owners.default_owner(context.txn, run.id), run.paused),
     )._replace(key_generation=generation, ended_age=run.ended_age)
+    # The requests of the children and callbacks that the kept events still await. Each such child is requested again,
+    # under an id with the new generation.
     waiting = open_steps(events)
     for position, event in enumerate(events):
         if isinstance(event, history.RunStarted):

@@ -76,6 +76,7 @@ def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
             # The id is in the key and is not encoded, so an empty one will do.
             schedule = schedules.Schedule("", *unpack_record(value))
             yield key, schedules.encode(schedule)
+        # The timestamp of the last log entry. The group's age, which 0.1.0 did not store, starts from it.
         elif key == group_time.CLOCK:
             yield key, value
             yield keyspace.AGE, age_at(keyspace.number_of(value))
@@ -105,6 +106,8 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
         yield prefix + keyspace.u64(position), at.to_bytes(keyspace.STAMP_BYTES, "big") + data
     reason = NOBODY_YET if run.reason == _NOBODY_UP else run.reason
     # Keep only the fields that 0.1.0 had. The run may come from today's handlers, which set later ones too.
+    # Then fill in the newer ones: ``chain`` is the history's hash, ``key_generation`` the generation in idempotency
+    # keys, and ``ended_age`` the time from which retention counts.
     run = runs.Run(*run[:_RUN_FIELDS])._replace(  # type: ignore[arg-type]
         length=Position(len(events)),
         size=sum(map(len, events)),
@@ -116,6 +119,7 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
         ended_age=run.ended_at,
     )
     yield keyspace.record_key(run.id), run.encode()
+    # The last two lines of the table at the top: the mark, and the entry in the expiry index.
     yield keyspace.MIGRATED + run.id.encode(), b""
     if not run.live and not run.is_referenced:
         yield keyspace.removable_key(run.ended_age + run.retention, run.generation, run.id), b""
@@ -124,6 +128,7 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
 def _convert_message(data: bytes) -> bytes:
     """Re-encode a stored message, and the command inside it, in the current format."""
     kind, *fields = unpack_record(data)
+    # Of the messages between groups, a `Begin` starts a run, and a `Say` carries any other command.
     if kind == "begin":
         return send_queue.encode(send_queue.Begin(*fields))
     say = send_queue.Say(*fields)

@@ -82,6 +82,7 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
     """Add a run to the counters (1) or remove it (-1), if the cursor has passed it."""
     cursor = txn.get(CURSOR)
     # The group does not count yet, or the backfill will count this run later.
+    # ``list_key(EVERYTHING, ...)`` is the run's key in the index of all runs, which is sorted by start time.
     if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
     keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
@@ -105,6 +106,7 @@ def _cause_of_status(reader: Reader, run: Run) -> Cause:
     """Return the cause of a run that has failed, is parked or paused, or was cancelled by its time limit."""
     if run.status == "cancelled":
         return Cause(OVERDUE, run.name, run.version, step="", detail="")
+    # A run whose start is delayed until ``starts_at`` is stored as paused.
     if run.status == "paused" and run.starts_at and not run.user_paused:
         return Cause(DELAYED, run.name, run.version, step="", detail="")
     # An encrypted reason has other bytes in each run, so use the form that equal reasons share.
@@ -192,6 +194,7 @@ def causes(reader: Reader, kind: str = "") -> Iterator[tuple[Cause, int]]:
 def held_runs(reader: Reader) -> Counter[str]:
     """Return the number of runs with a step that needs a verdict, by workflow."""
     totals = Counter[str]()
+    # A `HELD` step waits for its verdict. One that is `IN_DOUBT` has ended, but may have done its work.
     for cause, number in (*causes(reader, HELD), *causes(reader, IN_DOUBT)):
         totals[cause.workflow] += number
     return totals

@@ -70,6 +70,7 @@ def add(txn: Transaction, run: Run) -> None:
     # Only the id of a child has a slash.
     if "/" in run.id or txn.get(_key(run.id)) is not None:
         return
+    # A run's *rules* are the flags for the behaviour of the release that started it.
     if runs.rules_of(txn, run).counts_for_descendants:
         txn.put(_key(run.id), b"")
 
@@ -108,6 +109,7 @@ def record_survey(txn: Transaction, command: commands.SurveyedCounters, age: int
     """Drop the counters of ids without descendants, and set the time of the next survey for the others."""
     if len(command.run_ids) != len(command.generations):
         raise UsageError("expected a generation for each run id")
+    # The ids for which the survey has found descendants.
     kept = {*command.kept}
     for run_id, generation in zip(command.run_ids, command.generations, strict=True):
         counter = _find(txn, run_id)

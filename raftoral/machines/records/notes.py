@@ -36,12 +36,15 @@ def receipt(run_id: str, request: str) -> bytes:
 
 
 def lock(run_id: str) -> bytes:
-    """Return the name of the note that keeps the descendants of a top-level run from being retried."""
+    """Return the name of the note that keeps a run's descendants from being retried while they are being deleted."""
     return _name("lock", run_id)
 
 
 def deleted_generations(run_id: str) -> bytes:
-    """Return the name of the note with the log index at which a run was deleted that had earlier histories."""
+    """Return the name of the note with the log index of a run's deletion.
+
+    It is for a run that had earlier histories (*generations*), from before a retry or a continue-as-new.
+    """
     return _name("generations", run_id)
 
 

@@ -3,9 +3,9 @@
 With it, a list of the children of order-7 reads only those, and not every run of the Raft group. An entry is a key
 without a value: the hash of the parent's id, the run's start time, and the run's id.
 
-A group that was upgraded has runs from before the index. It keeps the index from its first `CountRuns` command of
-cluster format 9 on. Each such command also indexes a batch of the existing runs, in order of start time. Lists use the
-index once that *backfill* is complete.
+Earlier releases kept no such index, so an upgraded group must add its existing runs. A series of `CountRuns` commands
+does that, each for a batch of runs, in order of start time. From the first of them on, every change of a run updates
+the index too. Lists use the index once that *backfill* is complete.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
 
 CURSOR: Final = keyspace.count_key("parents")
-"""The list key of the last run that the backfill has indexed, or `ALL`. Without it, the group has no such index."""
+"""The key that stores how far the backfill has come: the last run that it has indexed, or `ALL` once it is complete.
+
+The key is absent until the backfill starts.
+"""
 
 
 def facet(parent_id: str) -> bytes:

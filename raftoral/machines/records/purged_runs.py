@@ -36,7 +36,7 @@ class Tombstone(NamedTuple):
     - ``generation``: the number of its last history. A retry or a continue-as-new starts a new one.
     - ``free_at``: the id is released when the group's *age*, its total uptime, reaches this.
     - ``deleted``: it did not expire; a user deleted it.
-    - ``sent``: its `sent_digest`. Tombstones of older releases lack it.
+    - ``sent``: like ``work``, but for the input before validation (`sent_digest`). Older releases stored none.
     """
 
     work: bytes
@@ -83,6 +83,7 @@ def add_tombstone(
         return
     request_id, sent = runs.split_start(run.request)
     work, request = work_digest(run.name, run.input_hash), digest(request_id)
+    # ``ended_age`` is the group's age when the run ended.
     free_at = Millis(run.ended_age + run.id_retention)
     # The history may have been due to stay for longer than the id.
     if deleted:

@@ -29,6 +29,8 @@ def park(txn: Transaction, run: Run, request: commands.StartRun) -> Run:
         raise UsageError("a refusal is the name of an error, and its message")
     _error_name, message = request.refusal
     txn.put(keyspace.start_request_key(run.id), replace(request, input=b"").encode())
+    # Version 0 means that it has no code yet, and ``unstarted`` that its start was refused. The epoch, which numbers a
+    # run's owners, is 0 too. ``reason`` is the text for operators, and ``refusal_kind`` says the same to code.
     return run._replace(
         version=Version(0),
         unstarted=True,

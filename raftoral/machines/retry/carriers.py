@@ -14,8 +14,8 @@ the arguments of activities, the inputs of children, checkpoints, and responses 
 A step's *lane* lists the concurrent branches that enclose it, such as ``("race#0", "card")`` for the branch `card` of a
 race. It is empty outside all branches (`raftoral.machines.retry.lanes`).
 
-A new retry refuses to drop a step with an effect, such as `book_courier`. But earlier releases allowed that, and a log
-may still hold their commands.
+Today a retry is refused if it would drop a step with an effect, such as `book_courier`. So the second case above arises
+only from the retry commands of earlier releases, which a log may still hold.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ def early_results(events: Sequence[Event]) -> dict[str, list[str]]:
     carriers, early = find_carriers(events), {}
     for at, event in enumerate(events):
         if isinstance(event, CallbackEnded):
-            # An event without the field `ok`, such as a checkpoint, cannot fail.
+            # The positions of the carriers that succeeded. An event without the field `ok`, such as a checkpoint,
+            # cannot fail.
             done = [n for n in carriers.get(event.path, ()) if getattr(events[n], "ok", True)]
             if done and at < done[0]:
                 early[event.path] = [getattr(events[n], "path", "") for n in done]
@@ -114,6 +115,7 @@ def _published(event: Event) -> bytes | None:
                 # A long call is recorded as a digest, and that of an encrypted run as ciphertext.
                 case _:
                     return None
+        # A child's input, a checkpoint (a variable that callers can read), and the two kinds of response to an update.
         case (
             ChildRequested(input=value)
             | CellSet(value=value)

@@ -42,15 +42,19 @@ def must_withhold(reader: Reader, run: Run, wait: ComputeWait, call: bytes, key:
     ``wait`` is that step, and ``call`` its packed activity name and arguments. ``key`` is the stored form of the key
     that the code has chosen for it, or empty if the key is generated.
     """
+    # ``step`` is the record from before the retry. ``options`` are those with which the code now calls the activity.
+    # ``wait.rules`` has the flags for the behaviour of the release that started the run.
     step, options = reuse.find(reader, run.id, wait.path), wait.effect.options
     # No retry has dropped the step, the run is too old to record outcomes, or the step is a compensation.
     if step is None or not wait.rules.records_outcomes or wait.path.startswith(UNDO):
         return False
-    # With a doubt, `step.answer` can only be a failure that the code has handled. If the step has a compensation
-    # (`undo`), its saga has then found out whether the step took effect.
+    # `step.answer` is the step's earlier end, if the retry reuses it. For a step in doubt, that is a failure which the
+    # code has caught. If the step also has a compensation (`undo`), its saga has already found out whether the step
+    # took effect, so no doubt remains.
     if not _has_doubt(step) or (step.answer and options.undo is not None):
         return False
-    # A retry stores a record without a call to give the step a new key. The code may also have chosen another key.
+    # The key would change. Either the retry has demanded a new one, by storing a record with an empty call, or the code
+    # has chosen another: `step.key` is the digest (`identity`) of the key that it chose before.
     if not step.call or step.key != explicit_keys.identity(key):
         return True
     # A chosen key stays when the arguments change. A generated key stays only for the same call, unless the step is
@@ -73,6 +77,7 @@ def withheld_event(wait: ComputeWait) -> ActivityEnded:
         f"step `{wait.path}` may have done its work before the retry, and would now get another idempotency key, so "
         "it was not attempted; check the earlier call at its service, then `raftoral retry RUN --new-key` attempts it"
     )
+    # The error's name is "OutcomeUnknown", unless the step is being cancelled.
     name = "Cancelled" if wait.cancelling else UNKNOWN
     failure: Failure = [name, message, {"outcome": "unknown"}]
     return ActivityEnded(

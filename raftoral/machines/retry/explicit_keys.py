@@ -93,6 +93,7 @@ def record(
     # No step has an explicit key.
     if not sent:
         return
+    # ``outcomes`` says of each step, by path, whether it may have had an effect. ``undone`` has the compensated steps.
     outcomes, undone, ends = step_outcomes(events), compensated_steps(events), _keyed_ends(events)
     undone_requests = {_request_of(end) for end in ends if end.path in undone}
     # The identities of the keys that this retry renews, and of those under which work may still stand.
@@ -100,8 +101,9 @@ def record(
     for end in ends:
         key, step = identity(end.attempted_key), reuse.find(context.txn, run.id, end.path)
         is_undone = _request_of(end) in undone_requests
-        # This step may have taken effect. But another has made the same request and was compensated, which has undone
-        # the work of both. Under the old key, the service would not do that work again.
+        # Suppose that two steps have sent the same charge under one key, and one of them was refunded. The service has
+        # charged once, so the refund has undone both. The other step therefore needs a new key too, although its record
+        # says that it may have taken effect (`outcome`).
         if step and step.outcome and is_undone:
             step = new_key
         # This retry has given the step a new key.
@@ -128,6 +130,7 @@ def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
     outcomes, ends = step_outcomes(events), _keyed_ends(events)
     undone = {*compensated_steps(events), *undone_by_hand}
     undone_requests = {_request_of(end) for end in ends if end.path.removeprefix(UNDO) in undone}
+    # The steps whose work may still stand. Their keys are not spent.
     lasting = (
         end
         for end in ends

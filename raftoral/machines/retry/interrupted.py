@@ -69,6 +69,8 @@ def need_verdicts(events: Sequence[h.Event], evidence: Evidence) -> set[str]:
     in_doubt = {
         each.path for each in events if isinstance(each, h.ActivityEnded) and is_in_doubt(each)
     }
+    # ``interrupted`` has the steps that were in flight at the stop, and ``repeatable`` those that may be attempted
+    # again.
     return in_doubt.intersection(evidence.interrupted).difference(evidence.repeatable)
 
 
@@ -78,14 +80,16 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
     ``cut`` drops the events from the stop on. The steps in the result are exempt from the refusal that the module's
     docstring describes.
     """
+    # The paths of the steps that were in flight at the stop, and of those that may safely be attempted again.
     interrupted, repeatable = {*evidence.interrupted}, {*evidence.repeatable}
     ends = [e for e in events if isinstance(e, h.ActivityEnded) and e.path in interrupted]
     held = _held(events, need_verdicts(events, evidence))
-    # The code can run ahead of its history. At the stop it may have yielded events, such as the opening of branches,
-    # that were recorded only afterwards. Steps in flight may depend on those, so they are kept.
+    # The code does not wait for the commit of some events (`LEAD_TO_STEPS`), such as the opening of branches. So a step
+    # may have started although such an event before it was recorded only after the stop. `evidence.unrecorded` has one
+    # item for each of those events, and the retry keeps that many.
     yielded = [at for at in cut.dropped if isinstance(events[at], LEAD_TO_STEPS)]
     kept = {*cut.kept, *yielded[: len(evidence.unrecorded)]}
-    # Keeping the attempts of a held step is what holds it again.
+    # Keep the events about a held step's attempts (`AttemptState`). Replaying them holds the step again.
     kept.update(
         at for at, e in enumerate(events) if isinstance(e, h.AttemptState) and e.path in held
     )

@@ -57,9 +57,9 @@ def record(context: CommandContext, run: Run, hold: held_steps.Hold) -> None:
 
     ``hold`` is the record by which the step is listed for operators.
     """
-    # `hold.keys` numbers the history in which the step ran. If it is not the run's current number, the step is from
-    # before the run continued as new or started again, and no retry reaches it. A log entry from before the feature
-    # "retry.not_done" must store nothing, as it did then.
+    # `key_generation` is the number in a run's idempotency keys, which changes when it continues as new or starts
+    # again. `hold.keys` is that number when the step ran. If they differ, no retry reaches the step. A log entry from
+    # before the feature "retry.not_done" must store nothing, as it did then.
     if hold.keys == run.key_generation and context.supports("retry.not_done"):
         context.txn.put(keyspace.not_done_key(run.id, hold.path), keyspace.u64(run.length))
 
@@ -95,6 +95,7 @@ def unconfirmed(events: Sequence[Event]) -> set[str]:
     That happens only to a transactional step whose database does not respond. A retry may continue it: the next attempt
     has the same key, and finds out from the database whether the step has committed.
     """
+    # `StepResolved` is the event of a verdict on a step that had not ended yet.
     verdicts = {each.path: each.verdict for each in events if isinstance(each, StepResolved)}
     return {
         each.path
@@ -126,6 +127,7 @@ def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
     """
     if not steps:
         return cut
+    # Below, `AttemptState` stands for all events about a step's attempts, such as a failed one.
     ended = {path_of(events[at]) for at in cut.kept if isinstance(events[at], ActivityEnded)}
     restarted = {path for path in steps if not path.startswith(UNDO)} - ended
     kept = [

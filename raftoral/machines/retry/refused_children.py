@@ -40,8 +40,10 @@ def drop_requests(events: Sequence[Event], cut: Cut, never_started: Collection[s
     Only events without an effect may lie between them, so that no other work is dropped. The cut is unchanged unless a
     refusal caused the run's end.
     """
-    # The steps in `handled` and `pinned` are not attempted again, so their requests stay.
+    # The code has caught the failures of the `handled` steps, and the `pinned` ones must end as they did before.
+    # Neither kind is attempted again, so their requests stay.
     refused = {*never_started} - {*cut.handled, *cut.pinned}
+    # ``cut.causes``, ``cut.kept`` and ``cut.dropped`` are positions in ``events``. The causes are what ended the run.
     if refused.isdisjoint(path_of(events[at]) for at in cut.causes):
         return cut
     first_dropped = min(cut.dropped)

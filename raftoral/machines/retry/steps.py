@@ -61,6 +61,8 @@ def is_cancellation(event: Event) -> bool:
     # too, so `AskEnded` has a flag for this, and must be tested before its base class `ActivityEnded`.
     if isinstance(event, AskEnded):
         return event.is_stopped
+    # A child that its parent has stopped has a flag too. The last two classes say that the code has stopped waiting for
+    # a child, or for another run.
     if isinstance(event, ChildEnded):
         return event.stopped
     return isinstance(event, ChildAbandoned | AskDetached) or (
@@ -103,6 +105,7 @@ def final_cleanup(events: Sequence[Event], since: int) -> set[str]:
         if isinstance(event, ActivityEnded | ChildRequested) and event.cleanup:
             if at >= since or not ordinary.has_event_after(lanes[at]):
                 final.add(event.path)
+        # An ordinary step: the end of a step, a received message or a fired timer that is no clean-up or compensation.
         elif isinstance(event, BranchProgress) and not (
             event.path in marked or event.path.startswith(UNDO)
         ):

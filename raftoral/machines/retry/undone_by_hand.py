@@ -47,13 +47,15 @@ def record(context: CommandContext, run: Run, hold: Hold, command: ResolveStep) 
 
     ``hold`` is the record by which the step is listed for operators.
     """
-    # `hold.keys` numbers the history in which the step ran. If it is not the run's current number, the step is from
-    # before the run continued as new or started again, so no retry reaches it. A log entry from before the feature
-    # "failed_compensations" must store nothing, as it did then.
+    # `key_generation` is the number in a run's idempotency keys, which changes when it continues as new or starts
+    # again. `hold.keys` is that number when the step ran. If they differ, no retry reaches the step. A log entry from
+    # before the feature "failed_compensations" must store nothing, as it did then.
     if hold.keys != run.key_generation or not context.supports("failed_compensations"):
         return
     # The key names the step that was undone: `charge` for `undo/charge`.
     key = keyspace.undone_by_hand_key(run.id, hold.path.removeprefix(UNDO))
+    # The sender of the command has replayed the run. `in_saga` says that the step's saga was open, and `is_unchecked`
+    # that no node could make the replay.
     if (
         command.in_saga
         or hold.path.startswith(UNDO)
@@ -92,8 +94,9 @@ def explain_retry(run_id: str, by_hand: Sequence[str], events: Sequence[Event], 
 
     ``cut`` has the positions of the ``events`` that the retry keeps.
     """
-    # The code would not request a compensation again whose end is among the kept events. But a retry with
-    # `retries_compensations` repeats the failed ones although it keeps their ends, so then no step is safe.
+    # A step is safe (`staying`) if the retry keeps the event that ended its compensation, since the code then does not
+    # request that again. The exception is a retry whose purpose is to repeat failed compensations
+    # (`retries_compensations`). It does so although it keeps their ends, so then no step is safe.
     kept = () if cut.retries_compensations or not by_hand else map(events.__getitem__, cut.kept)
     staying = compensation_results(kept)
     path = next((each for each in by_hand if each not in staying), "")

@@ -71,10 +71,13 @@ def lasting_work(events: Sequence[Event]) -> set[int]:
         if path in outcomes:
             # An activity counts once, at its last event.
             return at == last_of_step[path] and outcomes[path].may_have_effect
+        # `UpdateAnswered` is an update that was handled at once. Any other is first accepted, and gets its response
+        # later.
         if isinstance(event, CallbackEnded | ChildEnded | UpdateAnswered | UpdateAccepted):
             return event.ok
         if isinstance(event, UpdateResponded):
             return not event.cleanup
+        # The request of a child counts, unless that child is one of the `unfinished_children`.
         return isinstance(event, SignalReceived | ChildRequested) and at not in unfinished
 
     return {at for at, event in enumerate(events) if is_work(at, event)}

@@ -36,9 +36,9 @@ def decide(context: CommandContext, command: Decide) -> Result:
     if known is not None and not {*known.digests}.isdisjoint(command.digests[:2]):
         return ok_result("seen")
     record = find_open(context.txn, run.id, command.approval)
-    # If the run was cancelled since the check, only a new replay shows whether the code still waits. In a race, the
-    # same holds after any new event, since a losing approval is withdrawn only by a later command. Outside a race,
-    # `saw_length` is 0.
+    # `saw_cancel` and `saw_length` are what the checking node saw: whether the run was being cancelled, and the length
+    # of its history. If the run was cancelled since, only a new check shows whether the code still waits. If the
+    # approval races other steps, any new event may mean that it has lost. Outside a race, `saw_length` is 0.
     has_grown = command.saw_length not in (0, run.length)
     is_outdated = command.saw_cancel != run.cancel_asked or has_grown
     # The command has no `value` if the approval was not open when the node looked, so nothing has checked the decision.
@@ -46,6 +46,7 @@ def decide(context: CommandContext, command: Decide) -> Result:
         raise Refused("unavailable", f"run {run.id} has just changed; try again")
     callback = callbacks.find(context.txn, run.id, record.path)
     assert callback is not None, "an open approval has its callback"
+    # End the callback, with the decision as its result. ``by`` is who has decided.
     callbacks.complete_step(
         context, run, record.path, callback, command.value, ok=True, by=command.by
     )

@@ -43,7 +43,7 @@ def index_checkpoint(context: CommandContext, run: Run, event: CellSet) -> Run:
 
 
 def _value_of(event: CellSet) -> Value:
-    """Return the value of a checkpoint, which `history.decode_keeping_values` may have left packed."""
+    """Return the value of a checkpoint. To save time, the event's decoder may have left it as bytes (`Encoded`)."""
     value: object = event.value
     return unpack_value(value.data) if type(value) is Encoded else event.value
 

@@ -48,6 +48,8 @@ _REASONS: Final = {
 
 def accept(context: CommandContext, run: Run, event: UpdateAccepted) -> None:
     """Take an update from its mailbox and open it, unless it got its response before a retry."""
+    # Here and below, ``seen`` is the record of the update's id, and `mail.UPDATE` the table of those records. A record
+    # has the ``response``, or in ``unanswered`` the reason why there is none.
     seen = mail.receive_update(context, run, event)
     mail.UPDATE.put(context.txn, run.id, event.update_id, seen._replace(accepted=event.path))
     _open(context.txn, run.id, event.update_id, event.path)
@@ -68,6 +70,7 @@ def _open(txn: Transaction, run_id: RunId, update_id: str, path: str) -> None:
 def respond(context: CommandContext, run: Run, event: UpdateResponded) -> Run:
     """Store the response to an accepted update."""
     seen = mail.UPDATE.find(context.txn, run.id, event.update_id)
+    # Both ``accepted`` fields are the path of the accepting step.
     if seen is not None and seen.accepted and seen.accepted == event.accepted:
         mail.store_response(context, run, event.update_id, seen, event.ok, event.value)
     return run

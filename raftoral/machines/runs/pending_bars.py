@@ -6,8 +6,8 @@ itself, with the failure in it, so that the late commit conflicts. Such a row is
 
 If the database does not respond, the bar is *pending*, and the node may be gone before the database is back. So the
 Raft group records it, and any member can write it later, also after a restart
-(`raftoral.runtime.execution.driver.pending_bars`). The record has no values: a replay of the run's history yields the
-call and its failure.
+(`raftoral.runtime.execution.driver.pending_bars`). The record only says which step it is.
+That member finds the step's arguments and its failure by replaying the run's history.
 """
 
 from __future__ import annotations
@@ -34,8 +34,10 @@ if TYPE_CHECKING:
 class PendingBar(NamedTuple):
     """The step at ``path``, whose bar has yet to be written.
 
-    ``run`` is a copy of its run's record from that time, which a later retry does not change. ``keys`` is the
-    *generation* in the key of the step's row. A generation numbers one history of a run.
+    ``run`` is a copy of the run's record from when the bar became pending, which a later retry does not change.
+
+    ``keys`` is short for "the generation of the idempotency keys". A run's histories are numbered, and such a number is
+    a *generation*. The step's idempotency key contains one, and that key names its row in the database.
     """
 
     run: Run
@@ -44,22 +46,24 @@ class PendingBar(NamedTuple):
 
 
 def key_of(run_id: str, generation: int, path: str) -> bytes:
-    """Return the key of a step's record."""
+    """Return the key under which the Raft group stores the pending bar of the step at ``path``."""
     return keyspace.PENDING_BARS + pack_record((run_id, generation, path))
 
 
 def add(context: CommandContext, command: commands.AddPendingBar) -> Result:
-    """Record that a step needs a bar, unless the run has another history by now, or the step has a record."""
+    """Record that a step needs a bar, unless that is already recorded."""
     run = runs.find(context.txn, command.run_id)
     key = key_of(command.run_id, command.generation, command.path)
+    # The generation differs if the run has started another history since the command was proposed, as by a retry.
     if run is not None and run.generation == command.generation and context.txn.get(key) is None:
         context.txn.put(key, pack_record((run.id, run.encode(), command.path, command.keys)))
+        # Tell this node that there is a bar to write.
         context.events.append(BarPending())
     return ok_result()
 
 
 def remove(context: CommandContext, command: commands.RemovePendingBar) -> Result:
-    """Delete a step's record, if it has one."""
+    """Forget a pending bar, because it has been written or is not needed."""
     context.txn.delete(key_of(command.run_id, command.generation, command.path))
     return ok_result()
 
@@ -67,7 +71,7 @@ def remove(context: CommandContext, command: commands.RemovePendingBar) -> Resul
 def scan(
     reader: Reader, start: bytes = keyspace.PENDING_BARS
 ) -> Iterator[tuple[bytes, PendingBar]]:
-    """Yield the records with their keys, from the key ``start`` on."""
+    """Yield each pending bar with its storage key, from the key ``start`` on."""
     for key, data in reader.scan(keyspace.PENDING_BARS, start):
         run_id, run, path, keys = unpack_record(data)
         yield key, PendingBar(runs.decode_record(RunId(run_id), run), path, keys)

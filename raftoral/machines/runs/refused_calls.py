@@ -74,6 +74,7 @@ def note_start(context: CommandContext, command: commands.NoteChildStart) -> Res
         raise UsageError("a note is about the child of a step")
     run = runs.find(context.txn, RunId(parent.id))
     # The parent has ended, or has continued as new since it made the request.
+    # ``key_generation`` changes when a run continues as new, and the request names the one that it had.
     if run is None or not run.live or run.key_generation != parent.generation:
         return ok_result("dropped")
     key = keyspace.refused_child_key(run.id, parent.path)
@@ -109,6 +110,8 @@ def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
             _request_again(context, run, call)
     # The epoch is a fencing token, so a new one rejects what was proposed for the old history. The members that have
     # declined the run may try again.
+    # `without_fault` clears the bug that had blocked the run. ``owner_losses``, the times at which it has lost an
+    # owner, is copied into the record in full.
     new = without_fault(context, run)._replace(
         epoch=Epoch(context.index),
         refused_by=(),
@@ -116,6 +119,7 @@ def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
     )
     new = runs.put_history(context.txn, new, events, runs.event_times(context.txn, run.id))
     runs.put(context.txn, new, run)
+    # Send the corrected signals and updates, and have the node reload the run (`Regenerated`).
     asks.resend_refused(context, new)
     context.events.append(Regenerated(new))
     return ok_result()
@@ -154,4 +158,5 @@ def _request_again(context: CommandContext, run: Run, call: ChildRequested) -> N
         context.txn.put(keyspace.child_key(run.id, call.path), renewed.encode())
     given = pack(call.input, floats=True, bytes_max=history.EVENT_BYTES_MAX)
     command = commands.CorrectStart(RunId(call.id), parent.encode(), call.name, call.version, given)
+    # `Say` is a message that carries a command to the child's group, and is resent until it is handled.
     send_queue.post(context, send_queue.Say(call.id, command.encode()))

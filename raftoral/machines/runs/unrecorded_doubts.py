@@ -90,7 +90,8 @@ def for_retry(
         return termination(reader, run)
     dropped = map(events.__getitem__, cut.dropped)
     ended = {each.path for each in dropped if isinstance(each, history.ActivityEnded)}
-    # The `spared` steps do not count as interrupted, since their outcome is known.
+    # A `Termination` has the time of the run's end, the length of the history that the retry keeps, and the `spared`
+    # steps. Those do not count as interrupted, since their outcome is known.
     return Termination(at=ended_at, length=len(cut.kept), spared=sorted({*ended, *not_done}))
 
 

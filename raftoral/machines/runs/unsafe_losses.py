@@ -52,7 +52,7 @@ class _Loss(NamedTuple):
     interrupted: list[str] | None = None
     """The only runs that had attempts, if the member has recorded that."""
     last_stamp: int = 0
-    """Unless it is 0, the lost process has applied no entry with a later timestamp."""
+    """The lost process has applied no log entry with a timestamp after this one; 0 if that is unknown."""
 
 
 class UnsafeLoss(NamedTuple):
@@ -126,6 +126,7 @@ def note_takeover(
     """Record a takeover if it is unwitnessed, or if one of the ``successors`` has other code."""
     codes = {node: _read(txn, keyspace.code_key(node)) for node in successors}
     edits = _edits(txn, lost, codes)
+    # A member that was shutting down in order (``was_stopping``) may also return and name the runs that had attempts.
     _add(txn, _Loss(at, lost, is_unwitnessed, edits, is_awaited=is_unwitnessed or was_stopping))
 
 

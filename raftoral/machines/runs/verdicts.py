@@ -68,6 +68,7 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     if hold is not None and hold.has_ended:
         return _close(context, run, hold, command)
     lifecycle.check_live(run)
+    # ``checked`` is empty unless the owner has checked this verdict.
     if hold is None and not command.checked:
         raise _not_held(context, run, step)
     # These are the two verdicts that the owner must have checked. The caller repeats that check if it is outdated.
@@ -97,6 +98,7 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     may_raise = command.verdict == "again" and context.supports("event:resolve.capacity")
     if may_raise and (capacity := capacity_for_parts(context.txn, run)) > run.capacity:
         event, resolved = event._replace(capacity=capacity), resolved._replace(capacity=capacity)
+    # An *arrival* is an event that the group appends, and not the owner. This also stores the record ``resolved``.
     append_arrival(context, run, resolved, event)
     return ok_result("resolved")
 
@@ -117,8 +119,8 @@ def _close(
     # result, so it cannot count as not done.
     elif hold.in_doubt or hold.path.startswith(UNDO):
         not_done.record(context, run, hold)
-    # `hold.keys` numbers the history in which the step ran. It differs if the run has since continued as new or started
-    # again.
+    # `key_generation` is the number in a run's idempotency keys, which changes when it continues as new or starts
+    # again. `hold.keys` is that number when the step ran.
     is_current = run.live and hold.in_doubt and hold.keys == run.key_generation
     if is_current and runs.rules_of(context.txn, run).keeps_doubt:
         # A fallback or a compensation may wait for this verdict, at a path like `charge#verdict`. In runs from before

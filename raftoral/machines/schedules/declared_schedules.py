@@ -107,8 +107,9 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> boo
         return declarations.accept(txn, key, record, REGISTRY, new)
     if command.source != CALLER:
         raise UsageError(f"{command.source!r:.60} is not a source of schedules")
-    # This is the first recorded call, and it omits some settings that the stored schedule has. An operator may have
-    # added those before the upgrade, so the caller's node has filled them in. `stated` is the digest without them.
+    # A special case for a schedule from before release 3.0. The code's call omits a setting that the stored schedule
+    # has, which an operator may have added. So the caller's node has copied that setting into this put. `stated` is
+    # then the digest of only those settings that the code has passed; otherwise it is empty.
     if command.stated and not record.source:
         # Record `stated` as what the code declares, and the omitted settings as an operator's edit.
         edited = Record(CALLER, is_overridden=True, known=[*record.known, command.stated])

@@ -56,7 +56,7 @@ def refusal_of(error: InvalidInput | UnknownDefinition) -> list[str]:
 
 
 def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.StartRun | None:
-    """Return the command that creates a parked start for the message ``begin``, which was refused with ``error``.
+    """Return the command that creates a parked start, after the message ``begin`` has failed to start it with ``error``.
 
     Return None if the run should not wait, because other code would not help, or for the reasons in the comments.
     ``rules`` are the flags for this release's behaviour, which every new run records.
@@ -72,6 +72,7 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
     # existing child, and never starts one.
     if error_name in begin.raises.split() or begin.policy == commands.REVIVE:
         return None
+    # The run has no code yet, so the two fields that identify its code, a hash and an index in the catalog, are empty.
     return commands.StartRun(
         begin.run_id,
         begin.name,
@@ -82,9 +83,11 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
         policy=begin.policy,
         parent=begin.parent,
         rules=rules.number,
-        # Any other policy comes from a retried parent, whose start carries the flags of a retry.
+        # `JOIN` is the ordinary policy; any other comes from a retried parent. If such a start retries an existing run,
+        # `thorough` has it repeat every failure that led to that run's end.
         thorough=begin.policy != commands.JOIN,
         refusal=refusal,
+        # The parameters' names, if the input is positional.
         parameters=begin.parameters,
     )
 
@@ -98,6 +101,7 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
     # `asked` is the log index of a request. Accept only a newer request from the same step of the same parent.
     if former.asked >= parent.asked or replace(former, asked=parent.asked) != parent:
         return ok_result("dropped")
+    # ``Run.parent`` identifies the request: the parent, its step, and ``asked``.
     run = old._replace(parent=command.parent)
     first, *others = runs.history(context.txn, old.id)
     if old.live:
@@ -113,6 +117,7 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
             parent=command.parent,
         )
         run = run._replace(name=command.name, input_hash=starting.input_hash(request))
+        # Store the corrected request. The run stays parked until the leader finds a version that accepts it.
         run = start_requests.park(context.txn, run, request)
         times = runs.event_times(context.txn, old.id)
         run = runs.put_history(context.txn, run, [first, *others], times)
@@ -171,6 +176,7 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
     )
     first = starting.first_event(context, run, given, starting.check_rules(accepted.rules))
     events = [history.encode(first, floats=True)]
+    # The parent had asked for a queue. The child enters it now, and is paused until the queue lets it run.
     if request.queue:
         place = request.queue, request.key, request.priority
         run = starting.enqueue(context, run, *place, ordered=True)

@@ -60,11 +60,14 @@ def command_for(
     assert parent is not None, "only a run or a schedule posts a start"
     # A parent with a `path` is the step of a run. One without is a schedule, which has no code to receive an error.
     is_awaited = parent.path and parent.awaited and _is_open(reader, parent)
+    # `REVIVE` only retries a child that exists, so no start is lost if it is refused.
     if is_awaited or begin.policy == commands.REVIVE:
         return None
     # The child's id is taken, so make another. `asked`, the log index of the request, makes it unique.
     if parent.path and isinstance(error, RunConflict):
         parent = replace(parent, path=f"{parent.path}~refused-{parent.asked}", awaited=False)
+        # `Parent.child` builds a child's id, ``parent/generation/path``. It shortens one that is too long, unless told
+        # not to.
         begin = replace(begin, run_id=parent.child(shortens=False), parent=parent.encode())
     cause, message, _ = failure_of(error)
     if len(begin.run_id) > child_ids.LENGTH_MAX:
@@ -97,6 +100,7 @@ def command_for_message(
     what = "start"
     if isinstance(message, send_queue.Say):
         command = commands.decode(message.command)
+        # The message is addressed ``to`` a run, a queue or a schedule, and may be about another run.
         about = message.about or getattr(command, "run_id", message.to)
         what = f"message `{command.tag}`"
         if about != message.to:
@@ -153,6 +157,7 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         history.encode(started, floats=True),
         history.encode(history.RunEnded(runs.FAILED, failure)),
     ]
+    # The fields about code and owner are empty. ``unstarted`` marks the record as one that only holds a refusal.
     run = runs.Run(
         command.run_id,
         name,

@@ -49,7 +49,8 @@ def pass_steps(context: CommandContext, command: PassSteps) -> Result:
     """
     run = get_run(context, command.run_id)
     holders = of_run(context.txn, run.id)
-    # A step may have no holder, the new one if this command is a duplicate, or the one that it is meant to replace.
+    # Each step must have no holder yet, or the new `holder` (this command is then a duplicate), or the `former` holder
+    # from which the command takes it. Any other holder means that another fork has come first.
     expected = ("", command.holder, command.former)
     is_taken = any(holders[each].id not in expected for each in command.steps if each in holders)
     # The generation differs if the run has been retried meanwhile.

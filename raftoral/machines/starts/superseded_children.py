@@ -32,16 +32,19 @@ if TYPE_CHECKING:
 
 def is_superseded(context: CommandContext, child: Run, start: commands.StartRun) -> bool:
     """Return whether ``start`` replaces the live ``child``, which must therefore be cancelled first."""
-    # Only a retried parent sends these policies.
+    # A start's policy says what to do if its id is in use. These three continue the existing child or start it again,
+    # and only a retried parent sends them.
     if start.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.RESTART):
         return False
     if not child.live or starting.has_same_input(context, child, start):
         return False
+    # Which request of the parent has started the live child, and which one this start comes from.
     old, new = children.parent_of(child.parent), children.parent_of(start.parent)
     # `asked` is the log index of a request. A late copy of an older request must not cancel the newer child.
     is_later = old is not None and new is not None and old.asked < new.asked
-    # With `must_exist`, the parent's call is the same as before, and only the defaults of another version can differ.
-    # That is no reason to cancel the child. But if it is being cancelled anyway, the start must wait for its end.
+    # `must_exist` is set if the parent makes the same call as before its retry. The inputs then differ only because
+    # another version has other defaults, which is no reason to cancel the child. But if the child is being cancelled
+    # anyway (`cancel_asked`), the start must wait for its end.
     is_unwanted = child.cancel_asked or not start.must_exist
     # The child may also belong to an earlier, purged run with the parent's id. This parent must not cancel that one.
     return is_later and is_unwanted and not starting.is_of_earlier_run(child, start)

@@ -48,6 +48,7 @@ class Subscription(NamedTuple):
 
 def step_name(event: history.Event) -> str:
     """Return `topic_ids.SUBSCRIBE` or `topic_ids.UNSUBSCRIBE` if an event requests that step, or else ""."""
+    # Both steps are recorded as a signal to the hub. `RunAsked` is the event of any step that addresses another run.
     if not isinstance(event, history.RunAsked):
         return ""
     return event.name if topic_ids.is_subscription(event.verb, event.target, event.name) else ""
@@ -113,6 +114,7 @@ def end_all(context: CommandContext, run: Run) -> None:
 
 def tell_hub(context: CommandContext, command: commands.RemoveSubscriber) -> None:
     """Post the end of a subscription."""
+    # `Say` carries the command to the group of the hub, ``command.run_id``, and is resent until it is handled.
     send_queue.post(context, send_queue.Say(command.run_id, command.encode()))
 
 
@@ -125,6 +127,7 @@ def request_again(context: CommandContext, run: Run) -> None:
     """
     for hub_id, each in of_run(context.txn, run.id).items():
         if each.is_confirmed:
+            # Send the signal of the original `Subscribe` step again. The new message's number becomes the new token.
             ask = commands.AskRun(
                 hub_id,
                 verb="signal",
