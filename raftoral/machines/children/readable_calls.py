@@ -61,7 +61,7 @@ def of_run(reader: Reader, run: Run) -> ReadableCalls | None:
         # ``reuse`` has a record of each step that a retry has dropped from the history. A chosen key has a record too,
         # with its digest (`explicit_keys.identity`) in place of a path.
         calls |= {path, step.key, explicit_keys.identity(step.call)}
-    # Then the current history. `decode_lightly` leaves large values as bytes.
+    # Then the current history. `decode_lightly` leaves the long results of activities as bytes.
     for event in map(decode_lightly, runs.history(reader, run.id)):
         if isinstance(event, ChildRequested):
             children.add(outcomes.request_digest(event))

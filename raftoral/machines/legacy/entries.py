@@ -89,6 +89,7 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
         case commands.Many(many) if depth == 0:
             for each in many:
                 _apply(context, each, handlers, depth=1)
+        # A message from another group. `accept` returns False for a late duplicate.
         case commands.Delivered(group, number, low, inner) if depth <= 1:
             if send_queue.accept(context, group, number, low):
                 _apply(replace(context, origin=(group, number)), inner, handlers, depth=2)
@@ -104,6 +105,7 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
                 handlers[commands.Adopt](
                     context, replace(command, events=[*map(legacy.upgrade_event, events)])
                 )
+        # Other groups have handled these messages of this group.
         case commands.MessagesDone(numbers):
             for number in numbers:
                 _acknowledge(context, number)
@@ -123,6 +125,7 @@ def _settle(context: CommandContext, command: commands.Settle, handlers: Handler
     # The events come from a former owner, or were made for a shorter history.
     if (command.epoch, command.base) != (run.epoch, run.length):
         return
+    # `downgrade_event` and `upgrade_event` convert an event to and from the encoding of 0.1.0.
     old = [*map(legacy.downgrade_event, runs.history(context.txn, run.id))]
     if command.chain != history.extend_chain(b"", old):
         return
@@ -195,6 +198,7 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
     txn = context.txn
     # Runs whose start message can no longer arrive again enter the expiry index.
     send_queue.release_runs(context)
+    # By how many the ended runs exceed ``keep``.
     surplus = (
         sum(keyspace.number_of(txn.get(keyspace.count_key(each))) for each in runs.ENDED) - keep
     )
@@ -215,6 +219,7 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
         search.clear(txn, run)
         runs.remove(txn, run)
         keyspace.clear(txn, keyspace.run_prefix(run_id))
+        # The conversion's mark that the run has yet to get its retention.
         txn.delete(keyspace.MIGRATED + run_id.encode())
 
 

@@ -52,7 +52,7 @@ def retry(context: CommandContext, command: RetryRun) -> None:
     send_queue.drop(context.txn, run.end_message)
     generation = run.generation + 1
     # The run gets a new *owner*, the node that executes it. The two lists of ``losses``, the times at which it has lost
-    # an owner, start empty. ``ended_age``, from which retention counts, stays as it was, since 0.1.0 left it so.
+    # an owner, start empty. ``ended_age``, from which retention counts, stays as it was.
     new = transitions.next_record(
         Transition.RETRY,
         run,

@@ -52,8 +52,8 @@ _LAST_RESOLVED: Final = b"L"
 class Hold(NamedTuple):
     """A step that has needed a verdict ``since`` that time.
 
-    ``keys`` is the generation in its idempotency key (`Run.key_generation`), which a continue-as-new changes and a
-    retry does not. ``once`` says whether the step is ``at_most_once``.
+    ``keys`` is the generation that the run put into its idempotency keys when the step ran (`Run.key_generation`). A
+    continue-as-new changes that number, and a retry does not. ``once`` says whether the step is ``at_most_once``.
     """
 
     path: str
@@ -123,11 +123,13 @@ def add(txn: Transaction, run: Run, event: AttemptFailed, now: int) -> Run:
     If that step is ``undo/charge#outcome``, its record replaces that of `charge`, so that operators see only one.
     """
     txn.delete(_ended_key(run, run.key_generation, _checked_step(event.path)))
+    # A failure is [the error's name, its message, its details].
     name, _, details, *_ = event.error
     in_doubt = isinstance(details, dict) and details.get("outcome") == AttemptOutcome.UNKNOWN
     # A verdict names its hold by this time. If the step is held again, a late copy of that verdict must not match, so
     # the new hold needs a later time even if the clock stands still.
     since = max(now, _last_resolved(txn, run) + 1)
+    # ``event.held`` is the activity's name if the failure holds the step, and otherwise empty.
     activity, error = event.held, str(name)
     _put(
         txn, run, Hold(event.path, run.key_generation, activity, error, since, in_doubt, event.once)
@@ -162,10 +164,10 @@ def on_attempt_failed(txn: Transaction, run: Run, path: str) -> Run:
 
 
 def on_checked_again(txn: Transaction, run: Run, hold: Hold) -> Run:
-    """Bring back the checked record of `charge`, when the saga continues at the held step ``undo/charge#outcome``.
+    """Handle the verdict that the held step ``undo/charge#outcome``, whose record is ``hold``, be attempted again.
 
-    ``hold`` is the record of the latter, with which `add` had replaced that of `charge`. Any other hold changes
-    nothing.
+    When that step was held, `add` deleted the record of `charge`. Now the saga goes on finding out the outcome, so
+    `charge` gets its checked record back. The hold of any other kind of step changes nothing.
     """
     if not (hold.in_doubt and hold.path.endswith(OUTCOME)):
         return run

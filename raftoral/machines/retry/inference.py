@@ -92,6 +92,7 @@ def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cu
         return truncation.cut_at_position(
             events, truncation.move_before_compensated(events, cut_at), {repeated}
         )
+    # The thorough retry. A `Blame` has the positions of the causes, and of the handled failures.
     undone = truncation.compensated_steps(events)
 
     def blame(stopped_at: int | None) -> Blame:
@@ -219,6 +220,7 @@ class _History:
         for event, lane in zip(self._events, self.lanes, strict=True):
             if is_cancellation(event):
                 races.update(lane[_GROUPS])
+            # That is the end of a step, a received message or a fired timer.
             elif isinstance(event, BranchProgress):
                 for group, branch in zip(lane[_GROUPS], lane[_BRANCHES], strict=True):
                     active[group].add(branch)

@@ -261,6 +261,7 @@ class _Recorder:
                     self._put(UNDO + path.removeprefix(UNDO), Outcome(ACTIVITY, self._rank(at)))
                 case SignalReceived(path) | UpdateAnswered(path, ok=True) | UpdateAccepted(path):
                     self._put(path, Outcome(MESSAGE, self._rank(at)))
+                # A random number, the current time or the like, which the code has asked for.
                 case ValueRecorded(path):
                     self._put(path, Outcome(VALUE, self._rank(at)))
                 case _:
@@ -321,6 +322,7 @@ class _Recorder:
 
     def _stays(self, end: CallbackEnded | ChildEnded) -> bool:
         """Return whether the retried run must get this result again: a success, or a failure that the code handled."""
+        # A clean-up step, as in a `finally` block, is executed again whatever its result was.
         return (end.ok or end.path in self._cut.handled) and end.path not in self._cut.cleanup
 
     def _request(self, path: str) -> ChildRequested:
@@ -385,6 +387,7 @@ class _Recorder:
         if end is None or ended_at is None:
             # The callback has no result in this history. If it has the token that an earlier retry recorded, that
             # record stays, with any result in it.
+            # A token can be stored in several forms, so the two are compared by their digests.
             earlier = find(self._txn, self._run, path, CALLBACK)
             if earlier is not None and stored_tokens.digest(earlier.token) == stored_tokens.digest(
                 opening.token

@@ -129,6 +129,7 @@ def open_steps(events: Iterable[Event]) -> dict[str, ExternalOpened]:
     """Return the events that opened the awaited children and pending callbacks, by path."""
     waiting: dict[str, ExternalOpened] = {}
     for event in events:
+        # `ExternalOpened` is the request of a child or the opening of a callback, and `closes_step` finds their ends.
         if isinstance(event, ExternalOpened):
             # The run does not wait for a detached child.
             if not (isinstance(event, ChildRequested) and event.detached):
@@ -169,6 +170,7 @@ def has_open_timer(events: Iterable[Event]) -> bool:
     for event in events:
         if isinstance(event, TimerStarted):
             waiting.add(event.path)
+        # The timer has fired, or its step has ended otherwise.
         elif isinstance(event, TimerCleared):
             waiting.discard(event.path)
     return bool(waiting)
@@ -359,6 +361,7 @@ def cut_at_position(events: Sequence[Event], position: int, repeated: set[str]) 
     waiting = open_steps(events[at] for at in kept).keys() - repeated
     cancelled: set[str] = set()
     for at, event in enumerate(events[position:end], position):
+        # The run has cancelled this child, and still waits for its end.
         if isinstance(event, ChildAbandoned) and event.awaited:
             cancelled.add(event.path)
         elif isinstance(event, ExternalResult) and event.path in waiting:
@@ -424,6 +427,7 @@ def start_of_compensations(events: Sequence[Event], *, or_end: bool = False) -> 
                 cut_at = position
             case ActivityEnded(path, ok=True) if path not in undone:
                 break
+            # The result of a child or a callback, a received message, a fired timer or a recorded value.
             case event if isinstance(event, ForwardProgress):
                 break
             case _:

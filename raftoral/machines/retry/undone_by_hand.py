@@ -54,8 +54,8 @@ def record(context: CommandContext, run: Run, hold: Hold, command: ResolveStep) 
         return
     # The key names the step that was undone: `charge` for `undo/charge`.
     key = keyspace.undone_by_hand_key(run.id, hold.path.removeprefix(UNDO))
-    # The sender of the command has replayed the run. `in_saga` says that the step's saga was open, and `is_unchecked`
-    # that no node could make the replay.
+    # The sender of the command has tried to replay the run. `in_saga` says that the step's saga was open, and
+    # `is_unchecked` that no node could make the replay.
     if (
         command.in_saga
         or hold.path.startswith(UNDO)

@@ -129,6 +129,7 @@ def survey(
     """
     found = Survey(applied)
     if members:
+        # *Notes* are small records that outlive a deleted run, and then expire. Receipts and locks are stored as notes.
         receipt = notes.find(reader, notes.receipt(run_id, request))
         found = found._replace(receipt=None if receipt is None else receipt.number)
         if (run := runs.find(reader, run_id)) is not None:
@@ -259,12 +260,15 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         until = retention.age(context) + RECEIPT_MS
         if run is not None:
             retention.delete_now(context, run, budget)
+            # That is the age at which the run's id becomes free.
             until = max(until, run.ended_age + run.id_retention)
-        # That counter keeps a later run with this id from reusing the ids of descendants, which are deleted now.
+        # A purged run leaves a counter, which keeps a later run with its id from reusing the ids of its descendants.
+        # Those are deleted now, so no counter is needed.
         generation_counters.drop(txn, run_id)
         notes.put(txn, receipt, command.runs, until)
-        # The command has the id of one descendant in each group, which serves as that group's address. It names the
-        # groups themselves only if the cluster has added some. Otherwise 0 stands for the group at that address.
+        # A message is routed by a run's id, so the command has the id of one descendant in each group. In a cluster
+        # that has added groups, an id does not determine its group, and the command also has the groups' numbers.
+        # Otherwise each message gets the number 0, which means "route by the id".
         groups = chain(command.groups, repeat(0))
         for descendant, index in zip(command.descendants, command.indexes, strict=True):
             rest = commands.DeleteDescendants(run_id, Index(index), group=next(groups))

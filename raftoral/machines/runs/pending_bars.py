@@ -36,8 +36,8 @@ class PendingBar(NamedTuple):
 
     ``run`` is a copy of the run's record from when the bar became pending, which a later retry does not change.
 
-    ``keys`` is short for "the generation of the idempotency keys". A run's histories are numbered, and such a number is
-    a *generation*. The step's idempotency key contains one, and that key names its row in the database.
+    A run's histories are numbered, and such a number is a *generation*. ``keys`` is the generation that the run put
+    into its idempotency keys. It is needed to rebuild the step's key, which names its row in the database.
     """
 
     run: Run

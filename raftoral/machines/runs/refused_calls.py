@@ -110,7 +110,7 @@ def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
             _request_again(context, run, call)
     # The epoch is a fencing token, so a new one rejects what was proposed for the old history. The members that have
     # declined the run may try again.
-    # `without_fault` clears the bug that had blocked the run. ``owner_losses``, the times at which it has lost an
+    # `without_fault` clears any bug that had blocked the run. ``owner_losses``, the times at which it has lost an
     # owner, is copied into the record in full.
     new = without_fault(context, run)._replace(
         epoch=Epoch(context.index),

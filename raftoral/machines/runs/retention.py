@@ -197,6 +197,7 @@ def _with_unresolved_step(context: CommandContext, run_id: RunId, generation: in
     # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
     # that it had then, or replicas would differ.
     run = runs.find(context.txn, run_id) if context.supports("kept_entries") else None
+    # ``first_hold`` describes the first such step, and is empty if there is none.
     return run if run is not None and run.generation == generation and run.first_hold else None
 
 
@@ -265,6 +266,7 @@ def is_valid_expiry(reader: Reader, due: Millis, generation: int, run_id: RunId)
     run = runs.find(reader, run_id)
     return (
         run is not None
+        # A run ``is_referenced`` while another group depends on it. It then has no entry yet.
         and not (run.live or run.is_referenced)
         and (due, generation) == (runs.expiry(run, run.ended_age), run.generation)
     )
@@ -319,7 +321,9 @@ def _remove_record(txn: Transaction, run: Run, *, deleted: bool, keeps_sent: boo
     search.clear(txn, run)
     runs.remove(txn, run)
     purged_runs.add_tombstone(txn, run, deleted=deleted, keeps_sent=keeps_sent)
+    # If it has had children, keep its last generation, so that a later run gives its children other ids.
     generation_counters.keep(txn, run)
+    # For a run of a schedule, record for how long its id stays reserved.
     lineage.note_purge(txn, run)
 
 

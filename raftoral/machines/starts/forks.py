@@ -85,6 +85,7 @@ def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
 def stage(context: CommandContext, command: commands.StageFork) -> Result:
     """Store some events of a large fork, until its `Adopt` takes them or they expire."""
     _check_digest(command.digest)
+    # They expire by the group's ``age``, its total uptime.
     staged_forks.put(context.txn, command, retention.age(context))
     return ok_result()
 
@@ -138,12 +139,14 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         if (existing.forked_from, existing.name, existing.version) != same:
             raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
         return ok_result(*results.Started("joined", existing.version))
+    # Refuse for now if the group has its maximum number of live runs.
     check_capacity(context.txn)
     # If an operator has set the source's group's clock back, the copied times are `ahead` of it by that much. The fork
     # continues on the source's clock, so that its timers stay right.
     if context.now + command.ahead > history.DUE_MAX:
         raise UsageError("the time of a fork must be before the year 10000")
     events = _decode_prefix(command)
+    # Each event with its bytes, so that the unchanged ones need not be encoded again.
     originals = [*zip(events, command.events, strict=True)]
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
@@ -160,7 +163,11 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
             "run_conflict",
             f"an earlier run {command.run_id} may still have descendants; fork under another id",
         )
+    # Refuse for now if the keys of such an earlier run are still being deleted.
     retention.check_cleared(context.txn, command.run_id)
+    # ``meaning_hash`` and ``catalog_index`` identify the version's code. ``key_generation`` goes into the idempotency
+    # keys of the fork's steps. ``restored`` says that a cluster which was lost after a backup may have done some of its
+    # steps.
     run = transitions.next_record(
         Transition.FORK,
         old=None,
@@ -209,6 +216,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         times.append(now)
     # Suffixes for the idempotency keys whose work the source has compensated, so that the fork can do that work again.
     renewed_keys.store(context, run.id, command.renewed_keys)
+    # Derive the fork's timers, callbacks and search entries from the events, and store it.
     generations.rebuild(context, run, events)
     generations.store_history(
         context, old=None, run=run, events=events, times=times, originals=originals

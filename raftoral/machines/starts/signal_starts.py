@@ -104,7 +104,8 @@ def send(context: CommandContext, command: _Message) -> Result:
                 *results.SentWithStart("seen", 0 if stored is None else stored.marked_at)
             )
         marked_at = context.index if stored is None else stored.marked_at
-        # The format that introduced the command `AskRun` also introduced this.
+        # `start.restored` says that the cluster was restored from a backup, so this message may be a repetition. Only
+        # newer log entries pass that on to the run: those from the release that introduced the command `AskRun`.
         if start.restored and not run.restored and context.supports(commands.AskRun.tag):
             run = _mark_restored(context, run)
         if run.live:
@@ -120,6 +121,7 @@ def send(context: CommandContext, command: _Message) -> Result:
     may_differ = not run.encrypted and context.supports("whole_encryption")
     if not (keeps_start or may_differ):
         check_sealed(run, given)
+    # This flag makes the run's completion check for unread messages with start.
     if not run.restartable:
         runs.put(txn, run._replace(restartable=True), run)
         run = get_run(context, run.id)
@@ -237,6 +239,7 @@ def _restart_ended(
     # another run has sent this message, a restored cluster may repeat it later. The keys must then be the same, so a
     # digest of the message's id stands in for the time.
     by_ask = lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
+    # ``wants_newest`` would have the owner look up the version for new runs. This start is fresh, so its version holds.
     given = {"wants_newest": False, "restarted_at": by_ask or context.log_time}
     is_encrypted = history.sealed_in(unpack_value(start.input)) is not None
     given |= transitions.encryption_fields(context, run, encrypts=is_encrypted)
@@ -295,8 +298,10 @@ def _restart(context: CommandContext, old: Run, start: commands.StartRun, **give
     """Store the next generation of a completed run, with the settings of ``start`` and the fields ``given``."""
     # The run starts from the beginning, without the subscriptions to topics that brought its unread events.
     if old.subscribes:
+        # Those events leave the mailboxes, and are only kept for display.
         mail.set_aside_events(context, old, forgets_read=False)
     transitions.clear_keys(context, Transition.RESTART, old)
+    # An update that the old history had accepted may be back in its mailbox. It awaits its response again.
     open_updates.reopen(context.txn, old.id, kept=())
     # The report of the old end may still be on its way to the run's schedule.
     send_queue.drop(context.txn, old.end_message)
@@ -308,6 +313,7 @@ def _restart(context: CommandContext, old: Run, start: commands.StartRun, **give
         **generations.code_fields(context, old, start),
         **given,
     )
+    # If a schedule has started the run, tell it that the run is live again.
     scheduled_runs.notify_live(context, run)
     events: list[history.Event] = [
         starting.first_event(context, run, unpack_value(start.input), start.rules)
