@@ -485,6 +485,7 @@ def check_growth(reader: Reader, count: int) -> None:
     if not present:
         raise UsageError("groups can be added only once the cluster is formed")
     if not present <= count <= GROUPS_MAX:
+        # `quoting("")` marks the message as one that quotes no value of the application.
         raise UsageError(
             f"this cluster has {present} execution groups, and groups never merge; ask for a total from "
             f"{present} to {GROUPS_MAX}, not {count}"

@@ -206,6 +206,7 @@ def _former_member(reader: Reader, group: GroupId, up: Collection[NodeId]) -> No
     """Return a node that is moving out of a group and could stay instead; `NO_NODE` if there is none."""
     for node in management.moved_out_nodes(reader, group):
         is_eligible = node in up and node in management.may_vote(reader)
+        # `may_enter` is false once the group has dropped the node, which may then be deleting its data.
         if is_eligible and management.may_enter(reader, group, node):
             return node
     return NO_NODE
@@ -373,6 +374,7 @@ class _MoveFinder:
         return self._spread(after) - self._spread(members)
 
     def _spread(self, members: Collection[NodeId]) -> int:
+        # A score that is higher the more zones the members cover, and the fewer of them exceed a zone's limit.
         return zones.spread(self._zones_of(members), self._zone_rule_size)
 
     def _zones_of(self, nodes: Collection[NodeId]) -> list[str]:

@@ -14,8 +14,8 @@ the arguments of activities, the inputs of children, checkpoints, and responses 
 A step's *lane* lists the concurrent branches that enclose it, such as ``("race#0", "card")`` for the branch `card` of a
 race. It is empty outside all branches (`raftoral.machines.retry.lanes`).
 
-Today a retry is refused if it would drop a step with an effect, such as `book_courier`. This module is still needed because
-earlier releases allowed that, and a log may hold their retry commands.
+Today a retry is refused if it would drop a step with an effect, such as `book_courier`. But earlier releases allowed
+that, and a log may still hold their retry commands.
 """
 
 from __future__ import annotations

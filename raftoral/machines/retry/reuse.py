@@ -355,6 +355,7 @@ def record_dropped(
     stands for ``retry --new-key``: further attempts use new idempotency keys. ``new_key`` is the `new_key_record`.
     """
     rules = runs.rules_of(context.txn, run)
+    # ``retries_undo_end`` is false for the runs of releases up to 0.4, whose retries made no such exception.
     was_interrupted = run.status == runs.TERMINATED and rules.retries_undo_end
     outcomes = step_outcomes(dropped) if rules.records_outcomes else {}
     # The outcome of each dropped step that may have taken effect, by path. Runs of early releases record none.

@@ -293,6 +293,7 @@ def open_callback(context: CommandContext, run: Run, event: CallbackOpened) -> N
 
 def _before_retry(reader: Reader, run: Run, path: str, token: bytes) -> outcomes.Outcome | None:
     """Return what a retry has recorded about a callback, if its token has the SHA-256 ``token``."""
+    # The record has the callback's ``token``, and in ``event`` its encoded end if it had one.
     outcome = outcomes.find(reader, run, path, outcomes.CALLBACK) if run.retried else None
     return outcome if outcome and stored_tokens.digest(outcome.token) == token else None
 
@@ -481,6 +482,7 @@ def complete_step(
     callback_results.add(context.txn, run.id, path, accepted, history.encode(event, floats=True))
     # Have the owner look at the callback, even if the run has been idle.
     idle_runs.wake(context.txn, run)
+    # The last argument says whether the result is a large value.
     context.events.append(CallbackMarked(run.id, path, len(data) > VALUE_BYTES_MAX))
     return ok_result("completed")
 

@@ -268,7 +268,7 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         notes.put(txn, receipt, command.runs, until)
         # A message is routed by a run's id, so the command has the id of one descendant in each group. In a cluster
         # that has added groups, an id does not determine its group, and the command also has the groups' numbers.
-        # Otherwise each message gets the number 0, which means "route by the id".
+        # Otherwise each message gets the number 0, which stands for the group that its id hashes to.
         groups = chain(command.groups, repeat(0))
         for descendant, index in zip(command.descendants, command.indexes, strict=True):
             rest = commands.DeleteDescendants(run_id, Index(index), group=next(groups))

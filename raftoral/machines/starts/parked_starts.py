@@ -56,7 +56,7 @@ def refusal_of(error: InvalidInput | UnknownDefinition) -> list[str]:
 
 
 def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.StartRun | None:
-    """Return the command that creates a parked start, after the message ``begin`` has failed to start it with ``error``.
+    """Return the command that creates a parked start. ``begin``, the message that starts a run, has met ``error``.
 
     Return None if the run should not wait, because other code would not help, or for the reasons in the comments.
     ``rules`` are the flags for this release's behaviour, which every new run records.

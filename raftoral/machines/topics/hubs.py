@@ -112,7 +112,8 @@ class Subscriber(NamedTuple):
     """A hub's record of a subscribed run.
 
     ``token`` is sent with each event, and tells this subscription from others of runs with the same id. ``encrypted``
-    says whether the run is. ``last`` is the number of the last message that was posted to it.
+    says whether the run is. ``last`` is the number of the last message that was posted to it. It wants only the events
+    that were published at the time ``since`` or later.
     """
 
     token: int
@@ -177,6 +178,7 @@ def add_event(
         shared = send_queue.share_payload(txn, payload, len(receivers))
         _forward(context, hub_id, event, shared, receivers)
     txn.put(_event_key(hub_id, hub.end), event.packed())
+    # Record to which runs the event has gone, so that an operator can find one that reached none.
     if context.supports("traced_events"):
         addressees.start(txn, hub_id, hub.end, [run_id for run_id, _ in receivers])
     # The topic wants an operator to hear of any event that expires before a run has read it.
