@@ -131,11 +131,13 @@ def _rebuild_run(view: RunView) -> RunView:
     """Rebuild the texts that say why a live run waits."""
     if view.ended:
         return view
-    # The run waits for a node to execute it, or in a queue, or neither.
+    # An `unassigned` run waits for a node to execute it, and `NOBODY_YET` is the fixed text for that. Otherwise the
+    # reason names the queue in which the run waits, or is empty.
     reason = NOBODY_YET if view.unassigned else view.queue and f"{queued_runs.REASON}{view.queue}"
-    # An operator has let the run continue, but it must wait until its parent, schedule or queue has room for it.
+    # With `turn`, an operator has let the run continue, but its parent, schedule or queue has no room for it yet.
     if view.turn and not reason:
         reason = held_runs.TURN_REASON
+    # `standing` lists the run's pending steps.
     return replace(view, reason=reason, waiting_for=_waiting_for(view.standing))
 
 
@@ -165,6 +167,7 @@ def _rebuild_attempt(view: AttemptView) -> AttemptView:
 
 @rebuild_messages.register
 def _rebuild_definition(view: DefinitionView) -> DefinitionView:
+    # `check` reports how live runs replay on the code. Each of the `replays` has a public line about that.
     return replace(view, check="\n".join(each.line for each in view.replays))
 
 

@@ -37,6 +37,7 @@ class BackupBucket(BackupSeries):
 
     def start(self) -> None:
         """Start an upload."""
+        # `_new_name` returns a name with the present time, this node and its cluster.
         self._new = self.path / self._new_name(".backup")
         self._write = self._upload.enter_context(self._new.create())
 
@@ -52,12 +53,14 @@ class BackupBucket(BackupSeries):
             on_progress()
             check(self._new, on_progress)
         except Exception as error:
+            # `delete_old` deletes the files in `_unwanted`.
             self._unwanted.add(self._new)
             # `check` raises this for damaged contents. A failed request raises `BucketError`, which is an `OSError`.
             if isinstance(error, RaftoralError):
                 raise BucketError("the store has returned other bytes than were written") from None
             raise
         self._unchecked.remove(self._new)
+        # The base class now considers the backups up to this name for deletion, and keeps the newest of them.
         self._checked = self._new.name
 
     def discard(self) -> None:

@@ -55,6 +55,7 @@ class BackupFolder(BackupSeries):
         # `abs` keeps a file with a date in the future, from a wrong clock, from counting as growing until then.
         return any(
             not self._has_own_id(each) and abs(time.time() - status.st_mtime) < GROWING_S
+            # `_has_own_id` says whether a file's name has this node's id and cluster.
             for each, status in files_in(self.path, f".{self._cluster}.partial").items()
         )
 
@@ -70,6 +71,7 @@ class BackupFolder(BackupSeries):
             is_abandoned = self._has_own_id(each) or status.st_mtime < time.time() - ABANDONED_S
             if is_abandoned and time_of(each):
                 self._delete_now(each)
+        # `_files` lists this cluster's finished backups.
         backups = sizes_of(self._files())
         # These are the sizes in bytes, oldest first.
         *older, last = [*backups.values()] or [0]
@@ -115,6 +117,7 @@ class BackupFolder(BackupSeries):
                 errno.ENOTSUP,
             ):
                 raise
+        # The base class now considers the backups up to this name for deletion, and keeps the newest of them.
         self._checked = backup.name
 
     def discard(self) -> None:

@@ -53,9 +53,11 @@ async def refuse_older_copy(store: NodeStore, data: str, series: BackupSeries) -
 
     ``data`` is the path of the store's folder, and ``series`` lists the backups.
     """
+    # A network mount or a bucket may hang, so it is used only from this thread, whose calls time out.
     with closing(FolderThread()) as thread:
         try:
             async with asyncio.timeout(LISTING_S):
+                # The newest backup whose name has this node's id and cluster.
                 backup = await thread.call(series.newest_with_own_id)
             # Names start with their time, so they sort by age.
             if backup is None or backup.name <= _covered_name(data):
@@ -84,6 +86,7 @@ def refuse_by_receipts(store: NodeStore, data: str, receipts: Sequence[tuple[str
     identity = store.identity()
     if identity is None or not receipts:
         return
+    # `conf` has the members of the Raft group that stores the cluster's metadata.
     _hard_state, conf = store.group(MANAGEMENT).initial_state()
     if len(conf.voters) != 1:
         return  # Other nodes have this node's later entries, and send them.
@@ -106,6 +109,7 @@ def refuse_by_receipts(store: NodeStore, data: str, receipts: Sequence[tuple[str
 
 def _last_time(group: GroupStore) -> int:
     """Return the latest timestamp among a group's entries, applied or not."""
+    # Start with the time of the last applied entry, and then read the entries after it.
     latest, index = group_time.log_time(group.machine), max(group.first_index(), group.applied + 1)
     while index <= group.last_index():
         entries = group.entries(Index(index), Index(group.last_index() + 1), _READ_BYTES_MAX)

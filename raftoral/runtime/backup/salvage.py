@@ -46,6 +46,7 @@ class Salvage:
 
     def __init__(self, stored: StoredKeys) -> None:
         self._stored = _Masked(stored)
+        # An `Overlay` reads through to the stored keys, and keeps its own writes in memory.
         self.state = Overlay(self._stored)
         self.damaged: list[DamagedRun] = []
         self.has_damage = False

@@ -88,6 +88,7 @@ class Survey:
 
 def _origin_in_name(file: Place) -> _Origin | None:
     """Return the origin in the name of a regular backup, or None for any other name."""
+    # `time_of` returns the time in the name of a regular backup, and 0 for any other name.
     at = time_of(file)
     if not at:
         return None
@@ -100,6 +101,7 @@ def _origin_in_header(file: Place) -> _Origin | str | None:
     try:
         with file.open("rb") as source:
             start = source.read(HEADER_BYTES_MAX)
+        # Every backup starts with one of these lines.
         if not start.startswith(FIRST_LINES):
             return None
         head = BackupReader(BytesIO(start), str(file)).head

@@ -114,6 +114,8 @@ def _wake(admitted: asyncio.Future[None]) -> None:
 
 def lanes() -> dict[str, Lane]:
     """Create the lanes of one node. They are separate, so that a burst of starts cannot delay cancels or reads."""
+    # `WORK` is for requests such as starts, `CONTROL` for those such as cancels, and `LARGE` for those with a large
+    # value.
     usual = {name: Lane() for name in (WORK, CONTROL, READ)}
     return {**usual, LARGE: Lane(LARGE_ADMITTED_MAX, LARGE_WAITING_MAX)}
 

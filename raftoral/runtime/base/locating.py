@@ -68,6 +68,7 @@ class Locator:
     """Locates ids for one node. All methods must be called on the node's loop."""
 
     def __init__(self, routing: Routing) -> None:
+        # `routing` gives access to the Raft groups. `serve_plain` registers a handler that peers can call.
         self._routing = routing
         self._left_method = routing.serve_plain("run.left", self.serve_left)
         self.counts: tuple[int, ...] = ()
@@ -88,7 +89,8 @@ class Locator:
     # -------------------------------------------------------------- without asking
     def chain(self, run_id: str) -> tuple[GroupId, ...]:
         """Return the groups that may have an id, oldest first."""
-        # The runs of schedules never leave the first group of their slot.
+        # `founding_group` is the first group of the id's slot. The runs of schedules never leave that group, and
+        # `may_leave` is False for their ids.
         if not self.has_grown or not heirs.may_leave(run_id):
             return (self._routing.founding_group(run_id),)
         return chains(self.counts)[slot_of(run_id)]
@@ -221,6 +223,7 @@ class Locator:
     async def serve_left(self, group: GroupId, run_ids: list[RunId], confirm: int) -> list[RunId]:
         """Return the ids that have left a local group."""
         routing = self._routing
+        # This raises if the node has no replica of the group, so that the caller tries another member.
         routing.check_here([group])
         state = routing.state(group)
         staying = {each for each in run_ids if not heirs.has_left(state, each)}

@@ -48,6 +48,8 @@ class PrivateRequests:
     def __init__(self, routing: Routing, error_of: Callable[[Result], Exception]) -> None:
         # ``error_of`` turns a result by which a group has refused a command into an exception.
         self._routing, self._error_of = routing, error_of
+        # `serve` registers a handler for peers, and returns the object that calls it on any node. The calls are
+        # encrypted, except those of `serve_plain`.
         self._result_method = routing.serve("request.result", self._serve_result)
         self._update_method = routing.serve("request.has_update", self._serve_has_update)
         self._ended_method = routing.serve("request.has_ended", self._serve_has_ended)
@@ -108,6 +110,7 @@ class PrivateRequests:
             raise InvalidInput(
                 "this reason has the form of an encrypted one; remove its first character"
             )
+        # `covers_all`: the cluster is encrypted, and no unfinished upgrade keeps it from encrypting reasons.
         return bool(reason) and self._routing.encryption.covers_all
 
     async def _seal(self, command: RunRequest | commands.PauseSchedule) -> str:
@@ -117,7 +120,8 @@ class PrivateRequests:
             sealer = await self._routing.encryption.register_sealer()
         except CodecFailed as error:
             raise CodecFailed(f"{error}. Without a reason, this request needs no keys") from None
-        # The group has no key, so it could not build the failure that ends the run. The ciphertext holds that too.
+        # A cancel or a terminate may end the run with an error that quotes the reason. The group has no key to build
+        # that error, so what is encrypted here is the whole error: its name, with the reason as its message.
         return await sealer.seal_text(reason, _FAILURES.get(command.tag, ""))
 
     async def _result_of_plain(
@@ -127,6 +131,7 @@ class PrivateRequests:
 
         If the group refused it then, raise that error. ``key`` is where the group stores the results of past requests.
         """
+        # The digest that the group has stored, if it has applied this command in plain text.
         content = deduplication.content_of(command)
         # The first ``group`` chooses the member to call. The rest are the arguments of `_serve_result`.
         found = await self._result_method.on_any_member(group, group, key, command.request, content)
@@ -156,6 +161,7 @@ class PrivateRequests:
         return await self._update_method.on_any_member(group, group, run_id, update_id, sent)
 
     async def _serve_has_update(self, group: int, run_id: str, update_id: str, sent: bytes) -> bool:
+        # An *update* is a message to a run that gets a response. `seen` is the group's record of it.
         seen = mail.UPDATE.find(await self._current_state(group), RunId(run_id), update_id)
         return seen is not None and sent in seen.digests
 
@@ -179,6 +185,7 @@ class PrivateRequests:
             return False
         # A token without its secret contains a dot, and an approval's tag does not.
         if "." in address:
+            # `outcome_of` returns the digest of the result with which the callback has ended.
             return callbacks.outcome_of(reader, run, address) in digests
         decided = approvals.find(reader, run.id, address)
         return decided is not None and not {*decided.digests}.isdisjoint(digests)

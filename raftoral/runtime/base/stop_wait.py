@@ -68,8 +68,8 @@ class StopWait:
         """Poll ``is_done`` for at most ``seconds``."""
 
         def poll() -> bool:
-            # The listeners show other processes that this stop is still alive, although it may outlast its grace
-            # period.
+            # `storing.listeners` are global callbacks that tell other processes that this stop is still making
+            # progress. Those need such a sign once the stop may outlast its grace period.
             if self._has_waited:
                 for listener in [*storing.listeners]:
                     listener()

@@ -104,7 +104,8 @@ class Subscriptions:
         """For each group that a caller has asked about, how many checks in a row have found no contact."""
         self._contact_checked_at = -math.inf
         self._stopped = False
-        # These are the two calls of the diagram above.
+        # These are the two calls of the diagram above. `serve_peer` registers a handler, whose first argument is the
+        # calling node. It returns the object that sends such a call.
         self._open_method = routing.serve_peer("topics.open", self._serve_open)
         self._changed_method = routing.serve_peer("topics.changed", self._serve_changed)
 
@@ -162,6 +163,7 @@ class Subscriptions:
                     result = await check()
                 # If groups were added to the cluster, the run's id may belong to one of those by now.
                 if result is None and self._routing.locator.has_grown:
+                    # `IF_ABSENT`: a replica that lacks the run first confirms with its majority that it is up to date.
                     await self._check_stays(topic, Confirm.IF_ABSENT)
                 return result
             except NodeStopped:
@@ -285,6 +287,7 @@ class Subscriptions:
 
         A peer that is notified in this way subscribes again, at a member that is up to date.
         """
+        # A replica `is_current` while it is in contact with its group's leader.
         for group in {topic.group for topic in self._subscribers}:
             if not self._routing.is_current(group):
                 self.wake_group(group)

@@ -44,6 +44,7 @@ async def keep_erasing(store: NodeStore, dropped: asyncio.Event) -> None:
 
 def retire(store: NodeStore) -> None:
     """Delete and erase all data of a node that has left its cluster."""
+    # `retire` deletes the keys of all groups. `erase` without a group then rewrites all files.
     store.retire()
     try:
         store.erase()

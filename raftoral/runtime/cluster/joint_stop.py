@@ -77,7 +77,8 @@ class JointStop:
 
         following = asyncio.create_task(follow())
         try:
-            # The first wait has no limit, but returns at once if this node's stop has one. The second then applies.
+            # If this node's stop has no time limit, `for_unrepeatable` waits here until no peer needs the node.
+            # Otherwise it returns at once, and `poll_until` waits for the same, but only until the limit.
             await wait.for_unrepeatable(lambda: not following.done())
             left_s = grace_ends + STALLED_S - asyncio.get_running_loop().time()
             await poll_until(following.done, left_s)
@@ -87,6 +88,7 @@ class JointStop:
     async def _needy_peers(self) -> list[NodeId]:
         """Return the stopping peers that have work in a group which needs this node's vote."""
         host = self._host
+        # `known` has the last report of each node, in which `stops` says that it is being stopped on purpose.
         present = [
             node for node in self._reports.known if node != host.node and self._responds(node)
         ]
@@ -107,6 +109,7 @@ class JointStop:
 
     def _lacks_majority(self, group: GroupId, stopping: list[NodeId]) -> bool:
         """Return whether this node votes in a group that has no majority without it and the ``stopping`` peers."""
+        # `raw.conf` is the group's Raft configuration.
         me, voters = self._host.node, self._host.groups[group].raw.conf.voters
         staying = [each for each in voters if each not in (me, *stopping) and self._responds(each)]
         return me in voters and 2 * len(staying) <= len(voters)

@@ -53,7 +53,8 @@ class Liveness:
             elapsed = 0.0
         # A long gap between two calls means that this node was paused, so it counts for one election timeout at most.
         before, elapsed = self._silent_s, min(elapsed, self._election_s)
-        # The raw time is an upper bound, so any message from a peer resets its silence.
+        # The measured silence is at most the time since the peer's last message, so any message resets it. The peers
+        # whose next heartbeat is not due yet (`heard_just_now`) are not silent at all.
         self._silent_s = {
             node: min(before.get(node, 0.0) + elapsed, self._host.heard(node))
             for node in peers - self._host.heard_just_now()
@@ -76,5 +77,6 @@ class Liveness:
             return False
         # If the node is not being observed yet, this makes `observe` start to measure its silence.
         silent_s = self._silent_s.setdefault(node, 0.0)
+        # `is_refused`: the peer's port has refused a connection since it was last connected.
         has_exited = self._host.is_refused(node) and not may_be_starting
         return has_exited or silent_s >= self._takeover_s

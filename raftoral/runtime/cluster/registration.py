@@ -48,6 +48,7 @@ async def register_node(host: Host, me: Identity, config: NodeConfig, groups: in
         # A founder may have been stopped before its first commands were committed. Later on it hands some of its
         # groups to other nodes, so ``groups`` is meaningful only until the cluster is formed.
         if management.cluster(host.groups[MANAGEMENT].state) is None:
+            # A new cluster starts with `NEWEST`, the newest data format of this release.
             await propose(FormCluster(me.cluster, groups, NEWEST, config.replicas or REPLICAS))
         # Each start repeats this. The nonce is the same each time, so group 0 adds the node only once.
         await propose(_add_founder(me, config))
@@ -85,6 +86,7 @@ async def wait_for_replicas(host: Host, expect: int, report_waiting: Callable[[s
         group_zero = host.groups[MANAGEMENT]
         copies = min(expect, management.replicas(group_zero.state))
         present = len(list(management.nodes(group_zero.state)))
+        # The intended voters of each group. Below, `raw.conf.voters` are those that it has so far.
         desired = {
             **management.groups(group_zero.state),
             MANAGEMENT: management.management_voters(group_zero.state),

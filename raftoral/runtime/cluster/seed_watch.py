@@ -56,6 +56,7 @@ async def watch_seeds(seeds: Seeds, host: Host, local: Local, warnings: list[War
             # The seeds that are in another cluster, each with that cluster's id. An empty id means no cluster yet.
             foreign = {
                 seed: response.cluster
+                # `skips_peers` leaves out the connected peers, which are known to be in this cluster.
                 for seed, response in (await seeds.query(skips_peers=True)).items()
                 if isinstance(response, SeedInfo) and response.cluster not in ("", local.cluster)
             }

@@ -91,6 +91,7 @@ class AlertPasses:
     def start(self) -> None:
         """Start the passes, once the node runs."""
         self._has_started = True
+        # An `Alerts` object is itself a workflow, so it is among those that the application declares.
         for each in self._services.starts.loader.declared_workflows():
             if isinstance(each, Alerts):
                 self._spawn(self._keep_passing(each))
@@ -167,6 +168,7 @@ class AlertPasses:
             await self._routing.locator.run(partial(self._send, watch.alerts.name, alert))
             watch.on_sent(alert, now)
 
+        # `watch.reports` returns an `Alert` for each cause that is new, has changed, or has ended.
         work = [*map(report, watch.reports(view, statuses, now))]
         # After a restore from a backup, an alert's run with an overdue timer is *parked*: it stops until somebody
         # resumes it. No other alert would report that, so the pass resumes it.
@@ -213,6 +215,8 @@ class AlertPasses:
         """Send a report to an alert's run as a signal, which starts the run if it is absent or has completed."""
         services = self._services
         op = Signal(alert.id, REPORT, payload=alert, id=self._unique(), by="", start=workflow)
+        # `admit` raises if the run may not be started now. `command` builds the start, which `send` proposes together
+        # with the signal.
         run_id = await services.signal_starts.admit(op)
         start = await services.starts.command(
             run_id, workflow, version=None, given={}, for_message=True
@@ -230,6 +234,7 @@ class AlertPasses:
         async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
             return await self._open_method.on_node(node, groups, prefix)
 
+        # This calls `fetch` for a few nodes that together have replicas of all groups with runs.
         responses = await self._routing.gather_groups(fetch, self._routing.started_groups())
         return {run_id: status for run_id, status, *_ in chain.from_iterable(responses)}
 

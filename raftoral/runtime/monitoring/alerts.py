@@ -172,6 +172,8 @@ def _page(
 ) -> Flow[None]:
     """Call ``page``. A failure never makes the step wait for an operator, since nobody would be told of that."""
     step = Compute("page", page, replace(alert, state=state, text=f"{state}: {alert.text}"))
+    # `best_effort` raises a final failure in the workflow instead of holding the step. With `allow_changed_arguments`,
+    # a replay accepts an `Alert` that differs from the recorded one.
     step = step.best_effort().retry(PAGE_ATTEMPTS, first="1s").allow_changed_arguments()
     try:
         yield from step if page.attempt_timeout else step.timeout("1m")
@@ -184,6 +186,7 @@ def _checked_page(page: Any) -> Activity[[Alert], Any]:
         raise UsageError(
             f"`Alerts` takes an activity, not {page!r:.60}; decorate the function with @activity"
         )
+    # The activity is a method, and was given without its instance.
     if page.needs_object(()):
         raise UsageError(
             f"`Alerts` needs the activity {page.name} with its object, such as `chat.page`"
@@ -300,6 +303,7 @@ class Watch:
     def _patience(self, view: AttentionView, alert_id: str) -> int:
         """Return for how many milliseconds a cause must be gone before its alert is cleared."""
         return (
+            # `view.silent` lists the nodes that do not respond.
             TAKEOVER_MS if view.silent and self._kind_of(alert_id) in _OF_OWNERS else CLEAR_AFTER_MS
         )
 

@@ -59,6 +59,7 @@ def task_warnings(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
     lags: dict[str, int] = {}
     for node, reported in sorted(symptoms.items()):
         for row in reported.tasks:
+            # This rebuilds the tuple from a peer's row, which may have more or fewer fields in another release.
             report = read_response(TaskReport, row)
             if report.error:
                 yield _failure_warning(node, report)

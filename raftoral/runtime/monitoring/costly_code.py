@@ -5,8 +5,8 @@ Version 3 of ``report`` sorts a huge list in its workflow code. That code shares
 a workflow that keeps large variables while it waits fills the node's memory budget, and pushes other runs out of the
 cache.
 
-Each node sends its worst cases to its peers, as part of its `Symptoms`, its report on its own health. So that any node
-can name them. The reports have versions and source lines, but no values.
+Each node sends its worst cases to its peers, so that any node can name them. They travel in its `Symptoms`, its report
+on its own health, and have versions and source lines, but no values.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ SLOW_S: Final = 5
 
 def slow_rows(records: Iterable[SlowCode]) -> list[list[Any]]:
     """Return a node's slowest code, aborted code first. Each row is the fields of a `SlowCode`, to be sent to peers."""
+    # A `SlowCode` has the totals of one version's code: how often it was aborted, and its seconds in long calls.
     notable = [each for each in records if each.aborts or each.seconds >= SLOW_S]
     notable.sort(key=lambda each: (not each.aborts, -each.seconds))
     return [
@@ -52,6 +53,8 @@ def code_warnings(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
             by_code.setdefault((code.kind, code.workflow, code.version), []).append(code)
     yield from map(_slow_warning, by_code.values())
     for node, reported in sorted(symptoms.items()):
+        # A node sends this only if it has recently exceeded its budget. It describes the version whose runs take the
+        # most memory.
         if reported.memory:
             yield _memory_warning(node, read_response(MemoryUse, reported.memory))
 

@@ -44,6 +44,7 @@ class LagWatch:
         """Return ``[group, node]`` for each member that lags in the groups that this node leads."""
         before, self._commits, lagging = self._commits, {}, list[list[int]]()
         for view in led:
+            # `view.match` maps each member to the last log index that it is known to have.
             for node in filter(responds, view.match):
                 key = view.group, view.term, node
                 commits = self._commits[key] = before.get(key) or deque(maxlen=self._checks)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 def view_of(run_id: RunId, record: approvals.Record, request: Value) -> ApprovalView:
     """Return the view of a stored approval. ``request`` goes into it unchanged, so it may still be encrypted."""
+    # `tag` identifies the approval within its run.
     approval_id = approvals.id_of(run_id, record.tag)
     return ApprovalView(
         id=approval_id,

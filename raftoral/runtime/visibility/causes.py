@@ -101,6 +101,7 @@ def need_of(run: runs.Run, steps: list[StandingView]) -> tuple[str, StandingView
     ``steps`` are the run's pending steps. The kind is "cancelling" if a cancelled step has yet to end, "failing" if a
     step keeps failing, and "waits" if the run waits for a signal from a person.
     """
+    # `main_step` picks a held, cancelled or failing step, else a wait for a signal, else the oldest step.
     first = main_step(steps)
     # An unnamed sleep may only be the timeout of a wait for an update. The update then says more.
     if first.kind == last_key(first.path) == "sleep":

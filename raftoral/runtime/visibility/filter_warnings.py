@@ -31,6 +31,7 @@ async def filter_warnings(routing: Routing, where: str, workflow: str | None = N
             warnings.append(
                 'this filter compares `id` with "", which no run has; check for an empty variable'
             )
+        # `catalog.names` lists the deployed workflows, from this node's replica of the cluster's metadata.
         elif field == "workflow" and value not in (names := catalog.names(routing.topology)):
             advice = did_you_mean(value, names)
             warnings.append(

@@ -43,6 +43,7 @@ class KeptEventReader:
 
     def __init__(self, routing: Routing, lookup: Lookup) -> None:
         self._routing, self._lookup = routing, lookup
+        # Each of these registers a handler for peers. The returned object calls it on a member of a given group.
         self._kept_method = routing.serve_plain("topic.kept", self._serve_kept)
         self._fates_method = routing.serve_plain("topic.fates", self._serve_fates)
 
@@ -117,6 +118,7 @@ class KeptEventReader:
 
     async def _serve_fates(self, run_id: str, event_ids: list[str]) -> list[str]:
         state, checked_id = await self._state_with(run_id)
+        # A topic's event reaches a run as a signal with the same id.
         return [mail.fate_of_signal(state, checked_id, each) for each in event_ids]
 
     async def _serve_kept(

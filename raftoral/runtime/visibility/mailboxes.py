@@ -67,6 +67,7 @@ class MailboxReader:
         checked_id = runs.check_known_id(run_id)
         group = await self._routing.find_group(checked_id)
         self._routing.check_here([group])
+        # This first waits until the replica is up to date.
         run = await self._find_latest(group, checked_id)
         rows = [*unread_rows(self._routing.state(group), run.id)]
         # `clock_offset` is the difference between the group's log time and the times in the run's history.
@@ -79,6 +80,7 @@ def unread_rows(state: Reader, run_id: RunId) -> Iterator[list[Any]]:
     # Each item is (kind, message id, record). The record has the index of the log entry that delivered it.
     unread = [(kind, *each) for kind in kinds for each in kind.pending(state, run_id)]
     for kind, message_id, record in sorted(unread, key=lambda each: each[2].log_index):
+        # The payload is stored apart from the record, as the second of two fields.
         _, stored = unpack_record(
             state.get(kind.mail_key(run_id, record.name, record.number)) or b""
         )

@@ -52,6 +52,7 @@ def sources(
     ``run_filter`` has the request's simple criteria, and ``where`` its filter expression. ``by_parent`` is whether the
     index by parent is complete; a group from an earlier release may still be filling it.
     """
+    # A `Condition` is (field, operator, values). The simple criteria apply to every alternative.
     base = [
         Condition(field, op, [value])
         for field, op, value in (
@@ -81,6 +82,7 @@ def _narrowest(
     start, end = _period(conditions, now)
     if start >= end:
         return []
+    # A `Range` is a facet with bounds on the start time. None stands for no bound.
     period = start or None, None if end == _NEVER else end
     return [Range(facet, *period) for facet in _facets(conditions, sealer, by_parent)]
 

@@ -101,9 +101,11 @@ class Timers:
     async def _of_run(self, group: GroupId, run: runs.Run) -> list[DueView]:
         """Replay a run if necessary, and return the timers of its pending steps."""
         executor = self._executors[group]
+        # Bring the run into memory if it is not there. An encrypted history has to be decrypted before its replay.
         executor.load_evicted(run.id)
         await executor.wait_until_decrypted(run.id)
         cached = executor.cached.get(run.id)
+        # `core` is the run's state machine. Without a `replay` of its code, its pending steps are unknown.
         if cached is None or cached.core.replay is None:
             return []
         # A run that started before the group's time was set back still counts by the earlier clock.
