@@ -53,12 +53,13 @@ class Callbacks:
     def open(self, branch: Branch, wait: CallbackWait) -> None:
         """Add a callback that a branch has opened."""
         self._waits[wait.path] = wait
-        # The workflow's own branch ends only with the run, so its callbacks need no tracking.
+        # `join` is the group that a branch is in. The workflow's own branch has none. It ends only with the run, so its
+        # callbacks need no tracking.
         if branch.join is not None:
             self._opened_in.setdefault(branch.path, []).append(wait)
 
     def wait(self, branch: Branch, path: str) -> None:
-        """Block a branch on a callback that has not ended."""
+        """Block a branch on a callback that has not ended. A branch's ``blocked`` is what it waits for."""
         branch.blocked = wait = self._waits[path]
         if isinstance(wait, CallbackWait):
             # It may have been abandoned wrongly: Python code can pass a handle out of a branch in a shared variable.

@@ -9,6 +9,9 @@ each step, newest first, and then `AwaitCompensations`. The saga's branch is the
 start older compensations while one keeps failing. If the caller is cancelled, it leaves them running; they are then
 *detached*. The run ends only after the last one, and its error reports those that have failed.
 
+A `Compensate` (``step``) also holds its own state: whether it is ``over``, its ``error``, and whether it is
+``detached``. A branch's ``blocked`` is what it waits for.
+
 This is only bookkeeping. `raftoral.replay.scheduler` resumes the branches that these methods return.
 """
 
@@ -66,7 +69,8 @@ class Compensations:
             step.over = True
             return None
         caller.blocked = step
-        # `rules` is the replay behaviour of the release that started the run. The compensation must follow it.
+        # `rules` is the replay behaviour of the release that started the run. Early releases ran compensations strictly
+        # one after another, and recorded no failed step if the function that builds a compensation raised.
         step.sequential = not rules.compensates_concurrently
         step.records_failure = rules.records_unbuilt_compensations
         return self.new_branch(caller, step)
@@ -78,6 +82,7 @@ class Compensations:
         )
         # A cancellation is deferred while `shield` is positive.
         branch.scopes.shield = 1
+        # `flow` is the generator that takes the compensating step.
         branch.generator = step.flow()
         self.running[step.path] = branch
         return branch
@@ -151,12 +156,14 @@ def open_calls(
     calls, seen = {}, set[int]()
     for branch in branches:
         undo = branch.scopes.undo
-        # Walk from the innermost saga outwards. Several branches can share a saga.
+        # `undo` is a saga's state, and `entries` has its compensations. Walk from the branch's innermost saga outwards.
+        # Several branches can share a saga.
         while undo is not None and id(undo) not in seen:
             seen.add(id(undo))
             for step in undo.entries:
                 if pause is not None:
-                    # Let the watchdog for slow code apply its time limit to each call, and not to all together.
+                    # A watchdog aborts code that runs too long without calling `pause`. Packing one call counts
+                    # towards that limit, and not packing all of them together.
                     pause()
                 calls[step.path] = (
                     call_bytes(step.compensation, rules)

@@ -108,6 +108,7 @@ def _field(error: _DeclaredFailure, name: str) -> Any:
     value = error.details[name]
     for kind in _original_classes(error):
         if name in annotated_fields(kind):
+            # `result_as` reads a stored value as a type. If that fails, try the general conversion from plain data.
             with suppress(InvalidInput):  # Nothing has made the activity obey the annotation.
                 return result_as(value, hints_of(kind).get(name, Any))
             with suppress(InvalidInput):

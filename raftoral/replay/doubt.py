@@ -21,8 +21,16 @@ Meanwhile nothing happens that is right only if it had not worked:
 A ``best_effort`` step is exempt, since its author has said that its work may be repeated or lost. So is the step that
 notifies a person of an approval (`NOTIFY`), once it has ended: the approval is then withdrawn.
 
-These functions are pure, so nodes, the in-memory engine for tests and the debugger agree. Their ``wait`` is the record
-of a pending step. Other modules only carry them out:
+Most functions here take ``wait``, the record of a pending step. They use these of its fields:
+
+    effect.options    what the code has set on the step: its retry `policy`, its compensation (`undo`), and so on
+    failure, outcome  how its last attempt failed, and whether any attempt may have done the work
+    cancelling        the step has been cancelled
+    in_saga           that cancellation will compensate earlier steps, but this one has no compensation
+    since             the history position at which the step was requested, or got its last verdict
+    not_before        the time at which its next attempt may start
+
+The functions are pure, so nodes, the in-memory engine for tests and the debugger agree. Other modules act on them:
 
 - `raftoral.replay.scheduler` notes what is at stake when it cancels a step or a child, and makes a fallback wait.
 - `raftoral.owner.decisions` stops or holds the step, and `raftoral.owner.holds` judges it again under new code.
@@ -77,7 +85,8 @@ def may_resume(wait: ComputeWait, declared: Repetition) -> bool:
     if options.once or wait.cancelling:
         return False
     policy = options.policy
-    # `UNTIL_DONE` is the default of compensations, and so no statement of the author.
+    # A policy with `only` retries just the errors listed there. `UNTIL_DONE` is the default policy of compensations,
+    # and so no statement of the author.
     has_retry = policy.attempts > 1 and not policy.only and policy is not UNTIL_DONE
     return declared is not Repetition.NEVER or options.best_effort or has_retry
 
@@ -119,7 +128,8 @@ def is_final_work(wait: ComputeWait) -> bool:
 
 def has_work_to_undo(saga: Undo | None) -> bool:
     """Return whether a cancellation inside this saga would lead to a compensation."""
-    # A step with a compensation is still running, and may yet add that to its saga.
+    # `open_steps`: a step with a compensation is still running, and may yet add that to its saga's `entries`, the
+    # compensations of its finished steps. Sagas nest, and `outer` is the one around this one.
     if saga is not None and saga.outermost.open_steps:
         return True
     while saga is not None and not saga.entries:
@@ -133,7 +143,7 @@ def halt(wait: ComputeWait, *, is_transactional: bool) -> Halt:
     # With a compensation at stake, its own or that of an earlier step, an interruption would leave the outcome unknown.
     if wait.in_saga or options.undo is not None or wait.effect.call.uninterruptible:
         return Halt.LET_END
-    # A transaction may be left behind: the commit check that follows keeps it from committing.
+    # A thread with an open transaction may be left running: a later check in the database keeps it from committing.
     return Halt.ABANDON if options.best_effort or is_transactional else Halt.INTERRUPT
 
 
@@ -157,12 +167,14 @@ class Doubt(NamedTuple):
 
 
 _WORK: Final = (Compute, CallWorkflow, StartWorkflow, Ask, Group, ContinueAsNew)
+"""The effects that may be a fallback: an activity, a child, a message to another run, branches, or a restart."""
 
 
 def relies_on(effect: object, doubts: Iterable[Doubt], *, is_cleanup: bool) -> list[Doubt]:
     """Return those of a branch's doubts that must end before it takes this effect."""
     if isinstance(effect, Compensate):
-        # A step with a compensation is undone too if it has worked, so the others may go ahead.
+        # `Compensate` undoes an earlier step. A step in doubt that has a compensation of its own does not block that,
+        # since it will be undone too if it has worked.
         return [each for each in doubts if not each.has_compensation]
     return [*doubts] if isinstance(effect, _WORK) and not is_cleanup else []
 
@@ -193,7 +205,8 @@ def is_cut_off(
     # Its next attempt was not due yet, or an operator has decided that it gets none.
     if (wait.not_before or 0) > end.at or (wait.verdict and wait.verdict.verdict != "again"):
         return False
-    # An `at_most_once` step records each start (`AttemptClaimed`), and a queued step its first one.
+    # An `at_most_once` step records each start in the history, and a queued step its first one. `claimed_attempt` and
+    # `claimed_at` are the number and the position of the last such record.
     if wait.effect.options.once:
         return wait.claimed_attempt == wait.attempt and (wait.claimed_at or 0) < end.length
     if is_queued:

@@ -74,13 +74,15 @@ class Lockstep:
         """
         path: str = getattr(event, "path", "")
         branch = self._branch_of.get(path) if path else self._root
+        # A recorded log line is never compared, so any pending event of the branch (`uncommitted`) shows that the code
+        # has got this far.
         if type(event) is Logged:
             return branch is not None and bool(branch.uncommitted)
         if branch is None:
             # The code has not yielded this step yet, so look at the branch that would. If that has yielded something
             # else, the code differs from the history, and the debugger shows that statement.
             branch = branch_around(self._root, path)
-        # An end that an operator has forced comes from outside too.
+        # `Yielded` is the kinds of events that code yields. A run's end is one, unless an operator has forced it.
         elif not isinstance(event, Yielded) or is_forced_end(event):
             return False
         # Pending log lines do not count, since they are never compared.

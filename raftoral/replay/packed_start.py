@@ -14,7 +14,7 @@ from raftoral.replay.history import RunStarted
 from raftoral.values import wire
 
 _INPUT: Final = 1 + RunStarted._fields.index("input")
-"""The position in the packed event, which starts with its tag."""
+"""The index of ``input`` in the packed event. That is a list of the event's kind, and then its fields."""
 
 
 class PackedStart(RunStarted):

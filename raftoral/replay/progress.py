@@ -35,13 +35,14 @@ class Progress(NamedTuple):
 
 def progress_of(replay: Scheduler | None) -> tuple[Progress, ...]:
     """Return the progress of a replay's open `ForEach` groups, outermost first."""
+    # `root` is the workflow's own branch, and `blocked` is what a branch waits for.
     if replay is None or not isinstance(replay.root.blocked, Join):
         return ()
     found: list[Progress] = []
     joins = deque([replay.root.blocked])
     while joins and len(found) < GROUPS_MAX:
         join = joins.popleft()
-        # Only the plan of a `ForEach` is `listed`. Other groups are just searched for one.
+        # `listed` marks a `ForEach`. Other groups, such as races, are not reported, but may have one inside them.
         if join.plan.listed:
             found.append(_count_items(join))
         joins += (each.blocked for each in join.branches.values() if isinstance(each.blocked, Join))

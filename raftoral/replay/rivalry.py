@@ -80,6 +80,7 @@ def rival_branches(
     for waiting in replay.branches_at(path):
         # A compensation runs in a branch of its own, and counts for the branch that has requested it.
         branch = waiting.caller or waiting
+        # `join` is the running group that a branch belongs to, and its `parent` is the branch that waits for it.
         while (join := branch.join) is not None and ends(branch):
             if _is_contest(join):
                 yield from (each for each in join.branches.values() if each is not branch)
@@ -89,6 +90,7 @@ def rival_branches(
 def rival_waits(replay: Replay, path: str) -> Iterator[MessageWait]:
     """Yield the rivals of a wait that are waiting for a message."""
     for rival in rival_branches(replay, path):
+        # That is the rival and the branches nested in it. `blocked` is what each is waiting for.
         for branch in live_branches(rival):
             wait = branch.blocked
             if isinstance(wait, SignalWait | UpdateWait | CallbackWait) and wait.path != path:
@@ -104,6 +106,7 @@ def rivals_of(replay: Replay, own: MessageWait) -> Rivals | None:
         for wait in waits:
             if isinstance(wait, SignalWait | UpdateWait | CallbackWait) and wait.path != path:
                 open_now.add(inlet_of(wait))
+            # Subscribing is a message (`AskWait`) to a topic's *hub*, the built-in run that keeps its events.
             elif isinstance(wait, AskWait) and wait.effect.name == topic_ids.SUBSCRIBE:
                 is_subscribing |= topic_ids.is_hub_id(wait.effect.target)
         if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
@@ -138,8 +141,9 @@ def why_too_early(replay: Replay, wait: CallbackWait) -> str:
     """
     if replay.callbacks.is_awaited(wait) or not any(rival_branches(replay, wait.path)):
         return ""
+    # This is the path of the approval's own step that notifies the person. Refuse only while that is pending.
     if f"{without_decision(wait.path)}/{NOTIFY}" not in replay.waits:
-        return ""  # A `.rwf` branch may await its approvals in any order, days apart.
+        return ""  # Code in `.rwf`, Raftoral's own language, may await its approvals days apart.
     return (
         f"run {replay.run_id} has yet to wait for this approval, since its notification is running or held, "
         "so a decision could still lose its race"
@@ -147,7 +151,11 @@ def why_too_early(replay: Replay, wait: CallbackWait) -> str:
 
 
 def later_rivals(replay: Replay, path: str) -> set[Inlet]:
-    """Return the rivals that an open approval will have, while its run has yet to reach a wait for it."""
+    """Return the rivals that an open approval will have, while its run has yet to reach a wait for it.
+
+    The code may open an approval first, and only later race it against a signal. It then states those inlets when it
+    opens the approval, and the wait keeps them as ``later_rivals``.
+    """
     wait = replay.waits.get(path)
     is_ahead = isinstance(wait, CallbackWait) and not replay.callbacks.is_awaited(wait)
     return {*wait.later_rivals} if isinstance(wait, CallbackWait) and is_ahead else set()
@@ -166,8 +174,10 @@ def _ahead_of(branch: Branch) -> set[Inlet]:
 def _narrowed(inlet: Inlet, branch: Branch) -> Inlet:
     """Exclude from a doubtful inlet the names for which the workflow waits elsewhere.
 
-    A branch that ends with ``yield from steps[kind]()`` most likely takes a step. A note that has come early, for a
-    wait after the race, must not delay the signal that stops this branch, which would then run to its end and win.
+    An inlet is *doubtful* if the bytecode does not show what is yielded, as in ``yield from steps[kind]()``. It matches
+    every name, although the effect is most likely a step. Suppose that a signal ``note`` has come early, for a wait
+    after the race. It would match, and so delay the signal ``stop`` of the other branch, until this branch had run to
+    its end and won. So ``note`` goes into the inlet's ``others``, the names that it does not match.
     """
     if not inlet.is_doubtful:
         return inlet

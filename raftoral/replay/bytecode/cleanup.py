@@ -8,7 +8,7 @@ A run is cancelled while it waits at the last line::
         yield from Compute("unlock", unlock, room)
 
 Raising `Cancelled` there would interrupt ``unlock``, and could leave the room locked. So `raftoral.replay.scheduler`
-defers a cancellation while a branch cleans up. An `except` block that can recover is no clean-up, since it may wait
+defers a cancellation while the code cleans up. An `except` block that can recover is no clean-up, since it may wait
 forever for a fallback. Python has no API that tells in which block a generator is suspended, but its exception table
 shows it.
 
@@ -121,6 +121,7 @@ class Handlers:
                 self._exits.add(self._exception_target[n])
                 if self._instructions[n + 1].opname == "POP_TOP":  # A bare `except`.
                     self._except_exits.add(self._exception_target[n])
+            # These compare the exception with the class of an `except` or an `except*`.
             elif instruction.opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH"):
                 self._except_exits.add(self._exception_target[n])
         # The index and the line of each `yield`, which are the places at which a generator can be suspended.
@@ -129,8 +130,8 @@ class Handlers:
             for n, instruction in enumerate(self._instructions)
             if instruction.opname == "YIELD_VALUE" and instruction.positions is not None
         ]
-        # By line, and not by offset: only the handler's copy of a `finally` is found, and the lines cover the other
-        # copies.
+        # `_cleanup_exit` recognizes only the copy of a `finally` that an exception enters. The copies for normal exits
+        # have the same line numbers, so a set of lines covers them too.
         self.cleanup = {line for n, line in yields if self._cleanup_exit(n) is not None}
         # Depending on the version, a suspended frame points at its `yield` or at the next instruction.
         self.unwinding = {
@@ -159,6 +160,7 @@ class Handlers:
 
     def _is_guarded(self, n: int) -> bool:
         """Return whether a `try` with an `except` encloses an instruction, and any clean-up code that it is in."""
+        # In clean-up code, search outwards from its exit, so that a `try` inside the clean-up does not count.
         return any(
             self._instructions[block].opname == "PUSH_EXC_INFO"
             and self._exception_target[block] in self._except_exits
@@ -177,8 +179,8 @@ class Handlers:
     def _enclosing_exits(self, n: int) -> Iterator[int]:
         """Yield the exit of each handler whose body contains an instruction, innermost first."""
         for block in self._unwind_blocks(n):
-            # A handler's first instruction leads to its exit too, but an exception that arrives there was not raised in
-            # it.
+            # The table maps a handler's first instruction to its exit too. So the chain from the body of a `try` passes
+            # that instruction and then the exit, although the body is not inside the handler. Skip such an exit.
             if block in self._exits and self._instructions[n].opname != "PUSH_EXC_INFO":
                 yield block
             n = block

@@ -51,6 +51,7 @@ def bug_in_flight(
     while type(generator) is GeneratorType:
         chain.append(generator)
         generator = generator.gi_yieldfrom
+    # The innermost bug that some handler may catch. It is the result unless another bug escapes.
     found = None
     for at in reversed(range(len(chain))):
         error = _handled_by(chain[at])
@@ -105,6 +106,7 @@ def _may_restart(used: Collection[str], frame: FrameType) -> bool:
     # Each item of `todo` is one piece of code: the names that it uses, its globals, and further values that it may use.
     todo, seen = [(used, frame.f_globals, variables)], set[FunctionType]()
     for names, namespace, known in todo:  # The list grows during iteration.
+        # `read_global` and `read_member` look a name up without running a property, and give None if it is missing.
         values = [*known, *(read_global(namespace, name) for name in names)]
         holders = [each for each in (*variables, *values) if each is not None]
         values += [read_member(each, name) for each in holders for name in names]
@@ -133,8 +135,16 @@ def _analyze(code: CodeType) -> _Routes:
 class _Routes(Handlers):
     """The way that an exception takes through the handlers of one function.
 
-    As in `Handlers`, ``n`` and ``block`` are indexes of instructions. A handler's *exit* is the block that runs if the
-    handler itself raises, and ``_except_exits`` has the exits of `except` blocks.
+    ``n`` and ``block`` are indexes of instructions. A *handler* is the code of an `except`, a `finally` or a `with`
+    that an exception enters, and starts with ``PUSH_EXC_INFO``. Its *exit* is the block that runs if the handler itself
+    raises. The base class provides:
+
+        _instructions, _index   the instructions, and the index of each by its offset
+        _exception_target       the block to which an exception in each instruction jumps
+        _unwind_blocks(n)       that block for ``n``, then the block for that one, and so on outwards
+        _enclosing_exits(n)     the exits of the handlers that ``n`` is in, innermost first
+        _except_exits           the exits of those handlers that are `except` blocks
+        _reachable(...)         what can run in a handler, each with a depth that is negative once the handler is left
     """
 
     def passes(self, generator: Any, kind: type, *, is_handling: bool) -> bool:
@@ -181,6 +191,7 @@ class _Routes(Handlers):
         exits = [getattr(each, "__func__", each) for each in methods if each.__name__ == "__exit__"]
         # If the numbers differ, we have missed an `__exit__` or found a stray one, and cannot tell which is which.
         is_complete = len(exits) == sum(map(self._is_with, self._handlers_around(n)))
+        # The outermost `with` is lowest on the stack, and so comes first.
         return is_complete and all(each is scope.__exit__ for each in exits[:count])
 
     def _may_match(self, n: int, kind: type, frame: FrameType) -> bool:
@@ -231,6 +242,7 @@ class _Routes(Handlers):
             # The block returns or jumps out, or raises a new exception. A bare `raise` has the argument 0.
             if depth < 0 or (instruction.opname == "RAISE_VARARGS" and instruction.argval):
                 return False
+            # Collect the globals and attributes that the block uses, since one of them may lead to `ContinueAsNew`.
             if instruction.opcode in dis.hasname:
                 names.append(instruction.argval)
         return not _may_restart(names, frame)

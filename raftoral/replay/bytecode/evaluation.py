@@ -1,8 +1,21 @@
 """Finds the values that an expression of workflow code may have, without running any of that code.
 
-This is an abstract interpreter for `raftoral.replay.bytecode.lookahead`, which has the case. Suppose that a branch will
-end with ``yield from Race(None, *[ReceiveSignal(f"{verb}-{claim.id}") for verb in ("stop", "drop")])``. The values of
-that expression are the inlets, or places where a message is awaited, ``stop-*`` and ``drop-*``.
+Workflow code is a generator that yields *effects*, such as a wait for a message. In a race between such generators
+(*branches*), the message that arrived first must win, even if its branch is still busy and has yet to wait for it. So
+`raftoral.replay.bytecode.lookahead` asks this abstract interpreter for which messages a branch will wait last.
+
+Suppose that a branch will end with
+``yield from Race(None, *[ReceiveSignal(f"{verb}-{claim.id}") for verb in ("stop", "drop")])``. The values of that
+expression are two *inlets*, or places where a message is awaited: the signals ``stop-*`` and ``drop-*``.
+
+`raftoral.replay.bytecode.expressions` has already turned the bytecode into trees of `Expression`, like those of `ast`.
+Its `Function` has these tables, in which an instruction is an index ``n``:
+
+    yields, returns    the expression that each such instruction yields or returns
+    raises             the instructions that are a `raise`
+    previous           the instructions that can run just before each one
+    assignments        by variable: each instruction that assigns it, or adds to its collection, with the value
+    borrowers          by variable: each call to which it is passed, with the callee
 
 An expression has a list of possible values. Each is an object that exists now, such as a global, or one of these:
 
@@ -17,7 +30,7 @@ Whatever has no rule here is `_UNKNOWN`, since overlooking a wait would let a la
 evaluated, and a variable has its present value as well as each that the code may still assign.
 
 The application's objects may be lazy proxies, which `isinstance`, ``==`` and `hash` would evaluate. So they are only
-tested with `type` and ``is``, and read through `raftoral.introspection`.
+tested with `type` and ``is``, and read through `raftoral.introspection`, whose functions run no property.
 """
 
 from __future__ import annotations
@@ -83,6 +96,7 @@ NESTING_MAX: Final = 60
 TEXTS_MAX: Final = 64
 """How many texts an f-string may stand for. With more, a part that has several values becomes a wildcard."""
 
+# By the method that formats a text: its placeholders, such as `{id}` or `%s`. Each becomes the wildcard `*`.
 _PLACEHOLDERS: Final = {
     "format": re.compile(r"[{}]+(?:[^{}]*[{}]+)?"),
     "__mod__": re.compile(r"%(?:\(\w*\))?[^a-zA-Z%]*[a-zA-Z%]"),
@@ -92,7 +106,8 @@ _INSTANT_EFFECTS: Final = (
     Checkpoint,
 )
 _INSTANT_METHODS: Final = frozenset({"set", "respond", "refuse"})
-"""Those of a checkpoint and of an accepted update."""
+"""Methods whose effects take no time: `set` of a *checkpoint* (a recorded variable, `Cell`), and the two that answer
+an *update* (a message whose sender waits for a response)."""
 _SEQUENCES: Final = (list, tuple, set, frozenset)
 
 type _Values = list[Any]
@@ -105,6 +120,8 @@ class _Text(NamedTuple):
 _UNKNOWN: Final = _Text(ANY_TEXT)
 _HANDLE: Final = _Text(ANY_TEXT)
 """An unknown value that may be a checkpoint or an accepted update, and so may have the `_INSTANT_METHODS`."""
+# What an unknown effect counts as: a wait for any signal or update. `outbox` includes the signals that arrive through a
+# table of the application's database, and `is_doubtful` says that it may be no wait at all.
 _ANY_WAIT: Final = (
     Inlet(SIGNAL, ANY_TEXT, outbox=True, is_pattern=True, is_doubtful=True),
     Inlet(UPDATE, ANY_TEXT, is_pattern=True, is_doubtful=True),
@@ -117,7 +134,10 @@ class _Effect(Enum):
     STEP = auto()
     """It takes time, as an activity, a child or a timer does."""
     CALLBACK = auto()
-    """It opens a callback. No result can have come for that yet, so a wait for it counts as a `STEP`."""
+    """It opens a *callback*: a step that an external system completes with a token.
+
+    The token does not exist yet, so no result can have arrived. A later wait for that callback counts as a `STEP`.
+    """
 
 
 class _Instance(NamedTuple):
@@ -125,7 +145,10 @@ class _Instance(NamedTuple):
 
 
 class _Unbuilt(NamedTuple):
-    """A display, the code of an inner function, or the call in a `partial`; with the scope of its variables."""
+    """An object that the code has yet to create, with the scope in which its variables are looked up.
+
+    ``source`` is a collection such as ``[a, b]`` (`Display`), the code of an inner function, or a `partial`'s call.
+    """
 
     source: Display | CodeType | Call
     scope: Scope
@@ -140,7 +163,7 @@ class _Argument(Expression):
 
 
 class Ending(NamedTuple):
-    """How a generator can end: by which messages, and whether without waiting for anything."""
+    """How a generator can end: after a wait at one of the ``inlets``, or, if it ``may_pass``, without any wait."""
 
     inlets: set[Inlet]
     may_pass: bool
@@ -178,7 +201,10 @@ class Scope:
 
 
 class Evaluator:
-    """Answers one question. With ``finds_all``, a generator stands for all its waits, and not only its last ones."""
+    """Evaluates expressions for one query, within one budget of `EXPRESSIONS_MAX`.
+
+    The value of a generator is normally its last waits. With ``finds_all``, it is all its waits.
+    """
 
     def __init__(self, *, finds_all: bool = False) -> None:
         self._finds_all = finds_all
@@ -208,9 +234,12 @@ class Evaluator:
             if (n := todo.pop()) in function.yields:
                 effects = self._yielded(scope, n)
                 found |= effects - {_Effect.INSTANT}
+                # This yield surely takes time, so no earlier one on this path is last. (With `finds_all`, each yield is
+                # in `todo` from the start.)
                 if _Effect.INSTANT not in effects or self._finds_all:
                     continue
             previous = function.previous.get(n, ())
+            # The walk has come back to where the generator is now, without meeting a wait.
             may_pass |= scope.start in previous
             todo += (earlier := ahead.intersection(previous) - seen)
             seen |= earlier
@@ -225,7 +254,7 @@ class Evaluator:
     def _effects(self, expression: Expression, scope: Scope) -> set[Inlet | _Effect]:
         """Return what an expression may be if it is yielded."""
         found = {each for value in self._values(expression, scope) for each in self._effect(value)}
-        # Without a value, it must be filled somewhere unseen, as a list is that a function appends to.
+        # If nothing was found, the value comes from code that was not followed, such as a function that fills a list.
         return found or {*_ANY_WAIT}
 
     def _effect(self, value: Any) -> Iterable[Inlet | _Effect]:
@@ -233,7 +262,8 @@ class Evaluator:
         if kind is Inlet or kind is _Effect:
             return [value]
         if value is None or kind is str:
-            return []  # A variable's first value, or a group's key.
+            # No effect: the None with which a variable starts, or the name that a `Race` takes before its branches.
+            return []
         if kind is waits.ReceiveSignal:
             return [Inlet(SIGNAL, value.name, value.outbox)]
         if kind is waits.Update:
@@ -276,12 +306,15 @@ class Evaluator:
                 keys = self._values(index, scope)
                 return [it for each in self._values(of, scope) for it in self._items(each, keys)]
             case Each(of):
+                # Any element of `of`, as the variable of a `for` loop is.
                 return self._elements(of, scope)
             case Result(effect):
+                # The value of `yield from effect`.
                 return [*map(_result_of, self._effects(effect, scope))]
             case Call():
                 return self._call(expression, scope)
             case Joined(parts):
+                # An f-string, or the operands of `+`.
                 return _joined([self._values(each, scope) for each in parts])
             case Display():
                 return [_Unbuilt(expression, scope)]
@@ -290,15 +323,15 @@ class Evaluator:
             case Either(options):
                 return self._all(options, scope)
             case _:
+                # An operation for which there is no rule.
                 assert isinstance(expression, Computed)
                 return self._computed_from(self._all(expression.inputs, scope))
 
     def _variable(self, name: str, scope: Scope) -> _Values:
         if name in scope.known:
             return scope.known[name]
-        scope.known[name] = [
-            _UNKNOWN
-        ]  # This is its value within its own assignment, as in `name += "!"`.
+        # A placeholder that ends the recursion if the variable occurs in its own assignment, as in `name += "!"`.
+        scope.known[name] = [_UNKNOWN]
         found: _Values = []
         if name in scope.variables:
             found += self._present_value(name, scope)
@@ -318,6 +351,7 @@ class Evaluator:
         """Return whether another function of the application may add to the collection in a variable."""
         callees = self._all(scope.ahead(scope.function.borrowers.get(name, ())), scope)
         is_passed = any(type(each) in (FunctionType, MethodType, _Unbuilt) for each in callees)
+        # An inner function can reach a variable in `co_cellvars` without being passed it.
         return is_passed or name in scope.code.co_cellvars
 
     def _present_value(self, name: str, scope: Scope) -> _Values:
@@ -328,7 +362,8 @@ class Evaluator:
         # Another branch can assign a variable of a closure, or change a list that was passed to both branches.
         if name in code.co_freevars or name in code.co_cellvars:
             return _or_changed(value)
-        # Without an assignment ahead, it may have been read already, as the list of a loop that is under way.
+        # Drop the value if the code assigns the variable before reading it (`is_live` is false). Keep it if nothing
+        # assigns it, even if nothing reads it again: a `for` loop that is under way may be iterating over it.
         is_assigned = any(scope.ahead(scope.function.assignments.get(name, ())))
         if is_assigned and not scope.function.is_live(name, scope.start):
             return []
@@ -365,7 +400,8 @@ class Evaluator:
             return [*collection]
         if kind is _Unbuilt and isinstance(collection.source, Display):
             return self._all(collection.source.values, collection.scope)
-        # It may already be an element, which `_computed_from` has put in the place of its collection.
+        # This is no collection. But `_computed_from` represents a slice such as `waits[1:]` by its elements, so the
+        # value may itself be the item that is asked for.
         return [_UNKNOWN, collection]
 
     def _computed_from(self, inputs: _Values) -> _Values:
@@ -389,9 +425,11 @@ class Evaluator:
     def _call_method(self, receiver: Any, name: str, call: Call, scope: Scope) -> Iterable[Any]:
         kind = type(receiver)
         if kind is Inlet or kind is _Effect or issubclass(kind, Effect):
-            # An option such as `.timeout()` keeps the message. After `.enough()`, a group needs only some messages.
+            # An option such as `.timeout()` does not change which message is awaited. After `.enough(2)`, a `Parallel`
+            # can end without some of its branches, so an inlet no longer depends on the others (`_alone`).
             effects = self._effect(receiver)
             return [_alone(each) if name == "enough" else each for each in effects]
+        # `Pending` is the handle of a callback that is open already, so its result may have arrived.
         if kind is waits.Pending and name == "wait":
             return [Inlet(CALLBACK, receiver.path)]
         if kind is str and name in _PLACEHOLDERS:
@@ -410,13 +448,15 @@ class Evaluator:
     def _call_value(self, callee: Any, call: Call, scope: Scope) -> Iterable[Any]:
         kind = type(callee)
         if callee is None:
-            return []  # A variable's first value.
+            return []  # The None with which a variable starts cannot be called.
+        # These are what our decorators return. Calling one calls the decorated function.
         if issubclass(kind, (Workflow, Activity)):
             return self._call_value(stored_attribute(callee, "function"), call, scope)
         if kind is MethodType:
             args = (Constant(callee.__self__), *call.args)
             bound = Call(call.callee, args, call.keywords, call.unpacked)
             return self._call_value(callee.__func__, bound, scope)
+        # The callee is a `partial`.
         if kind is _Unbuilt and isinstance(given := callee.source, Call):
             return self._values(_completed(given, callee.scope, call), scope)
         if (built := _standard_call(callee, call)) is not None:
@@ -424,8 +464,8 @@ class Evaluator:
         if issubclass(kind, type) and issubclass(callee, Effect):
             return self._create_effect(callee, call, scope)
         if (kind is FunctionType or issubclass(kind, type)) and _is_ours(callee.__module__):
-            return [_Effect.STEP]  # Such as `RunRef(id)`, whose methods return steps.
-        # Another metaclass, such as that of an enum, may return anything.
+            return [_Effect.STEP]  # Such as `RunRef(id)`: another run, whose methods return steps.
+        # Calling a plain class gives an instance. With another metaclass, such as an enum's, it may give anything.
         if kind in (type, ABCMeta) and callee.__module__ != "builtins":
             return [_Instance(callee)]
         if kind is FunctionType:
@@ -446,14 +486,17 @@ class Evaluator:
         return [*effects, *([_Effect.INSTANT] if may_pass else [])] or [_Effect.STEP]
 
     def _create_effect(self, kind: Any, call: Call, scope: Scope) -> Iterable[Inlet | _Effect]:
+        """Return what a call of the effect's class ``kind`` stands for, judging by its arguments."""
         if kind is waits.ReceiveSignal:
             outbox = self._values(call.keywords.get("outbox", ANYTHING), scope)
             inlet = Inlet(SIGNAL, "", outbox=any(each is not False for each in outbox))
             return _named(inlet, self._values(_argument(call, 0, "name"), scope))
         if kind is waits.Update:
             return _named(Inlet(UPDATE, ""), self._values(_argument(call, 0, "name"), scope))
+        # `Saga(body)` runs a generator, and undoes its steps if it fails. It waits for whatever the body waits for.
         if kind is Saga:
             return self._effects(_argument(call, 0, "body"), scope)
+        # `ForEach(key, items, body)` runs `body(item)` as a branch for each item.
         if kind is ForEach:
             item = Each(_argument(call, 1, "items"))
             return self._effects(Call(_argument(call, 2, "body"), (item,)), scope)
@@ -468,7 +511,7 @@ class Evaluator:
 
 
 def _standard_call(callee: Any, call: Call) -> Display | Call | None:
-    """Return what those functions of Python give with which code often builds its branches; None for any other."""
+    """Return the result of `partial`, `map`, `list` or the like, which often build branches; None for other callees."""
     if not call.args or call.unpacked:
         return None
     first, *others = call.args
@@ -488,8 +531,10 @@ def _completed(given: Call, scope: Scope, call: Call) -> Call:
 
 
 def _result_of(effect: Inlet | _Effect) -> _Text | _Effect:
+    """Return the value that the code gets from yielding an effect, as far as its methods are known."""
     if effect is _Effect.CALLBACK:
-        return _Effect.STEP  # Its only method is `wait`.
+        # This stands for the callback's handle. A method of a `STEP`, here `.wait()`, gives a `STEP` again.
+        return _Effect.STEP
     is_update = isinstance(effect, Inlet) and effect.kind == UPDATE
     return _HANDLE if is_update or effect is _Effect.INSTANT else _UNKNOWN
 
@@ -524,18 +569,21 @@ def _in_parallel(
     needed = [(*its,) for its, each in zip(inlets, branches, strict=True) if len(its) == len(each)]
     for each in effects:
         if isinstance(each, Inlet):
+            # `beside` lists, for each branch that needs a message, the inlets at which it may get one.
             yield each._replace(beside=(*each.beside, *needed))
         elif not needed:
             yield each
 
 
 def _alone(effect: Inlet | _Effect) -> Inlet | _Effect:
+    """Return an effect without the condition that the other branches of its `Parallel` get their messages too."""
     return effect._replace(beside=()) if isinstance(effect, Inlet) else effect
 
 
 def _named(inlet: Inlet, names: _Values) -> Iterator[Inlet]:
     """Yield an inlet with each name that it may have."""
     for name in [each for each in names if each is not None] or [_UNKNOWN]:
+        # The events of a `Topic` arrive as signals, and `ReceiveSignal` accepts the topic in place of their name.
         if type(name) is Topic:
             yield inlet._replace(name=name.signal_name)
         elif issubclass(type(name), str):
@@ -569,7 +617,7 @@ def _attribute(of: Any, name: str) -> _Values:
         method = getattr_static(of.kind, name, None)
         return [MethodType(method, of) if type(method) is FunctionType else _UNKNOWN]
     if of is None:
-        return []  # A variable's first value.
+        return []  # The None with which a variable starts.
     if of is sys.modules["raftoral"]:
         return [getattr(of, name, _UNKNOWN)]  # It imports its names on first use.
     if kind is ModuleType:
@@ -595,7 +643,10 @@ def _attribute(of: Any, name: str) -> _Values:
 
 
 def _helpers_named(name: str, scope: Scope) -> Iterator[MethodType]:
-    """Yield the generator methods of this name that a module's classes have. A step's result may be of any of those."""
+    """Yield each generator method of this name in the classes that the scope's module has among its globals.
+
+    This is a guess for ``yield from order.confirm()`` if the class of ``order`` is unknown, as for a step's result.
+    """
     for kind in [each for each in scope.globals.values() if issubclass(type(each), type)]:
         method = getattr_static(kind, name, None)
         if type(method) is FunctionType and method.__code__.co_flags & CO_GENERATOR:
@@ -616,6 +667,7 @@ def _argument(call: Call, position: int, name: str) -> Expression:
 
 
 def _scope_of_call(function: FunctionType, call: Call, caller: Scope) -> Scope:
+    """Return the scope of a call that is yet to come, with the function's parameters and its closure."""
     code = function.__code__
     positional = code.co_varnames[: code.co_argcount]
     defaults = dict(zip(positional[::-1], (function.__defaults__ or ())[::-1], strict=False))

@@ -32,7 +32,7 @@ class Expression:
 
 @dataclass(eq=False, slots=True)
 class Constant(Expression):
-    """A literal. That of a lambda, an inner function or a generator expression is its code object."""
+    """A literal. For a lambda, an inner function or a generator expression, ``value`` is the code object."""
 
     value: Any
 
@@ -128,14 +128,16 @@ class Assignment(NamedTuple):
 
 
 ANYTHING: Final = Computed()
+"""A value of which nothing is known."""
 _NULL: Final = Computed()
 """A slot of the stack without a value, such as the one for ``self`` in the call of a plain function."""
 
 _JUMPS: Final = frozenset({"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"})
+# The prefixes of the instructions that put no new value on the stack.
 _WITHOUT_RESULT: Final = (
     *("POP_", "STORE_", "DELETE_", "JUMP_", "NOP", "NOT_TAKEN", "RESUME", "END_FOR", "EXTENDED_ARG"),
     *("MAKE_CELL", "COPY_FREE_VARS", "RAISE_VARARGS", "RERAISE", "RETURN_VALUE", "PUSH_NULL"),
-    # These leave a value that may as well be their operand.
+    # These do leave a value, but their operand can stand for it: a list for its iterator, for example.
     *("GET_ITER", "GET_YIELD_FROM_ITER", "FORMAT_SIMPLE", "MAKE_FUNCTION", "LOAD_FAST_AND_CLEAR"),
 )  # fmt: skip
 _ADDING_METHODS: Final = frozenset({"append", "add", "insert", "setdefault"})
@@ -158,18 +160,22 @@ class Function:
         self._all = [*bytecode]
         self._index = {each.offset: n for n, each in enumerate(self._all)}
         self._handlers = bytecode.exception_entries  # type: ignore[attr-defined]
+        # The instructions that yield or return, each with its value, and those that are a `raise`.
         self.yields: dict[int, Expression] = {}
         self.returns: dict[int, Expression] = {}
         self.raises: set[int] = set()
         self.assignments: dict[str, list[Assignment]] = {}
-        """By the name of a variable, or by that of an attribute with a dot before it."""
+        """The assignments to each variable, by its name. Those to ``x.wait``, for any ``x``, are under ``".wait"``."""
         self.borrowers: dict[str, list[Assignment]] = {}
         """The functions to which each variable is passed, and which may change it."""
         self.previous: dict[int, list[int]] = {}
         """The instructions that can precede each, unless an exception is raised."""
+        # The instructions that read, and that assign, each variable.
         self._loads: dict[str, set[int]] = {}
         self._stores: dict[str, set[int]] = {}
+        # The variables of comprehensions, which Python compiles into the function around them.
         self._hidden = {each.argval for each in self._all if each.opname == "LOAD_FAST_AND_CLEAR"}
+        # The cache of `reachable`.
         self._reachable: dict[tuple[int, bool], frozenset[int]] = {}
         self._follow_stack()
         self._in_order = sorted(self.yields)
@@ -203,6 +209,7 @@ class Function:
         return not ahead.isdisjoint(self._loads.get(name, ()))
 
     def _walk(self, start: int, with_handlers: bool, stops: Container[int]) -> frozenset[int]:
+        """Return the instructions that can come after ``start``. A path ends with an instruction in ``stops``."""
         seen, todo = set[int](), [start]
         while todo:
             after = self.following(n := todo.pop())
@@ -224,11 +231,16 @@ class Function:
 
     # ------------------------------------------------------------------ expressions
     def _follow_stack(self) -> None:
-        """Visit each instruction once, lowest first. So both arms of a conditional are known where they meet."""
+        """Simulate each instruction once, on a stack of expressions, and so fill the tables of `__init__`.
+
+        The lowest index goes first, so that both arms of a conditional are done before the place where they meet.
+        """
+        # The stack before each instruction.
         stacks: dict[int, _Stack] = {0: []}
         todo = [0]
 
         def arrive(n: int, stack: _Stack) -> None:
+            """Note that a path reaches ``n`` with this stack. If another path has too, a slot may have either value."""
             if n in stacks:
                 pairs = zip(stacks[n], stack, strict=False)
                 stacks[n] = [a if a is b else Either((a, b)) for a, b in pairs]
@@ -241,7 +253,8 @@ class Function:
             stack = self._execute(n, [*before])
             for after in self.following(n):
                 self.previous.setdefault(after, []).append(n)
-                # `stack_effect` has the last word on the size, so a value that has no rule cannot shift the others.
+                # Pad or cut the stack to the size that `dis` reports. An instruction that `_execute` gets wrong then
+                # spoils only the top, and does not shift the values below.
                 each = self._all[n]
                 size = len(before) + dis.stack_effect(each.opcode, each.arg, jump=after != n + 1)
                 arrive(after, _resized(stack, size))
@@ -266,18 +279,20 @@ class Function:
         """Execute a load or a store. One instruction can have two, as ``STORE_FAST_LOAD_FAST`` has."""
         each = self._all[n]
         if each.opname == "LOAD_FAST_AND_CLEAR":
-            return (
-                stack  # A comprehension saves a variable, and stores that `_NULL` back afterwards.
-            )
+            # A comprehension saves the outer variable of the same name. The caller pads the stack with `_NULL` for it,
+            # so the store that restores it later counts as no assignment.
+            return stack
         verbs = [word for word in each.opname.split("_") if word in ("LOAD", "STORE")]
         names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
         for verb, name in zip(verbs, names, strict=True):
             if verb == "LOAD":
                 stack.append(Variable(name))
+                # If this very instruction has just assigned the variable, it does not read the earlier value.
                 if n not in self._stores.get(name, ()):
                     self._loads.setdefault(name, set()).add(n)
             elif (value := stack.pop()) is not _NULL:
-                # A comprehension's variable hides the function's own only for a while.
+                # After a comprehension, the outer variable of that name has its value again. So for `is_live`, this
+                # store does not replace that value.
                 if name not in self._hidden:
                     self._stores.setdefault(name, set()).add(n)
                 self.assignments.setdefault(name, []).append(Assignment(n, value))
@@ -304,7 +319,7 @@ class Function:
                 pass
 
     def _note_additions(self, n: int, call: Call) -> None:
-        """Record a call such as ``waits.append(wait)`` as an assignment, and one such as ``fill(waits)``."""
+        """Record what may grow a collection: ``waits.append(x)`` in `assignments`, ``f(waits)`` in `borrowers`."""
         is_generator_expression = isinstance(call.callee, Constant)  # It only reads its argument.
         for each in (*call.args, *call.keywords.values()):
             if isinstance(each, Variable) and not is_generator_expression:
@@ -318,6 +333,7 @@ class Function:
             self._add_to(method.of, n, Either((*call.args, added)) if call.args else added)
 
     def _add_to(self, collection: Expression, n: int, added: Expression) -> None:
+        """Record that the instruction ``n`` adds the elements of ``added`` to a collection, as an assignment to it."""
         # In `names["claim"]["stop"] = x`, it is `names` that gains a collection with `x`.
         while isinstance(collection, Item):
             added = Display([added], [collection.index])
@@ -328,11 +344,12 @@ class Function:
 
 
 def _resized(stack: _Stack, size: int) -> _Stack:
+    """Return a stack of exactly ``size`` slots: cut at the top, or padded with `_NULL`."""
     return [*stack, *[_NULL] * (size - len(stack))][: max(size, 0)]
 
 
 def _iterated(stack: _Stack) -> Expression:
-    """Return what a loop iterates over. Python 3.15 keeps an index above it."""
+    """Return what a loop iterates over. Python 3.15 keeps an index on the stack above it, which is `_NULL` here."""
     return stack[-2] if stack[-1] is _NULL else stack[-1]
 
 
@@ -345,6 +362,7 @@ def _changes_in_place(instruction: dis.Instruction, stack: _Stack) -> bool:
         case "UNPACK_SEQUENCE":
             stack[-1:] = [Each(stack[-1])] * depth
         case "UNPACK_EX":
+            # As in `first, *rest = waits`: each target gets an element, or a list of them.
             stack[-1:] = [Computed((stack[-1],))] * (
                 1 + dis.stack_effect(instruction.opcode, depth)
             )
@@ -368,6 +386,7 @@ def _changes_in_place(instruction: dis.Instruction, stack: _Stack) -> bool:
 def _fill(
     collection: Expression, values: Iterable[Expression], keys: Iterable[Expression] = ()
 ) -> None:
+    """Add elements to a collection that the code is building, as a comprehension does."""
     if isinstance(collection, Display):
         collection.values += values
         if collection.keys is not None:
@@ -423,13 +442,16 @@ def _operation(operator: str, left: Expression, right: Expression) -> Expression
 
 
 def _call_of(opname: str, operands: _Stack) -> Call:
+    """Return the call with these operands: the callee, the slot for ``self``, and the arguments."""
     callee, first, *args = operands
     if opname == "CALL_FUNCTION_EX":
         return _unpacking_call(callee, *args)
     names: tuple[str, ...] = ()
+    # The last operand is a tuple that names the trailing arguments, which are passed by keyword.
     if opname == "CALL_KW" and isinstance(last := args.pop(), Constant):
         names = last.value
-    # A generator expression gets what it iterates over in the slot for `self`, as a decorator gets its function.
+    # The slot for `self` may hold the first argument: the function for a decorator, or the iterable for a generator
+    # expression.
     args = args if first is _NULL else [first, *args]
     split = len(args) - len(names)
     return Call(callee, tuple(args[:split]), dict(zip(names, args[split:], strict=True)))

@@ -1,9 +1,10 @@
 """Determines from its bytecode for which message a suspended branch will wait last, and whether it can end at all.
 
-A branch sends a reminder, and then waits for the signal ``withdraw``. While the reminder is being sent, the branch has
-no wait for that signal, but one that is in the mailbox will end it. A history cannot show that, and the code can.
-That matters in a race: a later message for another branch must not overtake the withdrawal (`raftoral.replay.rivalry`).
-A third branch receives notes in a ``while True``. No note can end that branch, so no note has to be delayed.
+A *branch* is one of the concurrent generators of a workflow. In a race, the first branch to end wins. One branch sends
+a reminder, and then waits for the signal ``withdraw``. A second waits for ``approve``. The customer withdraws while the
+reminder is being sent, and the approval arrives a little later. The first branch is not waiting yet, so the approval
+would win. To delay it, the node must know that ``withdraw`` will end the first branch, and only the code shows that
+(`raftoral.replay.rivalry`). A third branch receives notes in a ``while True``. It cannot end, so no note is delayed.
 
 A *last* wait is one after which the generator can end without another effect that takes time. The result describes
 each by its *inlet*: the kind and the name of its message. `expressions` rebuilds what the code yields, and `evaluation`
@@ -28,7 +29,10 @@ if TYPE_CHECKING:
 
 
 class Declared(NamedTuple):
-    """The results of `last_inlets` and `may_end` for a generator that interprets another language, such as `.rwf`."""
+    """The results of `last_inlets` and `may_end` for a generator that interprets another language, such as `.rwf`.
+
+    Its bytecode is that of the interpreter, and says nothing about the workflow.
+    """
 
     last: Callable[[], Iterable[Inlet]]
     may_end: bool
@@ -44,7 +48,12 @@ def declare[G](generator: G, declared: Declared) -> G:
 
 
 def _scopes(generator: object) -> list[Scope] | Declared:
-    """Return the frames of a suspended generator and of those that it delegates to, innermost first."""
+    """Return the frames of a suspended generator and of those that it delegates to, innermost first.
+
+    A `Scope` is one frame: ``start`` is the instruction at which it is suspended, and ``function`` has its control
+    flow, with the instructions that are a ``return`` (``returns``) or a ``raise`` (``raises``). If a generator in the
+    chain was passed to `declare`, this returns its `Declared` instead.
+    """
     chain = []
     while type(generator) is GeneratorType and generator.gi_frame is not None:
         if (declared := _DECLARED.get(generator)) is not None:
@@ -59,11 +68,12 @@ def may_end(generator: object) -> bool:
     if isinstance(scopes := _scopes(generator), Declared):
         return scopes.may_end
     for scope in scopes:
+        # The instructions that can still run in this frame, leaving out exception handlers.
         ahead = scope.function.reachable(scope.start, with_handlers=False)
         if not ahead.isdisjoint(scope.function.raises):
             return True  # The error may end the callers too.
         if ahead.isdisjoint(scope.function.returns):
-            return False
+            return False  # This frame loops forever, so its callers never continue.
     return True
 
 
@@ -78,8 +88,11 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
     """Return the inlets of a generator's last waits. ``inner`` are those of the effect at which it is suspended."""
     if isinstance(scopes := _scopes(generator), Declared):
         return {*scopes.last()}
+    # The last waits of the frames seen so far, on their way to a `return` and to a `raise`.
     evaluator, before_return, before_raise = Evaluator(), {*inner}, set[Any]()
     for scope in scopes:
+        # `ending` gives the `inlets` of the last waits before those instructions. Its `may_pass` says that some path
+        # gets there without any effect that takes time.
         returning = evaluator.ending(scope, scope.function.returns)
         raising = evaluator.ending(scope, scope.function.raises)
         # An error may end the callers too, whatever they would have done next.
@@ -90,9 +103,13 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
 
 
 def awaited_names(generator: object) -> frozenset[Inlet]:
-    """Return the waits anywhere in a generator's functions, and in those they call, unless a name is wholly unknown."""
+    """Return the inlets of all waits in a generator's functions and in those they call, and not only the last ones.
+
+    A wait is left out if nothing is known of its name, so that its pattern is just ``*`` (`ANY_TEXT`).
+    """
     if isinstance(scopes := _scopes(generator), Declared):
         return frozenset()
     evaluator = Evaluator(finds_all=True)
+    # Search each function from its first instruction. With `finds_all`, every yield counts, so no exits are needed.
     whole = (evaluator.ending(replace(scope, start=0), exits=()) for scope in scopes)
     return frozenset(each for ending in whole for each in ending.inlets if each.name != ANY_TEXT)

@@ -1,4 +1,8 @@
-"""Words the error for a step whose arguments exceed the limits of a value."""
+"""Words the error for a step whose arguments exceed the limits of a value.
+
+A *step* (`Work`) is a call of an activity by workflow code. All its arguments are packed as one value, so the encoder's
+error cannot say which of them is too large. `explain` estimates their sizes, and names the largest.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,9 @@ from raftoral.errors import LimitExceeded
 if TYPE_CHECKING:
     from raftoral.replay.effects import Work
 
+# How many objects of one argument the estimate visits at most.
 _OBJECTS_MAX: Final = 100_000
+# What one item of a container adds to the estimate, beside its own content.
 _ITEM_BYTES: Final = 8
 
 
@@ -43,6 +49,7 @@ def _weight(value: object) -> int:
         if isinstance(each, str | bytes):
             weight += len(each)
         elif isinstance(each, set | frozenset):
+            # A set's order can differ between replays, so its items are only counted, and not visited.
             weight += _ITEM_BYTES * len(each)
         else:
             inner = each if isinstance(each, list | tuple | dict) else getattr(each, "__dict__", ())

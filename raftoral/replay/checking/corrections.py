@@ -44,6 +44,7 @@ def _replayed(
     with closing(Replay(run_id, begin, known=events)) as replay:
         try:
             for data in events:
+                # `is_child` tests for a `ChildRequested` without decoding the event.
                 is_call = is_child(data) or is_kind(data, RunAsked)
                 fed.append(_as_called(replay, data, refused) if is_call else data)
                 replay.feed(fed[-1])

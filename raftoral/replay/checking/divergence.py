@@ -11,6 +11,9 @@ their first difference. A step is identified by its *path*, its unique name in t
 
 Throughout, ``old`` and ``was`` are recorded steps, and ``new`` and ``now`` are the steps that the code yields
 today. `render` shows the two side by side in a table.
+
+A `Step` has its ``arguments``, a ``text`` for display, and a ``name``: its path with a count, since one path can occur
+several times. The run's end is a step too, with the path `END`, and so is the end of a group of branches (`CLOSED`).
 """
 
 from __future__ import annotations
@@ -116,6 +119,7 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
     hints: Sequence[str] = ()
     unexplained = None
     try:
+        # An ordinary replay, which raises at the first event that does not fit.
         advance(run_id, begin, history)
     except ChangedCall as error:
         return _without_table("arguments", error.reason, error.where)

@@ -58,6 +58,7 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
 
     The run is replayed as it is, and then again up to its last `HistoryIsLong`, with that answered by true.
     """
+    # `at` is the position of the last `HistoryIsLong`, or that of the first event if there is none.
     decoded = [*map(h.decode, events)]
     at = max((at for at, each in enumerate(decoded) if _is_length_check(each)), default=0)
     started, check = decoded[0], decoded[at]
@@ -91,6 +92,7 @@ def lost_field(replay: Replay) -> str:
     The code may have read an object without a field that its class no longer has. The new input would be built from
     that, and the history that still has the field would be gone.
     """
+    # `undeclared` names such fields, except those that their class lists in `__removed_fields__`.
     if replay.left_out is None or not replay.left_out.undeclared:
         return ""
     return (
@@ -106,6 +108,7 @@ def _why_busy(replay: Replay, since_check: Sequence[h.Event]) -> str:
     """
     # The events are not enough, since an attempt of an activity leaves none until it ends.
     for wait in replay.waits.values():
+        # A callback is a step that an external system completes. This one is open, but no code waits for it.
         is_unawaited = isinstance(wait, CallbackWait) and not replay.callbacks.is_awaited(wait)
         if not (is_unawaited or isinstance(wait, SignalWait | UpdateWait | TimerWait)):
             return f"it is in the middle of an iteration, at step `{wait.path}`"
@@ -158,7 +161,7 @@ def _is_length_check(event: h.Event) -> bool:
 
 def _is_no_work(event: h.Event) -> bool:
     """Return whether an event has brought nothing into the code, and has done nothing outside the run."""
-    # An update counts unless it was refused, and its handler has changed no variable.
+    # An update is no work only if it was refused, and its handler has changed no variable (which sets `replayed`).
     if isinstance(event, h.UpdateAnswered):
         return not (event.ok or event.replayed)
     return isinstance(

@@ -194,6 +194,7 @@ def _with_location(step: Step, position: int, count: int, line: str = "") -> Ste
 
 def _step_of(event: Event) -> Step | None:
     """Return the step that an event belongs to; None if the event cannot be the first of a step."""
+    # `StartsStep` is the union of the event classes that are matched below.
     if not isinstance(event, StartsStep):
         return None
     match event:
@@ -319,6 +320,7 @@ class _Lookahead:
         self._yielded: defaultdict[tuple[type, str], deque[Event]] = defaultdict(deque)
         """The recorded events that the original code yielded, by class and path."""
         for position, event in enumerate(events):
+            # Both are unions of event classes. `WaitInput` has those that come from outside for one pending step.
             if isinstance(event, Interruption):
                 self._interruptions.append((position, event))
             elif isinstance(event, WaitInput):
@@ -335,6 +337,7 @@ class _Lookahead:
         stop = ""
         try:
             self._replay.feed(encode(first, floats=True))
+            # `uncommitted` has the events that the code has yielded, and that have not been fed back yet.
             while not self._replay.ended or self._replay.uncommitted:
                 if not (self._feed_yielded() or self._feed_answer() or self._feed_interruption()):
                     break
@@ -470,6 +473,7 @@ def _limit_of(wait: Wait) -> Limit | None:
         case ComputeWait():
             span = wait.effect.options.deadline
         case TokenWait():
+            # The step opens a callback, which an external system completes with a token.
             span = wait.effect.within
         case _:
             span = None

@@ -8,6 +8,9 @@ So the code runs on past each difference, and every step gets its recorded resul
 (`raftoral.replay.checking.steps`). What follows the first difference is therefore a supposition. A step without a
 recorded result ends the comparison, and the run is then never counted as the same.
 
+Both sides are lists of `Step`: ``old`` from the history, and ``new`` from the code. A step's ``name`` identifies it on
+both sides, and ``text`` displays it. The run's end is a step too, with the path `END`.
+
 `raftoral.testing.preview` sums these results up over many runs.
 """
 
@@ -115,6 +118,7 @@ def what_if(past: Past, begin: Begin, parameters: Parameters, respond: Respond) 
     """
     events = [*map(decode, past.history)]
     old = {step.name: step for step in recorded_steps(events)}
+    # Run the new code on the recorded results. `now.steps` is what it has yielded.
     now = yielded_steps(past.run_id, begin, past.history, respond)
     limits = _Limits(past, events)
     found: list[Difference] = []
@@ -135,6 +139,7 @@ def what_if(past: Past, begin: Begin, parameters: Parameters, respond: Respond) 
     if now.bugs:
         description, _error = next(iter(now.bugs.values()))
         return WhatIf(Outcome.PARKS, found, description)
+    # The code did not get to its end, and `stop` says why.
     if not now.ended:
         return WhatIf(Outcome.UNKNOWN, found, now.stop)
     taken = {step.name for step in now.steps}

@@ -106,6 +106,8 @@ def join_fragments(fragments: Iterable[str], columns: int) -> str:
 
 def _format_python(value: Any) -> Iterator[str]:
     """Yield the fragments of a stored value in Python syntax. Its tag, if any, names the original type."""
+    # A value can have several tags, one around the other. This is the outermost, or "". `payload_of` below gives the
+    # plain value under the tags.
     tag = tagged.outer_tag(value)
     # For the tag `@Claim`, the sign is `@` and the name is `Claim`.
     sign, name = tag[:1], tag[1:].partition(":")[0]
@@ -116,6 +118,7 @@ def _format_python(value: Any) -> Iterator[str]:
     # A `datetime`.
     elif tag == tagged.MOMENT:
         yield value.isoformat().replace("+00:00", "Z")
+    # A `timedelta`.
     elif tag == tagged.SPAN:
         yield f"timedelta(microseconds={tagged.payload_of(value)})"
     elif tag == tagged.NUMBER:
@@ -125,7 +128,7 @@ def _format_python(value: Any) -> Iterator[str]:
         yield from _format_items(
             f"{name}(", _format_fields(tagged.omit_marked(value, tagged.HIDDEN)), ")"
         )
-    # An object that is stored as a list, such as a named tuple. `extra` has its marks, and then its field names.
+    # An object that is stored as a list, such as a named tuple. `extra` has the fields' flags, then their names.
     elif sign == tagged.RECORD and isinstance(value, tagged.TaggedList):
         yield from _format_items(
             f"{name}(", _format_fields(zip(value.extra[1:], value, strict=False)), ")"

@@ -25,7 +25,10 @@ class Repetition(IntEnum):
 
     @classmethod
     def of(cls, declaring: Activity[..., Any] | Invocation) -> Repetition:
-        """Return what an activity declares, or a call as far as its caller knows its activity."""
+        """Return what an activity declares.
+
+        An `Invocation`, one call of an activity, has the same two flags, as far as the calling code knows them.
+        """
         if declaring.idempotent:
             return cls.ALWAYS
         return cls.AFTER_REFUSAL if declaring.retry else cls.NEVER

@@ -31,7 +31,10 @@ CHECKS_PER_SITE_MAX: Final = 20
 CALLS_PER_SITE_MAX: Final = 2_000
 """After this many calls from one site, a replay no longer even counts those of that activity."""
 exempt_replays: Final[dict[str, object]] = {}
-"""The last replay that has reached that number, by the activity's name. Its `current_log_fields` identifies it."""
+"""By an activity's name, the last replay that has reached that number, and whose calls of it now skip `check_caller`.
+
+Each replay sets `current_log_fields` to a function of its own, so that function serves here as the replay's identity.
+"""
 # How often each call site was reached. A site is the id of a code object, an offset in it, and the activity's name.
 _checks: Final[ContextVar[dict[tuple[int, int, str], int]]] = ContextVar("direct_call_checks")
 
@@ -98,4 +101,5 @@ def check_caller(caller: FrameType | None, name: str, function: Callable[..., An
     )
     # The stack is empty if the activity itself is an update's handler, for example.
     at = next(filter(None, map(location_of, stack)), None) or definition_of(function)
+    # This raises `UsageError`. In a run of an early release, it only warns.
     refuse_at(at, message)

@@ -63,6 +63,8 @@ class Leftovers:
         """
         inputs: list[object] = []
         at = None
+        # Walk outwards to the application's line. `location_of` is None for a frame of Raftoral or the standard
+        # library.
         while frame is not None and (at := location_of(frame)) is None:
             if frame.f_code.co_name == "__init__":
                 return  # It is part of another effect.
