@@ -47,6 +47,7 @@ async def read_body(
     data = await _read(request, admit)
     is_binary = is_exact(request, "content-type")
     if len(data) > SMALL_BODY_BYTES_MAX and is_binary:
+        # Count the items without decoding them, and raise if there are more than the arguments of a call may have.
         check_items(data, are_arguments=True)
     try:
         body = unpack_message(data) if is_binary else from_json(check_json_items(data))
@@ -84,8 +85,8 @@ def check_json_items(data: bytes) -> bytes:
         return sum(map(text.count, (b",", b"[", b"{"))) > _JSON_ITEMS_MAX
 
     if len(data) > SMALL_BODY_BYTES_MAX and has_too_many(data):
-        # The first count has included the commas and brackets inside strings. Count again without those. A text with so
-        # many strings that `subn` stops early has too many items anyway.
+        # The first count has included the commas and brackets inside strings. Count again without those. `subn` stops
+        # after a key and a value for each item that arguments may have. A text with more strings is too large anyway.
         outside_strings, strings = _STRING.subn(b"", data, count=2 * ARGUMENT_ITEMS_MAX)
         if strings == 2 * ARGUMENT_ITEMS_MAX or has_too_many(outside_strings):
             raise LimitExceeded(

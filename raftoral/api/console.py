@@ -155,6 +155,8 @@ class Console:
         """
         caller = request.state.caller = await access.caller_of(self._node, request)
         query = _query_for(caller, name, request.query_params)
+        # `BY_NAME` has the API's operations. `spec.need(target)` is the permission that one requires. If `spec.target`
+        # is set, a caller may have it for single workflows.
         main = BY_NAME[_MAIN_OPERATIONS.get(name, "status")].spec
         caller.require(main.need(query.get("workflow", "") if main.target else ""))
         render, read = await self._load_renderer(), partial(self._read, request)
@@ -257,6 +259,7 @@ class Console:
         """Return a history as a file for the debugger."""
         try:
             (await access.caller_of(self._node, request)).require(_need("history"), access.VALUES)
+            # `.rhx` is the file format of an exported history.
             data = write_rhx(await self._node.history(path_param(request)))
         except Exception as error:
             return error_response(error, "export")

@@ -2,6 +2,10 @@
 
 An encoded slash (``%2F``) is part of a name, such as the id of a child run. `EncodedSlashMiddleware` replaces it with a
 placeholder so that routing does not split there, and `path_param` restores it.
+
+An *operation* is a class that declares one API call. Its ``spec`` has the method, the path and the arguments, and
+``spec.at("query")`` returns those that travel in the query. Of an argument, ``wire`` is the name in a request, and
+``kind.wire`` the JSON type. ``kind.write`` converts a Python value to that type.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ class Endpoint:
             return None
         spec = self.operation.spec
         fields = [*map(_dataclass_field, spec.at("body"))]
+        # `spec.body` is the name of the body's schema, such as "StartRequest".
         name = spec.body if fields else "EmptyRequest"
         if name not in _body_classes:
             _body_classes[name] = make_dataclass(name, fields, kw_only=True)

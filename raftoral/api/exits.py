@@ -143,7 +143,7 @@ def announcing_stop(data: str) -> Iterator[None]:
             os.utime(path)
 
     with ExitStack() as stack:
-        # These are called repeatedly while a stop still stores results after its grace period.
+        # The node calls these listeners repeatedly while its stop still stores results after the grace period.
         storing.listeners.append(touch)
         stack.callback(storing.listeners.remove, touch)
         with suppress(OSError):  # A full or lost disk must not prevent the stop.
@@ -193,6 +193,7 @@ async def wait_for_sibling(data: str, stop_grace_s: float) -> None:
         # The node shows no progress, so stop waiting for it.
         if _touched_at(data) == touched_at:
             return
+        # It is still storing results. It gives that up by itself after this long without progress.
         seconds = storing.STALLED_S
 
 

@@ -80,6 +80,7 @@ async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterat
         raise UsageError(
             f"--grpc {config.grpc} would send tokens in the clear; add --https, or --insecure"
         )
+    # Raises if `--trust all` would open this address to the network without authentication.
     config.check_trust(config.grpc)
     limits = {
         "grpc.max_receive_message_length": BODY_BYTES_MAX,
@@ -138,6 +139,7 @@ class _Method:
     def __init__(self, node: Served, name: str, endpoint: Endpoint) -> None:
         self._node, self._name, self._endpoint = node, name, endpoint
         self._request_type, self._response_type = proto.message_classes(name)
+        # The name of a caller who needs no token. It is empty, so that all need one, unless the node trusts everyone.
         self._peer = access.Peer("any caller" if node.config.trust == "all" else "")
 
     def handler(self) -> Any:
@@ -212,6 +214,8 @@ class _Method:
             header = {"raftoral-timeout-ms": int(min(seconds, 60) * 1000)} if has_deadline else {}
             return Request([*segments.values()], query, proto.parse_json_fields(fields), header)
 
+        # In order: how to authenticate, how to read the request, its headers, and its path and source for the audit
+        # log.
         return serving.Incoming(
             partial(access.authenticate, self._node, access.bearer_token(headers), self._peer),
             read,
@@ -286,6 +290,7 @@ def _error_entries(problem: dict[str, Any], message: str) -> list[tuple[str, str
     fields = {
         name: value
         for name, value in json.loads(to_json(problem)).items()
+        # The last two are the message again, split into its own text and the run data that it quotes.
         if name not in ("code", "message", "explanation", "quoted")
     }
     room = ERROR_BYTES_MAX - len(quote(message, safe=_LITERAL))

@@ -50,7 +50,8 @@ def _functions_of(registry: Registry) -> set[object]:
 
 def check_other_holder(data: str, process: str, *, dev: bool) -> None:
     """Raise `UsageError` if ``process``, which has the folder, is this one's reloader."""
-    # A fork of the node cannot open the folder. It has the code of its parent, so forwarding is right.
+    # `process` is a process id, and only our parent can be our reloader. `can_open` is false in a fork of a process
+    # that has opened a node's storage. Such a fork has the code of its parent, so forwarding is right.
     if process != str(os.getppid()) or not can_open():
         return
     advice = (

@@ -96,7 +96,8 @@ def _name_schema(workflow: Schemas) -> dict[str, Any]:
 
 def _body_variants(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
     """Return the variants of each body type: ``{"StartRequest": [("checkout", {"input": schema, ...})], ...}``."""
-    # Topics and alerts are built-in workflows, which callers do not start. A topic's event is its workflow's signal.
+    # Raftoral implements each topic and each set of alerts as a built-in workflow, whose name has a prefix. Callers do
+    # not start those. But publishing an event sends a signal to the topic's workflow, so its signals give that body.
     topics = [w for w in workflows if w.name.startswith(topic_ids.PREFIX)]
     workflows = [w for w in workflows if not w.name.startswith((topic_ids.PREFIX, ALERTS_PREFIX))]
     starts = [(w.name, _name_schema(w) | {"input": w.input}) for w in workflows]

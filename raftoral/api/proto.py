@@ -39,6 +39,7 @@ METHODS: Final = {
     each.name.title().replace("_", ""): each for each in ENDPOINTS if each.path.startswith("/v1/")
 }
 """The endpoint of each method, by its name: ``list_schedules`` becomes ``ListSchedules``."""
+# Three operations have a second method, which takes their newer fields; `_OMITTED` says why.
 METHODS["RetryWithOptions"] = METHODS["Retry"]
 METHODS["SignalWithStart"] = METHODS["Signal"]
 METHODS["UpdateWithOptions"] = METHODS["Update"]
@@ -168,7 +169,7 @@ def to_message_fields(response: Any, descriptor: Any) -> dict[str, Any]:
     """Convert a response, which is a dataclass, to the keyword arguments of its protobuf message."""
     arguments: dict[str, Any] = {}
     for field in descriptor.fields:
-        # `responses.Ok` lacks a field of its message.
+        # A response may lack a field of its message, as the empty response `Ok` does.
         value: Any = getattr(response, field.name.removesuffix(JSON_SUFFIX), None)
         # None leaves a field unset. But an item of a stream may itself be null.
         if value is None and not (isinstance(response, StreamItem) and field.name == "value_json"):

@@ -1,8 +1,8 @@
 """Stream responses as server-sent events.
 
 Each named event carries JSON. The event ``end`` marks a complete stream; ``error`` has a code and a message. A
-stream that ends without either was interrupted. When ``wait_ms`` has passed, the last event has the ``reason``
-``timeout``, and the name that the operation declares. Periodic comments keep the connection alive.
+stream that ends without either was interrupted. A caller may limit a stream's duration with ``wait_ms``. The last
+event then has the ``reason`` ``timeout``. Periodic comments keep the connection alive.
 
 Source: the HTML standard, section "Server-sent events".
 """
@@ -139,6 +139,7 @@ async def _stream_body(
             yield message.encode(pack)
             next_message = asyncio.ensure_future(anext(messages, None))
     except Exception as error:
+        # `problem_of` gives the error's code and message, and masks an unexpected one.
         yield Message("error", problem_of(error, operation)).encode(pack)
     finally:
         stop.cancel()

@@ -31,11 +31,12 @@ def _check_task_backends() -> Iterator[checks.CheckMessage]:
         hint = 'Set "purge_after" in RAFTORAL to more than the age of your oldest backup, such as "7d".'
         yield checks.Warning("The row of each task is kept for ever.", hint, id="raftoral.W003")
     for backend in backends:
+        # `misplaced` has the keys that belong in OPTIONS, or that are not in capitals.
         for key, remedy in sorted(backend.misplaced.items()):
             text = f"{key!r} in TASKS[{backend.alias!r}] has no effect."
             yield checks.Warning(text, remedy, id="raftoral.W006")
-    # In SQLite's default mode, a transaction that has read fails at once when it writes after another has. The node
-    # writes whenever it delivers or starts a task.
+    # In SQLite's default mode, a transaction fails if another connection writes between its first read and its first
+    # write. The node writes whenever it delivers or starts a task.
     for alias in {each.database for each in backends if each.has_sqlite}:
         if not settings.DATABASES[alias].get("OPTIONS", {}).get("transaction_mode"):
             text = f'Requests that enqueue a task may find the database "{alias}" locked.'
@@ -51,6 +52,7 @@ def _check_daphne() -> Iterator[checks.CheckMessage]:
     with suppress(Exception):  # Daphne reports a missing application.
         spec: Any = find_spec(getattr(settings, "ASGI_APPLICATION", "").rpartition(".")[0])
         source = spec.loader.get_source(spec.name)
+    # `with_lifespan` wraps an ASGI application, and starts the node at the server's lifespan event.
     if "with_lifespan(" in source and "node.start(" not in source:
         text = "Daphne sends no lifespan events, so `with_lifespan` starts no node under it."
         hint = f"Call `node.start()` at the end of {spec.name}, unless another server runs it."

@@ -48,6 +48,7 @@ _CHANGING_A_RUN: Final = frozenset(
 is_checked: ContextVar[bool] = ContextVar("is_checked", default=False)
 """Turns the check off while `start_on_commit` calls the node. A transaction on another database may still be open."""
 
+# From now on, note which transactions have written, for `writes.has_written`.
 writes.watch()
 
 
@@ -75,8 +76,9 @@ def check_call(method: str) -> None:
     form = _OUTBOX_FORMS.get(method)
     opened = [each for each in _open_connections() if form or writes.has_written(each)]
     if opened and (committed := _committed_connection()) is not None:
-        # The caller is an `on_commit` hook, as the error advises. With ATOMIC_REQUESTS on two databases, the hooks of
-        # one run inside the other's block, which the user cannot avoid. So only the hook's own database counts.
+        # The caller is an `on_commit` hook, as the error advises. With ATOMIC_REQUESTS on two databases, the first
+        # commits and calls its hooks while the second's transaction is still open. The user cannot avoid that, so only
+        # the hook's own database counts.
         opened = [each for each in opened if each is committed]
     if not opened:
         return

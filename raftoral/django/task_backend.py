@@ -127,11 +127,14 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         due = millis_since_epoch(call.run_after) if call.run_after else 0
         times = StartTimes(start_at=Millis(max(0, due)))
         labels = {"task": call.path[-_NAME_MAX:]}
+        # The row starts a run of `DJANGO_TASK`, the one workflow of all tasks, with the call as its input.
         start = outbox.start_message(DJANGO_TASK, {"call": call}, run_id, labels, times)
         task_rows.insert(database, start, call.queue, call.queue_priority)
         # At the commit, wake a node on this machine, so that it polls the outbox at once.
         database.hint_on_commit(for_tasks=True)
+        # This logs a warning if no node seems to read the outbox.
         setup_warnings.check_delivery(database)
+        # Django's `TaskResult`. An empty `Outcome` is that of a task which has not started.
         result = outcomes.task_result(run_id, call, task, outcomes.Outcome())
         api.signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -189,6 +192,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         try:
             task = outcomes.find_task(call)
         except Exception:  # The result outlives the task's code.
+            # A `Task` with the same path, which cannot be called.
             task = outcomes.substitute_task(call)
         return outcomes.task_result(run_id, call, task, outcome)
 

@@ -35,14 +35,16 @@ if TYPE_CHECKING:
 def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
     """Return a task's call and its outcome so far; None if there is no such task. Raises `Unavailable`."""
     row = task_rows.undelivered(Database(database), run_id)
-    # A row that a restore has made undelivered again may be encrypted. Its input is then no dict, and only the node can
-    # tell.
+    # After a restore, a row may be undelivered again, and its payload encrypted. That unpacks to no dict, so we must
+    # ask the node.
     input = None if row is None else unpack(row.payload)
+    # The result for a task that still waits in the outbox. An empty `Outcome` means READY.
     waiting = (_call_of(input), Outcome()) if isinstance(input, dict) else None
     if waiting is not None and row is not None and not row.has_started:
         return waiting
     try:
         view = node.show(run_id)
+        # All tasks are runs of this one workflow.
         if view.name != DJANGO_TASK:
             return None
         # The same history that the view describes. `raftoral retry` starts another, with the next *generation*.
@@ -55,11 +57,12 @@ def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
         raise
     events = [*map(history.decode, stored.events)]
     call = _call_of(cast("history.RunStarted", events[0]).input)
-    # Any caller who may start runs could have started one of this workflow. That is no task.
+    # Anyone who may start runs could have started this one. `is_enqueued` checks that `enqueue` has signed it.
     return (call, _outcome_of(view, events, stored.times)) if is_enqueued(run_id, call) else None
 
 
 def _call_of(input: Any) -> Call:
+    """Rebuild the `Call` from the stored input of a task's run."""
     call: Call = EXACT_VALUES.read(input["call"], Call)
     return call
 
@@ -85,6 +88,7 @@ def _outcome_of(view: RunView, events: Sequence[history.Event], times: Sequence[
         outcome = outcomes.failed(running, WorkflowFailed(view.error.name, view.error.message))
         return outcome | Outcome(finished_at=instant_of(view.ended_at or 0).isoformat())
     for attempt in view.attempts:
+        # A running attempt sends its outcome so far as its heartbeat.
         last = cast("Outcome", attempt.heartbeat or {})
         # The task is not running if its step waits: in its queue, for a thread or process, for its next attempt, or for
         # an operator ("parked").

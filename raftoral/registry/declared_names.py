@@ -66,10 +66,11 @@ def names_of(registry: Registry) -> Names:
             name_sets.add(
                 frozenset(label for each in namesakes for label in enum_labels(each).values())
             )
-    # For each workflow, the members of the enums that its code uses. `models` has the classes that it uses, by name.
+    # For each workflow, the members of the enums that its code uses.
     by_workflow: dict[str, dict[str, Members]] = {}
     for workflow in registry.declared_workflows():
         own = by_workflow.setdefault(workflow.name, {})
+        # `Reach` describes what the workflow's source uses. Its `models` are the classes among that, by name.
         models = dict(Reach.of(python_definition(workflow)).models)
         # Skip a name that two enums have, since a stored value does not say which of them it belongs to.
         own |= {
@@ -91,6 +92,7 @@ def _union_sets(
     One more set, labelled `PLACES`, lists all places with classes of the application. So a reader can tell a place that
     had no union from one that was not recorded.
     """
+    # The labels of each union, by the names of its classes. `UNION` is "@union".
     labels = {names: {UNION} for part in parts for names in _alternatives(part)}
     # Fast path: the application has no union of its own classes.
     if not labels:
@@ -137,6 +139,7 @@ def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
     ]
     for workflow in registry.declared_workflows():
         for name, kind in resolve(workflow.function).hints.items():
+            # A workflow's result is read by its parent, so its place is the one for all children.
             yield CHILDREN if name == "return" else WORKFLOW + workflow.name, kind
         for kind in registry.mailboxes[workflow.name, workflow.version].types():
             yield WORKFLOW + workflow.name, kind

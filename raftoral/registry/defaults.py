@@ -9,7 +9,8 @@ and the ``version`` of the function that wrote it. Code of a lower version that 
 have it yet, and ignores the argument. If code of that version or a later one lacks the parameter, it was removed or
 renamed, and the input is still refused.
 
-``rules`` are the run's ways of reading annotations and storing values.
+``rules`` belong to the release that started the run: ``rules.hints`` reads annotations, and ``rules.values`` converts
+values to their stored form.
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ def defaults_tag(
     workflow: Workflow[Any, Any], stored: Mapping[str, Any], passed: Container[str], rules: Rules
 ) -> str:
     """Return the tag for a ``stored`` input, or "" if it needs none. ``passed`` names the caller's arguments."""
+    # A registry has a copy of a function for each version that it serves. `declared` is the original.
     version = workflow.declared.version
-    # No code is older than version 1, and the runs of early releases store no tags.
+    # No code is older than version 1. And the runs of early releases, for which `is_exact` is false, store no tags.
     if version == 1 or not rules.values.is_exact:
         return ""
     names = [
@@ -44,6 +46,7 @@ def defaults_tag(
 
 
 def _is_default(workflow: Workflow[Any, Any], name: str, stored: Value, rules: Rules) -> bool:
+    """Return whether the ``stored`` argument ``name`` equals the stored form of its parameter's default."""
     parameter = workflow.signature.parameters[name]
     if parameter.default is parameter.empty:
         return False

@@ -45,6 +45,7 @@ def check_marks(function: Callable[..., Any], seen: dict[int, object]) -> set[st
 
     ``seen`` has the types and namespaces that have passed, by id. Returns a description of each new mark.
     """
+    # `resolve(...).hints` has the evaluated annotations, by name.
     pending, visited = [*resolve(function).hints.values()], dict[int, object]()
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
     # Search each module's classes only once.
@@ -81,6 +82,7 @@ def walk_types(
 
 def _describe_marks(kind: Any) -> str:
     """Return a text for the marks of a class. Raises `UsageError` if they are invalid."""
+    # An enum can only rename members. One with `__removed_fields__` goes on to the error below.
     if issubclass(kind, Enum) and REMOVED_FIELDS not in vars(kind):
         return f"{kind.__name__} {sorted(renamed_members(kind).items())}"
     # The layout describes how a class's fields are stored. A `RootModel` is stored as one value, without names.
@@ -96,6 +98,7 @@ def _describe_marks(kind: Any) -> str:
 def _inner_types(kind: Any) -> list[Any]:
     """Return the types that a type is directly made of."""
     if not issubclass(type(kind), type):
+        # No class, but an alias, a union or a generic type such as `list[Order]`.
         return [underlying_type(kind), typing.get_origin(kind), *typing.get_args(kind)]
     # The application has registered another type as which this class is stored.
     if (custom := conversion_of(kind)) is not None:

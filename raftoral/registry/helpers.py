@@ -65,6 +65,7 @@ def _helpers(definition: Definition) -> list[tuple[str, bytes, str]]:
     helpers = []
     # `pieces` has the name and digest of the workflow's function, followed by those of its helpers.
     for full_name, digest in Reach.of(definition).pieces[1:]:
+        # A field, such as `shop.Order.count`, has no source of its own, so take that of its class.
         owner = full_name.rpartition(".")[0]
         name = owner if full_name not in sources and owner in sources else full_name
         text = (

@@ -57,6 +57,7 @@ def _parameters_of(function: Callable[..., Any]) -> Parameters:
     )
 
 
+# The same function, with a cache.
 parameters_of: Final = by_callable(_parameters_of)
 
 
@@ -70,7 +71,7 @@ def parameters_in(offered: Iterable[tuple[str, int, bool]]) -> Parameters:
 
 def key_of(call: Invocation, parameters: Parameters, path: str) -> str:
     """Return the key at ``path`` in a call's arguments. Raises `InvalidInput` if there is none."""
-    # The call of an unbound method has no argument for ``self``.
+    # A step may name a method without its object, as in `Shop.price`. That `unbound` call has no argument for `self`.
     names = parameters.positional[1:] if call.unbound else parameters.positional
     value: Any = {
         **parameters.defaults,
@@ -84,6 +85,7 @@ def key_of(call: Invocation, parameters: Parameters, path: str) -> str:
         except Exception:  # A property of the application may raise anything.
             raise InvalidInput(f"this call has no `{'.'.join(parts[:count])}`") from None
     try:
+        # `key_text` raises for a type that is no key. `queue_key` replaces a long or unprintable key by its digest.
         return queue_key(key_text(value))
     except UsageError:
         found = "empty" if isinstance(value, str) else f"of the type {type(value).__name__}"

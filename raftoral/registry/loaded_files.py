@@ -21,5 +21,7 @@ def read_allow_comments(package: str) -> None:
         if type(module) is not ModuleType or (top := name.partition(".")[0]) == "raftoral":
             continue
         file = vars(module).get("__file__")
+        # A library is installed, or in the standard library. The application's own `package` may be installed too.
         if isinstance(file, str) and (top == package or not is_library(name, file)):
+            # `__spec__` is another object after a new import, and the file is then read again.
             slips.read_comments(file, vars(module).get("__spec__"))

@@ -48,6 +48,7 @@ def call_diagnostics(
     """
     # For each message and its location, whether it would make a deploy fail.
     found: dict[tuple[str, Span], bool] = {}
+    # The targets, as (name, version), for which a comment silences this warning.
     allowed = file.allowed(CONTRACT_DIFFERS)
     for unit, workflow in zip(file.units, file.workflows, strict=False):
         # The contracts of the workflows that this one starts, and of those that it sends to or awaits.
@@ -66,6 +67,7 @@ def call_diagnostics(
                 *(each for each in file.units if each.name == call.name),
                 *units_named(call.name),
             ]
+            # `origin` is the file that declares the contract. If that is an imported one, warn at the import.
             is_imported = contract.origin is not workflow.definitions
             span = file.import_span(contract.origin.path) if is_imported else contract.name.span
             for text in _compare(call, units, registry):
@@ -116,8 +118,9 @@ def _compare(call: Call, units: Sequence[Unit], registry: Registry | None) -> li
     if call.version in in_rwf:
         return differences(call, in_rwf[call.version])
     if registry and call.target in functions:
+        # One Python function may serve several versions. `declared` has its own, newest number.
         function = functions[call.target].declared
-        # The function serves this version, but a new cluster would not get it.
+        # A new cluster gets only a limited number of the earlier versions (`versions_of`), and this one is too old.
         if call.version not in (function.version, *earlier_served.versions_of(function)):
             gap = f"a new cluster gets only the {earlier_served.VERSIONS_MAX} versions below the newest"
             return [

@@ -22,7 +22,10 @@ _running: Final[dict[int, tuple[bool, list[Any]]]] = {}
 
 
 def add(holder: object, attachments: Iterable[Attachment], *, is_node: bool) -> None:
-    """Note that a node or a worker (``holder``) has started with these databases."""
+    """Note that a node or a worker (``holder``) has started.
+
+    Each of the ``attachments`` is its background work for one database. Only those with an outbox are kept.
+    """
     _running[id(holder)] = is_node, outboxes_of(attachments)
 
 
@@ -32,7 +35,7 @@ def remove(holder: object) -> None:
 
 
 def services() -> list[Any] | None:
-    """Return the `raftoral.transactions.relay.Service` of each outbox; None if no node runs here."""
+    """Return the object that delivers each outbox, a `relay.Service`; None if no node runs here."""
     running = _running.copy().values()
     if not any(is_node for is_node, _ in running):
         return None

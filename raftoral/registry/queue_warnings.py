@@ -26,6 +26,7 @@ _WHERE_KEYS_GO = {
 
 def without_queue(key: object, priority: int) -> Iterator[str]:
     """Yield the warnings of a start that names no queue."""
+    # `PRIORITY` is the default priority.
     for option, is_given in (("key", key != ""), ("priority", priority != PRIORITY)):
         if is_given:
             yield (
@@ -47,6 +48,7 @@ def in_queue(
     The queue's limits are known from up to three sources. ``stated`` are those of a `Queue` object that the call
     passes, ``registered`` is the registry's queue of that name, and ``current`` are the limits in force in the cluster.
     """
+    # A step's `Queue` always declares the limits of its queue. That of a start or a child need not.
     if what != "step" and stated == Limits():
         stated = None  # A `Queue` without limits only names the queue.
     if stated and registered and stated != registered.limits:
@@ -57,6 +59,8 @@ def in_queue(
         )
         return
     known = [each for each in (stated, registered and registered.limits, current) if each]
+    # Three options use keys. `per_key` limits how many calls of one key run at once, `rate_per_key` how often they
+    # start, and `fair` lets the keys take turns.
     has_per_key = any(each.per_key != NO_LIMIT for each in known)
     has_key_rate = any(each.has_key_rate for each in known)
     if has_per_key and not has_key:

@@ -13,6 +13,9 @@ it accepted the types of all receivers, a run of version 2 could get a bool that
 This is constant propagation over the source, with `run_version` as a constant. A branch is skipped only if constants
 decide its condition, so the result may have too many receivers, but lacks none. The lint's `Mail` has the receivers,
 the workflow's function (``entry``), and the functions that each syntax node may call (``uses``).
+
+A `Function` is the lint's record of a ``def``: its syntax tree (``node``), and the function around it (``outer``). A
+`Receiver` has its ``call``, and the expressions for the message's ``name`` and type (``kind``).
 """
 
 from __future__ import annotations

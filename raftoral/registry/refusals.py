@@ -100,7 +100,7 @@ class RefusedName:
         return self._real if isinstance(self._real, type) else self
 
     def __call__(self, *args: object, **kwargs: object) -> Any:
-        """Refuse the call, unless a comment allows it. Creating a path is pure."""
+        """Refuse the call, unless a comment allows it. Creating a `pathlib.Path` (`rules.PATH`) does no I/O."""
         if self._dotted != rules.PATH:
             _pass_or_refuse(self._dotted, self._rule)
         return self._real(*args, **kwargs)
@@ -151,6 +151,7 @@ class RefusedModule(ModuleType):
     """A proxy for a module that refuses some attributes and passes the others through."""
 
     def __init__(self, dotted: str, real: ModuleType) -> None:
+        # A tracing library may have wrapped the module. Read the real one's attributes, without running any code.
         inner = proxied(real)
         super().__init__(stored_attribute(inner, "__name__"), stored_attribute(inner, "__doc__"))
         # Through `__dict__`, since `__setattr__` refuses all assignments.

@@ -23,15 +23,19 @@ if TYPE_CHECKING:
 
 def find(new: Definition, old: Definition | None = None) -> list[str]:
     """Describe each slip in the source of a `.rwf` version, and each parameter that it has moved since ``old``."""
+    # `read_bundle` compiles the stored source, which includes its imports. `comment_for` words the comment that allows
+    # a warning.
     found = [
         f"line {new.source.count(chr(10), 0, each.span.start) + 1}: {each.message} [{each.code}]; correct it, "
         f"or write `{comment_for(each.code)}`"
         for each in read_bundle(new.source).diagnostics.all()
         if each.is_slip
     ]
+    # Whether such a comment at the workflow allows moved parameters, whose warning is `VERSION_DIFFERS`.
     is_allowed = (new.name, new.version) in allowed_in(new.source, VERSION_DIFFERS)
     if old is None or old.kind != "rwf" or is_allowed:
         return found
+    # `ir` is a version's compiled program.
     return found + [
         f"{text}, so a caller of version {old.version} that passes values by position would fill another parameter; "
         f"add new parameters at the end, or write `{comment_for(VERSION_DIFFERS)}` at the workflow"

@@ -44,9 +44,11 @@ def _ordered_queues(loader: Loader, workflow: object) -> list[str]:
     The whole queue is the subject, because only the validated input has the key: a validator may change it.
     """
     name = getattr(workflow, "name", str(workflow))
+    # The task's activity, if the caller or this node's registry has it.
     own = workflow.activity if isinstance(workflow, Task) else loader.registry.activities.get(name)
     if own is None:
-        # The task's code is on other nodes. They publish the name of its queue but not the limits, so assume an order.
+        # If this is a task, its code is in other processes. Each publishes an *offer* of its activity, whose `place`
+        # has the name of the queue but not its limits. So assume an order.
         return [each.place.queue for each in loader.offers.by_name.get(name, ()) if each.place]
     # `place` has the activity's queue, and the path of the argument that gives a call its key.
     place = own.place

@@ -88,6 +88,7 @@ def import_roots(module: str) -> list[Path]:
     """
     roots = [Path.cwd()]
     with suppress(UsageError):  # A command that names its code does not depend on the table.
+        # The table ``[tool.raftoral]`` of the nearest pyproject.toml. Its `app` is a target.
         application = find_application()
         package = application and split_target(application.app)[0].partition(".")[0]
         if application and package == module.partition(".")[0]:
@@ -101,6 +102,7 @@ def package_module(path: Path) -> tuple[Path, str] | None:
     If /app/shop/flows.py has ``from shop import models`` or ``from . import models``, that is ``(Path("/app"),
     "shop.flows")``. Return None for any other file: it is a script, whose imports are found next to it.
     """
+    # `level` is the greatest number of dots in a relative import. Such an import adds "" to `imported`.
     imported, level = _imports(path)
     root = package_root(path, level)
     if level:
@@ -126,6 +128,7 @@ def _namespace_root(path: Path, root: Path, imported: set[str]) -> Path:
             module, _ = split_target(application.app)
             if not module.endswith(".py"):
                 names.add(module.partition(".")[0])
+    # The enclosing folders that are no packages, innermost first, up to the project's folder.
     for folder in search_folders(path):
         is_named = root.is_relative_to(folder) and path.relative_to(folder).parts[0] in names
         if is_named and not _has_namesake(path, folder):

@@ -44,6 +44,7 @@ class Unregistered:
         """The names of those that have ``@activity``, are not remote, and so belong in the registry."""
         self.workflows: list[Workflow[Any, Any]] = []
         """The other workflows that the registered ones name, such as their children."""
+        # The values that the workflows' code names, also through helpers, and through dicts and lists.
         for value in reached_from(registry.declared_workflows(), TABLE_ITEMS_MAX):
             kind = type(value)  # `isinstance` would evaluate lazy objects.
             if issubclass(kind, Workflow):
@@ -114,6 +115,7 @@ def refuse_namesake(registry: Registry, workflow: Workflow[Any, Any]) -> None:
     # A script that is also imported has each of its functions twice.
     if at == used and modules[0] is not modules[1]:
         return
+    # An allow comment at either function accepts the difference.
     if not any(slips.is_allowed(each, slips.CODE) for each in (at, used)):
         raise UsageError(
             f"workflow {workflow.name}: the function at {at.file}:{at.line} is not registered, so its runs would "

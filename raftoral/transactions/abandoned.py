@@ -63,11 +63,14 @@ class Watched:
     database: Database
     key: str
     context: ActivityContext
+    """Names the run and the step. ``context.pulse.cancelled`` is set when the attempt is told to stop."""
     results: ResultAccess
+    """The attempt's link to its node. `is_abandoned` says that the node no longer waits for this attempt, and
+    `is_awaited` that the step still wants the result of a cancelled one."""
     watcher: Hashable = None
     """Its key in `_watchers`: the name of its database. None if that has no sessions to end, as with SQLite."""
     lock: locks.Lock | None = None
-    """The lock of the key, while its transaction holds it."""
+    """The database's lock on the key, while the transaction holds it. It names the session that can be ended."""
     is_running: bool = False
     """Whether it has inserted its row, and has not started to commit."""
     abandoned_at: float | None = None
@@ -167,8 +170,8 @@ def _next_check(name: Hashable) -> list[Watched]:
 def _is_due(entry: Watched) -> bool:
     """Return whether an attempt must lose its place, and its session if it has one. See the module's table."""
     is_cancelled = entry.context.pulse.cancelled
-    # Leave alone what is outside its activity and not cancelled. `is_abandoned` would not do for that: it is true from
-    # the start for a probe that no step waits for.
+    # An entry that is not running its activity, such as a probe, is left alone until it is cancelled. Some probes have
+    # no step that waits for them, so `is_abandoned` is true for them from the start, although they must finish.
     if not (entry.is_running or is_cancelled):
         return False
     if entry.abandoned_at is None and entry.results.is_abandoned():
@@ -188,6 +191,7 @@ def _release_places(due: list[Watched], hanging: int) -> None:
     for entry in due:
         if entry.is_running:
             entry.database.release_place()
+        # It waits for the database. `release_place` returns whether it had a place.
         elif hanging < HANGING_MAX and entry.database.release_place() and not entry.is_hanging:
             entry.is_hanging = True
             hanging += 1

@@ -39,7 +39,7 @@ class OutboxClaim:
         self.forget()
 
     def forget(self) -> None:
-        """Start without a decision. A worker calls this again when it has outlived its cluster."""
+        """Start without a decision. A worker process calls this again if its cluster is replaced while it runs."""
         self._standing: str | None = None
         """What the cluster said at the last check; None before the first."""
         self._scan_at = 0.0
@@ -69,14 +69,16 @@ class OutboxClaim:
     async def _report(self, finding: str) -> str:
         """Report what this process has found, and return the standing that the cluster has stored."""
         database = self._source.database()
-        # The cluster identifies the outbox by `table`, and shows `label` to operators.
+        # The cluster identifies the outbox by `table`, and shows `label` to operators. `hint_address` is the server and
+        # the database, as the settings name them.
         table = ascii(f"{database.hint_address} {database.plain_name('outbox')}")
         label = database.label.encode("utf-8", "backslashreplace").decode()
+        # `with_receipts` calls a function with the node's service for outboxes, here `each`.
         return await self._node.with_receipts(lambda each: each.claim_outbox(table, label, finding))
 
     async def _read_receipts(self, caller: BackgroundCaller) -> str:
         """Return the standing that follows from the receipts in the table."""
-        # The ids of the clusters that the receipts name.
+        # The ids of the clusters that the receipts name. A receipt's *receiver* starts with that id.
         found = {split_receiver(each)[0] for each, *_ in await caller.execute(outbox.receivers)}
         if not found:
             return UNKNOWN
@@ -84,7 +86,8 @@ class OutboxClaim:
             return OWN
         # An earlier restore of the same backup may have replaced all receipts with its own. So foreign receipts prove
         # nothing against a restored cluster. That has its own protection: it waits for an operator to reopen it.
+        # `restores` is None unless this cluster was restored from a backup.
         if await self._node.with_receipts(lambda each: each.restores()):
             return OWN
-        # The receipts of a cluster for development or tests keep no other cluster away.
+        # The id of a cluster for development or tests starts with `SCRATCH_CLUSTER`. Its receipts keep no other away.
         return UNKNOWN if all(each.startswith(SCRATCH_CLUSTER) for each in found) else HELD

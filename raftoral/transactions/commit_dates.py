@@ -2,8 +2,8 @@
 
 The *outbox* is a table in which the application commits signals and events, and which a *relay* polls. An event is
 written at 9:00:00, and its transaction commits at 9:00:05. A run that subscribes with ``since`` 9:00:02 must get it,
-but the row only says 9:00:00. A poll at 9:00:04 that missed the row proves that it was committed later. So the last
-such poll dates it, and `raftoral.transactions.sending` sends that date.
+but the row only says 9:00:00. A poll at 9:00:04 that missed the row proves that it was committed later. So the row
+gets the time of the last such poll, and `raftoral.transactions.sending` sends that time with the event.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class CommitDates:
         self._listed_at = 0
         """When the last poll started that has listed all pending rows."""
         self._missed_at: dict[int, int] = {}
-        """For each pending row's id, the start of the last whole poll that did not have it."""
+        """For each pending row's id, the start of the last poll that listed all pending rows, and lacked this one."""
         self._seen: set[int] = set()
         """The ids that the current pass has found. A *pass* is the relay's reading of all pending rows, page by
         page."""
@@ -61,11 +61,13 @@ class CommitDates:
         transaction would be dated to before it.
         """
         await asyncio.sleep(BLOCKED_S)
+        # `source` says how to connect, and `caller` runs queries on a connection without blocking the loop.
         caller = BackgroundCaller(self._source)
         try:
             with suppress(Exception):  # If the database fails, the relay's update reports that.
                 while True:
                     started_at = now()
+                    # Read the first page of pending rows. `DUE_MAX` serves only as a number above every id.
                     lowest_id, highest_id = 0, DUE_MAX
                     entries = await caller.execute(outbox.pending, lowest_id, highest_id)
                     self.note(entries)

@@ -44,14 +44,15 @@ HINTS_READ_MAX: Final = 1_000
 def _is_supported(database: Database) -> bool:
     """Return whether hints are used for a database.
 
-    They are not for SQLite, which fails a transaction that has read, and then writes after another connection has. The
-    relay's prompt update of the row would often do that to the caller.
+    They are not used for SQLite. There, a transaction fails if another connection writes between its first read and its
+    first write. A relay that marks the row as delivered at once would often do that to the caller's next transaction.
     """
     return sys.platform == "linux" and database.vendor != SQLITE
 
 
 def _socket_name(database: Database, *, for_tasks: bool) -> str | None:
     """Return the address of an outbox's socket, or None. The leading zero byte selects the abstract namespace."""
+    # `hint_address` is the server and the database as the settings name them, so both sides compute the same name.
     if not (_is_supported(database) and (address := database.hint_address)):
         return None
     outbox = ascii((address, database.plain_name("outbox"), for_tasks))
@@ -110,6 +111,7 @@ class Listener:
                 await self._loop.sock_recv(listening, 1)
         except TimeoutError:
             return
+        # With SQLAlchemy, the hinted row may not be committed yet. So start the doubling waits.
         if self._database().hints_before_commit:
             self._commit_s = COMMIT_S
             await asyncio.sleep(COMMIT_S)

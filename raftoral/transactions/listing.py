@@ -46,11 +46,14 @@ def select(database: Database, run_id: str, query: ListQuery) -> Sequence[Sequen
         "OR run_id LIKE :run_id3 ESCAPE '!' OR run_id LIKE :run_id4 ESCAPE '!') "
         f"AND {{key}} > :key ORDER BY {{key}} {first_rows(database, PAGE_ROWS)}"
     )
-    # A *generation* is one history of a run; a retry starts the next. `query.keys` is the first one to list. MySQL may
-    # have an id in a plain or an escaped spelling.
+    # In MySQL, an id that the column's character set cannot hold is stored escaped. So look for both spellings.
     plain, escaped = text.spellings(database, run_id)
+    # A *generation* is the number of one history of a run; a retry starts the next. Despite its name, `query.keys` is
+    # such a number: the first generation whose rows are listed.
     values = {"run_id1": plain, "run_id2": escaped, "generation": query.keys}
     values |= {"run_id3": _descendants_of(plain), "run_id4": _descendants_of(escaped)}
+    # `query.after` is the key at which the previous page ended. `read_replicated` runs the query, and keeps us from
+    # acting on a row that the database's synchronous standby lacks.
     return read_replicated(database, "results", sql, key=query.after or "0" * 32, **values)
 
 
@@ -70,6 +73,7 @@ def to_page(
       an activity has named with `remember`;
     - the bars from before a retry of the run, since they do not show that the lost cluster got past their steps.
     """
+    # `results` is the probe's link to the node. Its `info` has the restored run's lineage and present generation.
     info, size, key = results.info, 0, ""
     rows: list[ListedRow] = []
     for (
@@ -86,6 +90,7 @@ def to_page(
             return Listing(table_id(database), rows, key)
         key = hex_of(stored_key)
         row_run, step = text.unescaped(stored_run), text.unescaped(stored_step)
+        # The key that this step has in our lineage. A `part` is a name from `remember`, which no column has.
         expected = key_from(row_run, info.lineage, generation, step, part="")
         # MariaDB may have the key with one bit cleared.
         if key not in (expected, as_mariadb_uuid(expected)):
@@ -96,10 +101,11 @@ def to_page(
         if is_bar and row_run == run_id and failed_in < info.generation:
             continue
         if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
+            # The failure may be encrypted. `results.open` has the node decrypt it, and `wait` awaits that.
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
             # `stop` says whether the step was cancelled or terminated from outside. `ended` is [name, message,
             # details], and `STOPS` has the names and messages of such ends. A cancelled step may have ended with an
-            # error of its own, so the row has a flag for that.
+            # error of its own, so the row has the flag `cancelling` too.
             if tuple(ended[:2]) in STOPS:
                 stop = str(ended[0])
             else:

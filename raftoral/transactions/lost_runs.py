@@ -73,7 +73,10 @@ class LostRuns:
     ) -> None:
         """``row`` is the step's own row, under this run's key."""
         assert info.lost is not None
+        # `context` has the step's `run_id`, its `path` (its name in the run), its `generation` and its `part`.
         self._database, self._context, self._row = database, context, row
+        # `lost` is the lost period, from `since` to `until`. Its `last_backup` is the time of the newest backup that
+        # was restored.
         self._lineage, self._lost = info.lineage, info.lost
         self._period = {"created_at1": info.lost.since, "created_at2": info.lost.until}
         self.must_take_rows = False
@@ -119,8 +122,9 @@ class LostRuns:
         if not row.is_committed:
             return False
         if self._lost.is_repeated_start and row.generation >= self._context.generation:
-            # The node has determined that this run is the same work as the lost one. So any lost row counts, even one
-            # with this run's key: the run has not come to that row's step, and may be on another path.
+            # This run repeats a start that the lost cluster had got too, so all rows with its id are its own. The step
+            # has no row, although the lost run has committed others. So this run may be on another path than the lost
+            # one, and any such row counts, even one with this run's key.
             return True
         return self._is_same_call(row) and not self._has_own_key(row, row.generation)
 
@@ -128,6 +132,7 @@ class LostRuns:
         """Return whether a lost row is from this step, with the same arguments."""
         if row.step != self._context.path:
             return False
+        # The column `arguments` has two digests: of the function's arguments, and of the step's call.
         found, ours = Digests.parse(row.arguments), Digests.parse(self._row.arguments)
         # `step` digests the call that the workflow made, which all parts of a step share. So for a part, the digest of
         # the function's own arguments must match too.
@@ -171,6 +176,7 @@ class LostRuns:
             f"arguments FROM {{results}} WHERE run_id IN (:run_id1, :run_id2) AND {_IN_PERIOD} "
             "AND (generation >= :generation OR created_at > :created_at3) ORDER BY created_at"
         )
+        # MySQL may have an id in an escaped spelling, if its column cannot hold every character.
         plain, escaped = text.spellings(database, context.run_id)
         values = {"generation": context.generation, "created_at3": self._lost.last_backup}
         found = database.execute(sql, run_id1=plain, run_id2=escaped, **values, **self._period)
@@ -179,7 +185,8 @@ class LostRuns:
                 key=hex_of(key),
                 generation=generation,
                 step=text.unescaped(step),
-                # A row with neither has committed some of its SQL.
+                # `failed_in` is set if the step has failed. A row with neither that nor a result has committed some of
+                # its SQL.
                 is_committed=has_result or failed_in is None,
                 arguments=arguments or "",
             )
@@ -258,6 +265,7 @@ class LostRuns:
         same_calls = filter(self._conflicts, filter(self._is_same_call, rows))
         repeated = next((each.generation for each in same_calls), self._context.generation)
         rows = [each for each in rows if each.generation == repeated]
+        # The name of a compensation's step starts with `UNDO`.
         return [] if any(each.step.startswith(UNDO) for each in rows) else rows
 
     def _key_changes(self, rows: list[_LostRow]) -> dict[str, _LostRow]:

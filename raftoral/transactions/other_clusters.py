@@ -38,7 +38,10 @@ class OtherClusters:
         self.start_over("", 0)
 
     def start_over(self, cluster: str, restored_at: int) -> None:
-        """Begin to watch for other clusters than ``cluster``. A relay in a worker may outlive one, and get the next."""
+        """Forget what was seen, and watch for other clusters than ``cluster``, which was restored at ``restored_at``.
+
+        A worker process may keep running while its cluster is replaced. Its relay then calls this with the new one.
+        """
         self._cluster, self._restored_at = cluster, restored_at
         self._latest: dict[int, str] | None = None
         """The receivers of the newest delivered rows at the last poll, by id."""
@@ -47,6 +50,7 @@ class OtherClusters:
 
     async def poll(self, caller: BackgroundCaller) -> bool:
         """Return whether another cluster has received rows since the last call. This reads only the newest rows."""
+        # Each row is (id, receiver, time of delivery).
         rows = await caller.execute(outbox.latest_receipts)
         before, self._latest = self._latest, {id: receiver for id, receiver, _ in rows}
         if before is None:  # The first reading cannot tell new receipts from old ones.
@@ -59,6 +63,7 @@ class OtherClusters:
             for id, receiver, at in rows
             if receiver and id > oldest and before.get(id) != receiver and at > self._restored_at
         }
+        # A receiver is a cluster's id, perhaps followed by a Raft group, which does not matter here.
         others = {cluster for cluster, _ in map(split_receiver, new_receivers)} - {self._cluster}
         for each in others - self._running():
             log.error(

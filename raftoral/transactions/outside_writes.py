@@ -115,7 +115,8 @@ def check(sql: str, database: str) -> None:
     from raftoral.replay.slips.reporting import definition_of, location_of
     from raftoral.replay.transactional import OutsideWrite
 
-    # The user may allow the write by a comment, on the function's `def` line or on a line that leads here.
+    # The user may allow the write by a comment that names the lint code `slips.CODE`, on the function's `def` line or
+    # on a line that leads here. Each `at` is such a file and line.
     for at in (definition_of(running.function), *map(location_of, _frames())):
         if at is not None and slips.is_allowed(at, slips.CODE):
             return

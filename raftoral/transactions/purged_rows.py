@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 def lost_cut_off(database: Database, restored_at: int) -> int:
     """Return the newest cut-off of the purges from before the restore; 0 if none is recorded."""
-    # In the marker, `generation` is the time of the last purge, and `created_at` the newest cut-off.
+    # The marker reuses the columns of a step's row: `generation` is the time of the last purge, and `created_at` the
+    # newest cut-off. `execute` replaces `{results}` and `{key}` by the quoted names of the table and its key column.
     sql = "SELECT generation, created_at, arguments FROM {results} WHERE {key} = :key"
     for purged_at, cut_off, saved in database.execute(sql, key=MARKER).rows:
         # If the restored cluster has purged since, only the saved copy is the lost cluster's.

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftoral.transactions.database import Database
 
 _STARTS_OF_RUN: Final = "SELECT 1 FROM {outbox} s WHERE s.target = r.target AND s.kind = :kind1"
-"""The rows ``s`` that start the run of the row ``r``."""
+"""The rows ``s`` that start the run of the row ``r``. The column ``target`` is a digest of the run's id."""
 
 _IS_RESENDABLE: Final = (
     "r.updated_at >= :updated_at AND (r.delivered_at IS NOT NULL OR r.kind = :kind2 AND ("
@@ -75,7 +75,11 @@ def find(database: Database, since: int, *, resendable: bool, limit: int = 0) ->
 
 
 def resend(database: Database, rows: Iterable[RefusedRow]) -> None:
-    """Make rows pending, in one transaction. They keep ``error`` and ``updated_at``, which `sending.start` reads."""
+    """Make rows pending, in one transaction.
+
+    They keep ``error`` and ``updated_at``. From those, the next delivery can tell that this cluster has refused a start
+    because it already had that run, which must not start a second time.
+    """
     sql = "UPDATE {outbox} SET state = :state WHERE id = :id AND state = :state1"
     with database.own_transaction():
         for row in rows:

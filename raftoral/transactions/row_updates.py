@@ -35,8 +35,9 @@ Changes: TypeAlias = dict[int, dict[str, Any]]
 """The new values of columns, by the id of their row: ``{41: {"state": "delivered", "request": "9f3a...", ...}}``."""
 
 _IDENTITY: Final = ("request", "target")
-"""The columns in `Changes` that are conditions, and no new values. A database that has gone back gives the id of a lost
-row to a new one, which must not get the lost row's receipt. It differs in these columns."""
+"""The columns in `Changes` that are conditions, and no new values. ``request`` is the row's id for deduplication,
+and ``target`` a digest of its run's id. A database that has lost commits may give the id 41 to a new row, which must
+not get the receipt of the lost row 41. The two differ in these columns."""
 
 
 def update_all(database: Database, changes: Changes) -> None:
@@ -77,6 +78,7 @@ def _update(database: Database, batch: Changes) -> None:
     # only the first row can have one.
     if text.unfit(database, "outbox", {"error": rows[0].get("error")}):
         rows[0]["error"] = text.in_ascii(rows[0]["error"])
+    # `listed` returns the SQL and the parameters of an IN list: "(:id0, :id1)" and {"id0": 41, "id1": 43}.
     among, parameters = listed("id", [*batch])
     assignments, conditions = [], [f"id IN {among}", "state <> :state1"]
     # A column gets a plain value if all rows agree on it, and otherwise a CASE by id.
@@ -92,7 +94,7 @@ def _update(database: Database, batch: Changes) -> None:
             parameters |= {f"{name}{each}": row[name] for each, row in enumerate(rows)}
             cases = " ".join(f"WHEN :id{each} THEN :{name}{each}" for each in range(len(rows)))
             assignments.append(f"{name} = CASE id {cases} ELSE {name} END")
-    # Any other plan would wait for the rows that the application's open transactions have inserted.
+    # With another index, MySQL would wait for the rows that the application's open transactions have inserted.
     index = " FORCE INDEX (PRIMARY)" if database.vendor == MYSQL else ""
     sql = f"UPDATE {{outbox}}{index} SET {', '.join(assignments)} WHERE {' AND '.join(conditions)}"
     database.execute(sql, state1=DELIVERED, **parameters)

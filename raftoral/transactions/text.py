@@ -52,6 +52,7 @@ def unfit(database: Database, which: str, values: Mapping[str, object]) -> list[
     return [
         column
         for (column, value), own in zip(texts.items(), of_columns, strict=True)
+        # The value must survive each of the three. `CHARACTER_SET` holds any text, and needs no test.
         if not all(
             _holds(database, each, value) for each in {client, connection, own} - {CHARACTER_SET}
         )
@@ -67,7 +68,7 @@ def _holds(database: Database, character_set: str, value: str) -> bool:
 
 
 def escaped(name: str) -> str:
-    """Return a name in ASCII, such that prefixes stay prefixes. Stored rows depend on this formula."""
+    """Return a name in ASCII. An escaped child's id still starts with its parent's. Stored rows depend on this."""
     return _ESCAPED + quote(name)
 
 

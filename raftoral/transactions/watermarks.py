@@ -48,6 +48,7 @@ def name_of(database: Database) -> str:
     name = quote(
         f"{PurePath(database.database_name).name}.{table}", safe="", errors="backslashreplace"
     )
+    # The two digests of the name above. `hint_address` is the server's address as the settings have it.
     server = _digest([_server_of(database), schema_of(database, "outbox")])
     suffix = f"@{server}/{_digest([database.hint_address, database.database_name])}"
     return (NAME_PREFIX + name)[: NAME_LENGTH_MAX - len(suffix)] + suffix
@@ -90,28 +91,30 @@ class Watermark:
         if time.monotonic() < self._next_at:
             return
         if done_until < started_at:
-            # Rows are left pending. But only signals hold up a timer, and none of a run whose row waits with an
-            # error. A node that has the outbox follows the same rule.
-            # `first` has the time of each run's oldest pending signal. With a backlog, it is incomplete.
+            # Rows are left pending, but only signals hold up a timer. So try to move the watermark up to the oldest
+            # pending signal. `first` has that time for each run, except for runs with a row that has failed and may
+            # wait indefinitely. With a backlog, `has_all_runs` is false, and `first` proves nothing.
             first, has_all_runs = await self._caller.execute(outbox.first_signals, ())
             done_until = min([started_at, *first.values()]) if has_all_runs else done_until
         pause_s = EVERY_S
         try:
-            # Usually the name is on record, and one report is enough. Otherwise ask the server for its identity. If
-            # that is unchanged, only put it on record again. A new one replaces the outbox that had this address.
+            # Usually the cluster has our name on record, and one report is enough (`IF_RECORDED`). If it has not, or
+            # the name is due for a check, ask the server for its identity. An unchanged name is only put on record
+            # again (`ADD`). A new name replaces the outbox that had this address (`REPLACE`).
             is_fresh = time.monotonic() < self._identify_at
             if not (is_fresh and await self._send(done_until, IF_RECORDED)):
                 self._name = await self._caller.execute(name_of)
                 await self._send(done_until, ADD if self._name == self._recorded else REPLACE)
                 self._recorded, self._identify_at = self._name, time.monotonic() + IDENTIFY_EVERY_S
         except RaftoralError:
-            # Delivery goes on, also if the node has release 2.0, and refuses this.
+            # A failed report must not stop the delivery. A node of release 2.0 refuses every report.
             pause_s = AFTER_ERROR_S
         self._next_at = time.monotonic() + pause_s
 
     async def _send(self, done_until: int, how: str) -> bool:
         """Report a watermark, and return whether the outbox is on record. ``how`` says what to do if it is not."""
-        # A watermark includes its own millisecond, in which a row may still be pending.
+        # A row of the millisecond `done_until` may still be pending, so report the one before. `with_receipts` calls
+        # the function with the node's service for outboxes.
         return await self._node.with_receipts(
             lambda each: each.report_watermark(self._name, done_until - 1, how)
         )

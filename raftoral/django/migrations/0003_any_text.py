@@ -15,6 +15,7 @@ from raftoral.transactions.database import MYSQL
 
 def _widen(which: str, _apps: Any, editor: Any) -> None:
     """Change the character set of the table ``which``, "results" or "outbox", if it exists in MySQL or MariaDB."""
+    # Raftoral's wrapper of the connection that runs this migration, which must stay open.
     database = Database(editor.connection.alias, keeps_connection=True)
     if database.vendor == MYSQL and database.columns(which):
         text.widen(database, which)

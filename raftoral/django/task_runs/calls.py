@@ -48,9 +48,9 @@ class Call:
     database: str
     queue: str
     queue_priority: int
-    # The backend's option ``REPEAT_INTERRUPTED``.
+    # Whether the task is called again after a crash: the backend's option ``REPEAT_INTERRUPTED``.
     repeats: bool
-    # The backend's option ``PROCESS``.
+    # Whether it runs in a subprocess instead of a thread: the option ``PROCESS``.
     process: bool
     # Random, so that equal calls get different ids.
     nonce: str
