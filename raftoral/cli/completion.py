@@ -141,6 +141,8 @@ def candidates(words: Sequence[str]) -> Candidates:
     if current.startswith("--") and "=" in current:
         flag, _, current = current.partition("=")
         before.append(flag)
+    # Match the words so far to a command and its parameters. `pending` is an option that still needs its value,
+    # `options_ended` means that `--` was given, and `expected()` is the parameter that the next word would fill.
     line = scan(typer.main.get_command(app_for(before)), before)
     if current.startswith("-") and not (line.pending or line.options_ended):
         options = {

@@ -79,11 +79,13 @@ def _chosen_node(words: Sequence[str]) -> str:
     """
     from raftoral.cli.shared.options import DEFAULT_URL, node_url
 
+    # `given` maps each option on the command line to its values.
     given = _scanned(words).given
     if "--node" not in given or given.keys() & {"--json", "--help"}:
         return ""
     node: str = given["--node"][-1]
     variable = os.environ.get("RAFTORAL_NODE")
+    # The node that a command without --node would reach. `node_url` turns a data folder into its socket's URL.
     otherwise = node_url(variable or DEFAULT_URL, is_default=not variable)
     return "" if node_url(node, is_default=False) == otherwise else node
 

@@ -51,6 +51,7 @@ def allows_of(source: Source) -> Allows:
     # `target` is the line of code that the comment covers. `problem` is empty, or such as "gives no reason".
     for token, target, codes, problem in comments_in(source.text):
         line, column = token.start
+        # `starts` has the offset of each line in the text.
         start = source.starts[line - 1] + column
         span = Span(start, start + len(token.string.rstrip()))
         if problem:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 def is_allowed_at(function: Function, code: str, line: int) -> bool:
     """Return whether a comment on the statement at ``line``, or on an enclosing function, allows ``code``."""
+    # The file's allow comments. `by_line` maps a line of code to its comment, and `covers` searches a range of lines.
     allows = function.module.allows
     if not allows.by_line:
         return False

@@ -81,6 +81,7 @@ def classes_in(names: Names, expression: ast.expr | None, depth: int = 0) -> Ite
             yield from classes_in(names, ast.Tuple([left, right]), depth)
         case ast.Starred(value), _:
             yield from classes_in(names, value, depth)
+        # A module variable that is assigned once.
         case _, Variable(module, _, [ast.expr() as value]) if depth < _DEPTH_MAX:
             yield from classes_in(Names.at_top(names.project, module), value, depth + 1)
         case _, target if target is not None:
@@ -223,6 +224,7 @@ class Arrivals:
             if (node, use) in seen:
                 continue
             seen.add((node, use))
+            # An *effect* describes a step. `names.effect` gives its name, such as "Compute", or None for other calls.
             if isinstance(node, ast.Call) and (effect := names.effect(node)) is not None:
                 # An effect that is created here but not yielded here may be yielded under any handler.
                 own = use if use is _Use.YIELDED else _Use.POSSIBLE
@@ -236,6 +238,7 @@ class Arrivals:
                 ]
             elif isinstance(node, ast.Raise) and node.exc and use is not _Use.POSSIBLE:
                 raised = names.target(getattr(node.exc, "func", node.exc))
+                # The code itself raises a subclass of `WorkflowFailed`. `project_classes` is that class with its bases.
                 if isinstance(raised, Class) and is_failure_class(names, raised):
                     self.is_certain |= self._caught in project_classes(names, raised)
             elif isinstance(node, ast.Call):
@@ -297,6 +300,8 @@ class Arrivals:
         declared = Declarations()
         for each in chain:
             declared.read(names, each, effect)
+        # `declared` has the errors in the step's `raises`. `declares` is true only if the source shows the class there,
+        # and `may_declare` is false only if the source rules that out.
         if declared.declares(names, self._caught):
             self.is_declared = True
             self.is_certain |= use is _Use.YIELDED

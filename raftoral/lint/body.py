@@ -7,6 +7,9 @@ A workflow's code runs again in each *replay*, also in other processes, and must
 ``for tag in {"a", "b"}`` has another order in each process, since Python salts the hashes of strings.
 
 The *kind* of a value is the coarse type that the source shows, such as "set" or "float".
+
+The base class `Uses` visits names and calls, and calls `check_arguments` for the latter. It provides ``_text``, the
+source of a node, and ``_report_async``. ``_names.target`` resolves an expression, for example to a `Builtin`.
 """
 
 from __future__ import annotations
@@ -90,8 +93,8 @@ class Body(Uses, ast.NodeVisitor):
             case Builtin(name), _ if name in _ORDERED:
                 for argument in node.args:
                     self.check_order(argument, argument)
-            # The order changes only the output, so nothing is reported. `is_allowed_at` is called for its side effect:
-            # it marks an allow comment here as used, which would otherwise be reported as needless.
+            # Printing a set changes only the output, so nothing is reported. `is_allowed_at` marks a comment
+            # `raftoral: allow RPY18` on this line as used, which would otherwise be reported as needless.
             case Builtin("print"), _:
                 for argument in node.args:
                     if self._names.kind(argument) == "set":

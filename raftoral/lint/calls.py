@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 def check_calls(names: Names, visitor: Visitor) -> None:
     """Check the calls in one function that name their activity and all their arguments."""
     for node in own_nodes(names.function.node):
+        # `effect` is the kind of step that the call describes, such as "Compute"; None for an ordinary call.
         if not isinstance(node, ast.Call) or (effect := names.effect(node)) is None:
             continue
         # `parts` are the activity and its positional arguments. The first argument of `Compute` is the step's key.
@@ -66,13 +67,15 @@ def check_calls(names: Names, visitor: Visitor) -> None:
 
 
 def _is_plain_activity(function: Function, names: Names) -> bool:
-    """Return whether the only decorator of a function is `activity`, or that of a registry. A method has ``self``."""
+    """Return whether the only decorator of a function is `activity`, or that of a registry. False for a method."""
+    # `owner` is the class of a method.
     if function.owner is not None or len(function.node.decorator_list) != 1:
         return False
     (decorator,) = function.node.decorator_list
     name = decorator.func if isinstance(decorator, ast.Call) else decorator
     if isinstance(name, ast.Attribute) and name.attr == "activity":
         # `@registry.activity`: each value of that variable must come from `Registry(...)` or `Registry.of(...)`.
+        # `top` resolves a name at the top level of a module. A `Variable` has the `values` that are assigned to it.
         owner = names.top(function.module, name.value)
         if isinstance(owner, Variable):
             made = [getattr(each, "func", None) for each in owner.values]

@@ -11,6 +11,10 @@ only by yielding the effect. So an update's handler cannot:
 
 A *group* is a `Parallel`, a `Race` or a `ForEach`; its concurrent *branches* cannot set an outer checkpoint either.
 `Names` resolves the names in one function, and its ``kinds`` are the inferred types of the local variables.
+
+An *effect* describes a step, and ``names.effect(call)`` names the one that a call creates, such as "Update".
+``names.target`` resolves an expression to a `Function` or a module `Variable`. A `Function` has its local ``names``,
+the function around it (``outer``), and the class of which it is a method (``owner``).
 """
 
 from __future__ import annotations
@@ -147,6 +151,7 @@ def _cells_in(function: Function, use: ast.AST, cells: frozenset[str]) -> frozen
 def _check_search(names: Names, visitor: Visitor) -> None:
     """Report each name in a workflow's ``search`` that no checkpoint has as its whole path."""
     function = names.function
+    # Each item of `search=(...)` in the decorator, as (its node, its string).
     searched = [
         (each, name)
         for decorator in function.node.decorator_list
@@ -187,6 +192,7 @@ def _checkpoint_keys(names: Names) -> tuple[set[str | None], set[str | None], bo
     nested: set[str | None] = set()
     # The one decorator is `@durable`.
     is_complete = len(function.node.decorator_list) == 1
+    # `walk` yields each effect and each yield, also in helpers. `where` is the `Names` of the function that has it.
     for where, node, is_nested in walk(names, function.node.body):
         if isinstance(node, ast.Call) and effect_of(node, where) == "Checkpoint":
             keys = [*node.args[:1], *(each.value for each in node.keywords if each.arg == "key")]

@@ -16,6 +16,10 @@ reads the rest: lambdas, inherited and nested factories, validators and serializ
 
 A *cause* is a pair such as ("RPY11", "`uuid4` returns a different id each time"). `Names` resolves a name in the source
 to a `Class` or `Function` of the project, or to something `External`.
+
+`Model` reads a class's declaration. Its ``factories`` are (declaring class, field, factory) for each default factory,
+and its ``hooks`` are the validators. A `Serializer` has the ``field`` that it is for, and its ``code``: a method, an
+expression, or a nested model. `Findings` collects diagnostics, and `findings_of` runs the lint on one function.
 """
 
 from __future__ import annotations
@@ -109,6 +113,7 @@ def _causes_of_dump(
 
 def validators_digest(read: Sequence[Names]) -> str:
     """Return a digest of the validators and post-init methods of the models that a workflow can encounter."""
+    # `read` has an entry for each function that the lint has reached from the workflow.
     classes = classes_of(read) if read else []
     texts = {text for owner in classes for text in _validators(read[0].project, owner)}
     return sha256("\n".join(sorted(texts)).encode()).hexdigest()
@@ -235,6 +240,8 @@ def _causes(
             match names.top(module, call.func):
                 case External("functools.partial") if call.args:
                     pending.append((module, call.args[0]))
+                # `rule_of` returns the rule that refuses a library's name, or None. Its `does` is like "reads the
+                # clock".
                 case External(dotted) if (rule := rules.rule_of(dotted)) is not None:
                     if rule.code in _DIFFERENT_RESULTS:
                         yield rule.code, f"`{ast.unparse(call.func)}` {rule.does}"

@@ -8,6 +8,9 @@ been done, as after a timeout. Such an error holds the step even if it is declar
 
 `raftoral.lint.traps` reports the handlers that can never run, from the `Declarations` that are collected here. A
 `Target` is what a name in the source resolves to: a `Class` of the project, a `Builtin`, or something `External`.
+
+``names.target`` and ``names.top`` find the `Target` of an expression, in a function and at a module's top level.
+``effect`` is the kind of a step: "Compute" runs an activity, and "CallWorkflow" a child workflow.
 """
 
 from __future__ import annotations
@@ -96,6 +99,7 @@ class Declarations:
                     self._add(names, [value], depth)
                 case ast.Constant(str(name)), _:
                     self.errors.append(name.rpartition(".")[2])
+                # A module variable that is assigned once.
                 case _, Variable(module, _, [ast.expr() as value]) if depth < _DEPTH_MAX:
                     self._add(Names.at_top(names.project, module), [value], depth + 1)
                 case _, Class() | Builtin() | External() as target:
@@ -112,14 +116,14 @@ class Declarations:
 
     def may_declare(self, names: Names, caught: Target) -> bool:
         """Return whether ``caught`` may be a declared class, or a subclass of one."""
-        # Python does not let a step's failure be an instance of every class.
+        # To be caught by a class, a step's failure must be an instance of it. `can_catch` says if Python allows that.
         if (kind := loaded_class(caught)) is not None and not can_catch(kind):
             return False
         lineage = _lineage(names, caught)
         known = {_name_of(each) for each in lineage if each is not None}
         for error in self.errors:
             if error in _ROOTS:
-                continue  # Declaring one of these gives a failure no class.
+                continue  # Declaring `Exception` lets no more specific handler run.
             # A name may match any base of `caught`, also one that the source does not show. A class of the project must
             # be among the known bases. For a library's class, whatever is unknown on either side counts as a match.
             if isinstance(error, str):
@@ -144,7 +148,7 @@ class Declarations:
         if not self.may_declare(names, caught):
             return False
         if is_timeout(caught) and self.options & {"timeout", "deadline"}:
-            return False  # The limit of a step raises no class.
+            return False  # A step's own time limit raises no `TimeoutError`.
         # Without `best_effort`, an error that leaves doubt holds the step.
         return "best_effort" in self.options or not leaves_doubt(caught)
 

@@ -3,6 +3,8 @@
 When a workflow is registered, the lint follows the functions that its source names. It cannot follow
 ``RULES[kind](order)``, so a rule that reads the clock would go unnoticed. The test harness can see which functions
 workflow code really calls (`raftoral.testing.executed`), and passes their code objects here.
+
+A `Module` and a `Function` are the lint's parsed forms of a file and of a function. A `Project` finds and caches them.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ def project_module(home: Path, name: str, file: Path) -> Module | None:
         return None
     if file == home:
         return importer
-    # If a part of the name is left over, it names something in a module, and not a module.
+    # `find` splits "shop.prices.VAT" into the module `shop.prices` and "VAT". Only a whole module is wanted here.
     module, name_inside = _project.find(name, importer) or (None, "")
     return None if name_inside else module
 
@@ -58,6 +60,7 @@ def missed_diagnostics(
         for each in findings_of(_project, function, False).diagnostics
         if each.severity == "error" and (code.co_name, each.code) not in _IDIOMS
     ]
+    # `read` has an entry for each function that the lint of the workflow has followed.
     reached = [each.function for each in check_workflow(workflow, _project).read] if found else []
     # Registration has already reported what the lint reached. It checks a lambda as a part of the function around it.
     return [] if (function.outer if is_lambda else function) in reached else found
@@ -79,5 +82,6 @@ def _lambda_of_code(module: Module, code: CodeType) -> Function | None:
     # `ast.walk` goes from the outside in.
     innermost = lambdas[-1]
     node.body = [ast.copy_location(ast.Return(innermost), innermost)]
+    # The innermost function around the lambda, whose variables it can see. `owner` would be the class of a method.
     outer = next((each for each in reversed(module.functions) if contains_code(each.node)), None)
     return Function(module, ast.copy_location(node, innermost), code.co_qualname, outer, owner=None)

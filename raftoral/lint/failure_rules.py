@@ -65,6 +65,7 @@ def _check(names: Names, visitor: Visitor) -> None:
 
 def _branches(group: ast.Call, effect: str) -> list[ast.expr]:
     """Return the expressions that give a group its branches."""
+    # The call without its options: `Race(...)` in `Race(...).tolerate(1)`.
     call = innermost_call(group)
     assert call is not None
     # `ForEach(key, items, body)`, or else `Race(key, *branches, **named_branches)`.
@@ -80,6 +81,7 @@ def _methods(names: Names, node: ast.expr | None) -> set[str] | None:
     """Return the methods that are called on an effect; None unless the expression itself constructs the effect."""
     methods = set[str]()
     while isinstance(node, ast.Call):
+        # The chain has reached a library's name, which is the effect's class.
         if isinstance(names.target(node.func), External):
             return methods
         if not isinstance(node.func, ast.Attribute):
@@ -115,6 +117,7 @@ def _check_racing_branch(names: Names, branch: ast.expr, visitor: Visitor) -> No
         # A statement with a body, such as an `if` or a `try`, may not run its steps.
         simple = (each for each in helper.function.node.body if not hasattr(each, "body"))
         names, steps = helper, [*_yielded(simple)]
+    # The branch is a plain function of the project, which may return its step.
     elif isinstance(target := names.target(getattr(branch, "func", branch)), Function):
         last = target.node.body[-1]
         if isinstance(last, ast.Return) and not target.node.decorator_list:
@@ -149,7 +152,7 @@ def _is_unreachable(names: Names, body: list[ast.stmt], caught: ast.expr) -> boo
     if not (is_failure or target == Builtin("Exception")):
         return False
     # The workflow's own code must not raise either. A `KeyError` there would reach `except Exception`, but not `except
-    # WorkflowFailed`, so builtin errors are ignored for the latter.
+    # WorkflowFailed`, so builtin errors are ignored for the latter. `TryBody` judges the code around the steps.
     only_steps_raise = TryBody(names, body).raises_nothing(or_builtins=is_failure)
     return only_steps_raise and _steps_cannot_fail(names, _yielded(body))
 
@@ -189,6 +192,7 @@ def _declares_nothing(names: Names, step: ast.Call) -> bool:
         case [_, ast.Constant(), *_]:
             return True
         case [_, function, *_] if isinstance(target := names.target(function), Function):
+            # This is ("activity" or "workflow", the decorator), or None.
             role = role_decorator(target, names)
             if role is None:
                 # It is a plain function, unless an unknown decorator makes it an activity.

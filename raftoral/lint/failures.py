@@ -5,6 +5,9 @@ it, even one whose token may not read values. So the first line would show the c
 
     raise WorkflowFailed(f"card {card} was declined")                    # RPY26
     raise WorkflowFailed("CardDeclined", f"card {card} was declined")
+
+``names.target`` resolves an expression in the function to a `Builtin`, or to an `External`: a library's name, whose
+``dotted`` is its full path. ``visitor`` collects the diagnostics.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ _SENTENCE_WORDS: Final = 3
 
 def check_error_names(names: Targets, visitor: Visitor) -> None:
     """Report each error that a function constructs with a message where its name belongs."""
+    # `own_nodes` leaves out the bodies of inner functions and classes.
     for node in own_nodes(names.function.node):
         if not isinstance(node, ast.Call) or not _is_error(node.func, names):
             continue
@@ -60,7 +64,7 @@ def _is_message(node: ast.expr, names: Targets) -> bool:
             texts = (each.value for each in ast.walk(node) if isinstance(each, ast.Constant))
             return any(isinstance(text, str) and " " in text for text in texts)
         case ast.Call(func, [ast.Name(name)]):
-            # These include each `error` of an `except ... as error`.
+            # Collect the names that the function's handlers bind, such as `error` in `except ... as error`.
             caught = (getattr(each, "name", None) for each in own_nodes(names.function.node))
             return names.target(func) in (Builtin("str"), Builtin("repr")) and name in caught
         case _:

@@ -54,11 +54,13 @@ def takes_steps(
     names: Names, statements: Sequence[ast.AST], ignored: Collection[str] = WITHOUT_WORK
 ) -> bool:
     """Return whether some statements or their helpers yield anything but the ``ignored`` effects."""
+    # `walk` yields each effect and each yield, also in helpers. `where` is the `Names` of the function that has it.
     for where, node, _ in walk(names, statements):
         yielded = node.value if isinstance(node, ast.Yield | ast.YieldFrom) else node
         if not isinstance(yielded, ast.Call):
             return True  # Such as a generator that the caller has passed in.
         is_helper = isinstance(where.target(yielded.func), Function)
+        # `effect_of` names the effect (the description of a step) that a call creates, such as "Compute".
         if not is_helper and effect_of(yielded, where) not in ignored:
             return True
     return False
@@ -95,6 +97,7 @@ def _may_raise_after_work(code: _Code, body: Sequence[ast.stmt], seen: _Seen) ->
     }
     if any(_may_raise(code, each, assigned) for each in later):
         return True
+    # The bug may also be inside a helper that a step calls, as in `yield from pay(card)`.
     helpers = {code.names.target(getattr(each.value, "func", each)) for each in steps} - seen
     return any(
         _may_raise_after_work(_Code(code.names.project, each), each.node.body, seen | {each})
@@ -140,6 +143,7 @@ def _may_raise(code: _Code, node: ast.AST, assigned: set[str]) -> bool:
             parent = code.parents[node]
             is_step = isinstance(parent, ast.Yield | ast.YieldFrom) or effect_of(node, code.names)
             is_kept = getattr(callee, "attr", "") in ("append", "add")
+            # `is_message` is true of a statement that writes a log line or raises an error.
             return not (is_step or is_kept or is_message(parent))
         case _:
             return False

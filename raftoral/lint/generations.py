@@ -36,8 +36,10 @@ def check_generations(names: Names, visitor: Visitor) -> None:
             inside = [*node.body, *node.handlers, *node.orelse]
             loss = f"skips the steps of the `finally` in line {node.finalbody[0].lineno}"
             _check(names, visitor, inside, loss, "`try` statement")
+        # `names.effect` names the Raftoral operation that a call creates. A saga undoes its finished steps on failure.
         elif isinstance(node, ast.Call) and names.effect(node) == "Saga":
             _check(names, visitor, node.args, "drops the compensations of its saga", "saga")
+    # `kinds` has the kind of each local variable.
     if "accepted" in names.kinds.values():
         _track_updates(names, visitor, names.function.node.body, set())
 
@@ -66,6 +68,8 @@ def _check(
 def _find(names: Names, inside: Sequence[ast.AST]) -> ast.AST | None:
     """Return the first `ContinueAsNew` in some nodes, or the node that uses the helper which has it."""
     for each in inside:
+        # `walk` also enters the project's functions that the node uses. `where` is the `Names` of the function it is
+        # in.
         for where, node, _ in walk(names, [each]):
             if isinstance(node, ast.Call) and where.effect(node) == "ContinueAsNew":
                 return node if where.function is names.function else each
@@ -101,6 +105,7 @@ def _track_updates(
             case ast.Try(body, handlers, orelse, finalbody):
                 unanswered = after(body + orelse, *(each.body for each in handlers))
                 unanswered = after(finalbody)
+            # An accepted update is stored in a variable, or in the next case appended to a list. That name is now open.
             case ast.Assign([ast.Name(name)], value) if names.kind(value) == "accepted":
                 unanswered = unanswered - _handled(value) | {name}
             case ast.Expr(ast.Call(ast.Attribute(ast.Name(name), "append"), [value])) if (

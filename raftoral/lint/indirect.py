@@ -49,6 +49,7 @@ _LITERALS: Final = (ast.Constant, ast.Tuple, ast.List, ast.Dict)
 
 def is_activity_or_workflow(piece: Piece, names: Names) -> bool:
     """Return whether a piece is an activity or another workflow."""
+    # Either is declared by a decorator, or by an assignment such as `charge = activity("charge")(function)`.
     match piece:
         case Function():
             return role_decorator(piece, names) is not None
@@ -158,6 +159,7 @@ class Reach:
     def _function(self, function: Function) -> None:
         if not self._first_visit(function):
             return
+        # This lists the names, attribute names and strings that the function uses.
         self._follow(references.in_function(self._project, function))
         if function.owner is not None:
             self._class(function.owner)
@@ -177,8 +179,10 @@ class Reach:
                 # An activity or a child runs elsewhere, but its result comes back into the workflow.
                 case references.Step():
                     self._result(use.target)
+                # A lookup by a computed name, as with `getattr`.
                 case references.Lookup():
                     self._search(use.owner, use.pattern)
+                # A type alias in an annotation.
                 case references.Alias():
                     if self._first_visit(use.value):
                         self._annotation(use.value, use.module)

@@ -4,6 +4,9 @@ The lint refuses libraries that it does not know to be deterministic, and module
 would refuse ``log.info("paid")`` after ``log = structlog.get_logger()``. `raftoral.lint.uses` accepts such a name if
 the function only gets the logger, binds it and logs. With any other attribute, a value could flow from the logger into
 the run.
+
+``names.target`` resolves an expression to a module `Variable` of the project, or to an `External`: a library's dotted
+name.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ def _is_logging(node: ast.expr, names: Names, seen: tuple[Variable, ...] = ()) -
             return True
         # A module variable that is assigned once and never modified. `seen` ends a cycle of such variables.
         case _, Variable(values=[ast.expr() as value], changed=None) as found if found not in seen:
+            # Judge the assigned value, with its names resolved at the top level of the variable's module.
             return _is_logging(value, names.at_top(names.project, found.module), (*seen, found))
         case _:
             return False

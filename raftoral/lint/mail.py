@@ -5,6 +5,10 @@ For ``yield from ReceiveSignal("approve", Decision)``, it finds a `Receiver` wit
 passed in, for example, since that may wait for any name. A *flow* is a generator function that yields effects.
 
 This module only reads the source; `raftoral.registry.mail` resolves the expressions that it finds.
+
+`Names` analyses one function. ``names.effect(call)`` is the name of the effect (the description of a step) that a call
+creates. ``names.kind`` is the inferred type of a value, and ``names.target`` resolves a name, for example to a
+`Function` of the project. A *group* (`GROUPS`) is a `Parallel`, a `Race` or a `ForEach`.
 """
 
 from __future__ import annotations
@@ -56,7 +60,7 @@ class Mail:
         self.caught = ""
         """The name of a class that the workflow catches or tests for, and that a step declares in ``raises``."""
         self.also_caught: dict[Function, str] = {}
-        """For a function without ``except WorkflowFailed``, such a class. It is ignored if that is `guarded`."""
+        """Such a class for each function without ``except WorkflowFailed``. It counts unless that is in `guarded`."""
         self.guarded: set[Function] = set()
         """The helpers that are called under a handler for all failures of steps."""
 
@@ -71,7 +75,7 @@ class Mail:
         self.guarded |= other.guarded
 
     def caught_class(self) -> str:
-        """Return a class by which the workflow catches a step's error, and has no other way to; empty if none.
+        """Return the name of an error class that the workflow relies on to catch a step's failure; empty if none.
 
         Under the replay behaviour of release 2.0, ``except Declined`` does not match a step's failure. So a node
         refuses to start such a workflow until the cluster's upgrade from that release is finished.
@@ -86,6 +90,7 @@ class Mail:
             # Another decorator, or an override in a subclass, could yield other effects.
             own_decorators = 1 if decorated_as(function, names) == "workflow" else 0
             has_other_decorator = len(function.node.decorator_list) != own_decorators
+            # `owner` is the class of a method.
             self.complete &= not has_other_decorator and function.owner is None
         for node in _nodes(function):
             # Read `ReceiveSignal(...)` once, and not again for a `.timeout(...)` that is chained to it.

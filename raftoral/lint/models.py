@@ -95,6 +95,7 @@ class Model:
         self._top = top
         self._lineage = _lineage(owner, top)
         bases = [(item.module, base) for item in self._lineage for base in item.node.bases]
+        # `top.top` resolves an expression in a module: to a `Class` of the project, or to a library's `External` name.
         targets = [top.top(module, _strip_subscript(base)) for module, base in bases]
         self._external_bases = {item.dotted for item in targets if isinstance(item, External)}
         self._is_enum = any(name.startswith("enum.") for name in self._external_bases)
@@ -193,7 +194,7 @@ class Model:
             if isinstance(alias, ast.Constant) and alias.value in keywords:
                 return True
             # With an alias, Pydantic ignores the field's own name, unless the model sets `populate_by_name` or
-            # `validate_by_name`. The search is for the end that those two share.
+            # `validate_by_name`. Both end in "ate_by_name".
             if not any("ate_by_name" in ast.unparse(each.node) for each in self._lineage):
                 return False
         # The field's position is unknown if a library's base may have earlier fields, or an option may take it out of
@@ -214,6 +215,7 @@ class Model:
         # The class's own line names the fields without a constant default. So adding such a field changes that line,
         # while a field with a constant default only adds a line.
         required = sorted(key for key in own if members[key].sort in (REQUIRED, COMPUTED))
+        # `normalize` turns code into one line that does not depend on its formatting.
         yield name, f"{name} {normalize(rest)} {required}"
         for key, statement in own.items():
             # The source `auto()` stays the same when its value changes, so the value is hashed too.

@@ -7,6 +7,9 @@ step calls, and not its timeout or its retries. So `raftoral.lint.uses` accepts 
     Compute("pay", charge, settings.CURRENCY)                  # RPY12
 
 A *filter* is an argument that lists classes of errors: that of ``raises``, and ``only`` or ``never`` of a retry.
+
+``names.target`` resolves an expression to a module `Variable` of the project, or to an `External`: a library's dotted
+name. An *effect* is the object that describes a step, such as ``Compute(...)``.
 """
 
 from __future__ import annotations
@@ -61,11 +64,12 @@ def _free_in(node: ast.AST, names: Names, *, is_filter: bool) -> Iterator[ast.AS
     names of refused libraries are free too, such as ``requests.Timeout``.
     """
     if isinstance(node, ast.Yield | ast.YieldFrom | ast.NamedExpr):
-        return  # Their values also reach a step or a variable.
+        return  # A name in there also flows into a step or a variable, so it is not free.
     is_filter |= isinstance(node, ast.keyword) and node.arg in ("only", "never")
     match names.target(node) if isinstance(node, ast.Name | ast.Attribute) else None:
         case Variable():
             yield node
+        # `rules.UNKNOWN` is the rule for a library that the lint lists neither as pure nor as forbidden.
         case External(dotted) if (
             is_filter or _is_django_setting(dotted) or rules.rule_of(dotted) is rules.UNKNOWN
         ):
@@ -76,7 +80,7 @@ def _free_in(node: ast.AST, names: Names, *, is_filter: bool) -> Iterator[ast.AS
         callee = (
             names.target(node.func) if isinstance(node, ast.Call) and child is node.func else None
         )
-        # Naming a library is not using it, but a call is.
+        # Skip the function in a library call such as `lib.timeout()`. It really runs, so its name is not free.
         if not isinstance(callee, External) or _is_django_setting(callee.dotted):
             yield from _free_in(child, names, is_filter=is_filter)
 

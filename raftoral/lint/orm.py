@@ -3,6 +3,9 @@
 ``Ticket.objects.count()`` in a workflow would query the database in each replay. The lint's table of forbidden names
 misses it, because `Ticket` is a class of the project. So this module follows the class's bases, and
 `raftoral.lint.traps` reports the use (RPY32).
+
+`Names` resolves an expression to a `Class` of the project, or to an `External`: a library's name, whose ``dotted`` is
+its full path. ``names.target`` does so inside the function, and ``names.top`` at the top level of a module.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ def uses_the_database(node: ast.Attribute, names: Names) -> bool:
     if not any(each.startswith("django.") for each in bases):
         # The base model may come from a third-party app. So `.objects` still counts if a base is from a library that
         # the lint does not know to be pure.
+        # `rule_of` returns None for a pure library, and otherwise the rule that refuses it.
         return node.attr == "objects" and any(map(rules.rule_of, bases))
     return node.attr in _MEMBERS or any(
         _declares_manager(each, node.attr) for each in lineage if isinstance(each, Class)

@@ -63,6 +63,8 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, d
     workflow can encounter. The fourth maps the name of each piece but the workflow to its source.
     """
     project, digests = read[0].project, _direct_pieces(read)
+    # `reach` has the further `pieces`, the `lines` of other code, and in `specials` each class that the workflow can
+    # encounter, with the names of its special methods such as `__eq__`.
     reach = Reach(read[0], digests)
     digests |= {piece: _digest_of(project, piece) for piece in reach.pieces if piece not in digests}
     # Code that is no piece by itself, such as a class attribute, or a statement that fills a dict of handlers.
@@ -142,6 +144,7 @@ def _direct_pieces(read: Sequence[Names]) -> dict[Piece, bytes]:
 def _named_by_checked(project: Project, function: Function) -> tuple[Piece, ...]:
     """Return the pieces that a function references, except the functions that the lint follows from it."""
     names, node = Names.of(project, function), function.node
+    # `names.target` resolves a name inside the function. `top` resolves it in the module, where decorators run.
     top = partial(names.top, function.module)
     return (
         *_referenced_pieces([node.args, *node.body], names.target, (Variable,), names),
@@ -238,6 +241,7 @@ def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterat
             # The arguments after the method are enough for `self` too.
             fills_every_parameter = len(call.args) - position >= len(parameters)
             passes_instance = isinstance(resolve(argument.value), Class) and fills_every_parameter
+            # `role_decorator` finds the decorator that makes a function an activity or a workflow.
             if is_method and not passes_instance and role_decorator(target, names):
                 yield argument
 

@@ -139,6 +139,7 @@ class References:
                     (child, instantiated) for child, _ in children if child is not annotation
                 ]
             case ast.FunctionDef() | ast.AsyncFunctionDef():
+                # `function.names` has the definitions of the function's local names.
                 inner = names.function.names.get(node.name)
                 if isinstance(inner, Function) and inner.node is node:
                     self.uses[Inner(inner)] = None
@@ -148,8 +149,8 @@ class References:
             case ast.Attribute(value, name):
                 self.attributes.add(name)
                 self._reference(_resolve(node, names), instantiated=instantiated)
-                # `prices.total` uses one member. To mention the module itself would mean that it is passed around as a
-                # value.
+                # `prices.total` uses just one member, so record no `Mention` of the module `prices`. That is for a
+                # module which is passed around as a value.
                 is_module = isinstance(names.target(value), Module)
                 children = [] if is_module else [(value, False)]
             case ast.Call():
@@ -189,6 +190,7 @@ class References:
         is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
         # `.compensate(activity, ...)`, but `Compute(key, activity, ...)`.
         callee_index = 0 if is_compensation else 1
+        # `names.effect` is the kind of step that a call describes, such as "Compute", or None.
         is_step = is_compensation or (
             names.effect(node) in _RUN_ELSEWHERE and not _is_chained(node)
         )

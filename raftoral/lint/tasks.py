@@ -28,4 +28,5 @@ def task_function(activity: Function, source: str) -> Function:
     node.returns = activity.node.returns
     # Its only local names are its parameters. None marks each as a plain variable.
     names = dict.fromkeys(each.arg for each in node.args.args)
+    # `Function` is the lint's record of a function: its module, its syntax tree (`node`) and its local `names`.
     return replace(activity, node=node, names={**names}, is_generator=True)

@@ -3,6 +3,10 @@
 Many checks ask whether a block takes some kind of step. For a `try` whose body is ``yield from rotate(name)``, the
 `ContinueAsNew` that matters may be in the *helper* `rotate`, so the walk enters it. It does not enter activities or
 other workflows, whose code runs elsewhere. `Names` resolves the names of one function.
+
+An *effect* is the object that describes a step. ``names.effect(call)`` returns the name of the one that a call creates,
+such as "Compute", or None. ``names.target`` resolves an expression, for example to a `Function` of the project.
+`per_project` caches a function's results.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ def walk(names: Names, nodes: Iterable[ast.AST]) -> Iterator[Reached]:
 
     A generator or an effect that is assigned to a variable counts where the variable is used.
     """
+    # Each entry is (function, the nodes to walk in it, whether they are `nested`).
     pending = [(names.function, tuple(nodes), False)]
     seen: set[tuple[Function, bool]] = set()
     for function, code, is_nested in pending:  # The list grows during iteration.
@@ -104,4 +109,5 @@ def _nests(names: Names, node: ast.AST) -> bool:
     if isinstance(node, ast.With):
         opened = (item.context_expr for item in node.items)
         return any(isinstance(each, ast.Call) and is_scope(names, each.func) for each in opened)
+    # `GROUPS` are `Parallel`, `Race` and `ForEach`.
     return isinstance(node, ast.Call) and names.effect(node) in GROUPS

@@ -123,6 +123,7 @@ def client_(
     from raftoral.interface.operations.grants import checked_grants
     from raftoral.security import certificates
 
+    # A client's certificate names no hosts. It carries its permissions, which `checked_grants` validates.
     client_folder = certificates.issue(
         folder, name, (), datetime.now(UTC), force=force, scopes=checked_grants(scope)
     )

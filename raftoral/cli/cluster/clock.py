@@ -47,6 +47,7 @@ def advance_clock(
         f"{render.timestamp(view.clock.now + unapplied_ms)}, "
         f"{duration_text(view.clock.offset_ms + unapplied_ms)} ahead of the real time"
     )
+    # `due` lists timers and schedules that become due. It may be cut short; `due_count` is their full number.
     if view.due:
         rows = [(render.timestamp(each.at), each.kind, each.id, each.step) for each in view.due]
         render.table(("due", "kind", "id", "step"), rows)

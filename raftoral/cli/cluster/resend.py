@@ -55,6 +55,7 @@ def resend(
         app = application.app
     if not app:
         refuse("name the application with --app, or in [tool.raftoral] of pyproject.toml")
+    # The attachments are the application's databases. Pick those that have an outbox.
     outboxes = outboxes_of(load_app(app).attachments())
     if not outboxes:
         refuse(f"{app} has no outbox")

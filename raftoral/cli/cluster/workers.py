@@ -74,6 +74,7 @@ def forget(
         # Workers can also deliver an *outbox*, a table of signals in the application's database. The node itself checks
         # such a name.
         is_outbox = activity.startswith("outbox:")
+        # `offered` marks the activities that a worker has announced to the cluster.
         offered = {each.name for each in http.workers().activities if each.offered}
         if not is_outbox and activity not in offered:
             print_error(

@@ -83,6 +83,7 @@ class _Demo:
             with Client(nodes[0].url) as client:
                 source = (workflows / "order.rwf").read_text(encoding="utf-8")
                 client.deploy(source, path="workflows/order.rwf")
+            # `Watch` polls all nodes in the background, and keeps the latest view of each run.
             with Watch(nodes, self.count) as watch:
                 takeover, before = self._run_and_kill(nodes, watch, screen)
                 verdict = self._verify(nodes, watch, journal, screen)
@@ -152,6 +153,7 @@ class _Demo:
     def _start_runs(self, nodes: Sequence[NodeProcess], first: int, watch: Watch) -> None:
         """Start every third run through one node, falling back to the other nodes if it is down."""
         with contextlib.ExitStack() as stack:
+            # With no `patience`, a client does not retry a node that is down.
             clients = [
                 stack.enter_context(Client(node.url, timeout=3, patience=0)) for node in nodes
             ]
@@ -194,6 +196,7 @@ class _Demo:
         before = len(watch.results())
         killed_at = time.monotonic()
         victim.kill()
+        # This measures the time until one of the victim's runs makes progress on another node.
         takeover = Takeover(waiting.owner, orphans, killed_at)
         # Record the length of that run's history at the kill. Its next event under a new owner ends the takeover.
         takeover.observe(waiting, killed_at)

@@ -48,6 +48,7 @@ class Takeover:
         """Record a view that was received at ``now``."""
         if self.seconds is not None:
             return
+        # `view.events` is the length of the run's history.
         baseline = self._baseline.get(view.id)
         # The run is still with the victim, or this is the first sight of it since the kill. Both set the baseline.
         if view.owner == self.victim or (baseline is None and view.id in self.runs):
@@ -127,6 +128,7 @@ class Watch:
                     self.contradictions.append(view.id)
 
     def _poll(self, node: NodeProcess) -> None:
+        # With no `patience`, the client does not retry a request to a node that is unavailable.
         with Client(node.url, timeout=5, patience=0) as client:
             while not self._stop.is_set():
                 started = time.monotonic()

@@ -115,6 +115,8 @@ def delayed_on_retired(http: Client, name: str = "") -> list[str]:
     from raftoral.errors import RaftoralError
     from raftoral.interface.explanations import cause_line
 
+    # A *retired* version takes no new runs, but a start that was delayed keeps the version that it was given.
+    # `causes` groups the runs that need attention by their reason.
     try:
         causes = http.attention().causes
     except RaftoralError:  # The commands that add these warnings also work without them.

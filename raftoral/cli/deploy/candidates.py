@@ -92,12 +92,14 @@ def as_first_deployed(http: Client, candidate: Candidate) -> Candidate:
     from raftoral.errors import UnknownDefinition
 
     local = candidate.definition
+    # All releases compute the same definition for this code.
     if local.earlier_form() is local:
         return candidate
     try:
         deployed = http.definition(local.name, local.version)
     except UnknownDefinition:
         return candidate
+    # Use the earlier form if that is how the cluster has stored this version.
     return candidate._replace(definition=local.comparable_to(deployed))
 
 
@@ -156,6 +158,7 @@ def _from_rwf(path: Path) -> list[Candidate] | None:
     failures = [*failure_messages(compiled)]
     for line in failures:
         print_error(f"{path}: {line}")
+    # A unit is one compiled workflow, and a `Definition` is a version in the form that a cluster stores.
     definitions = map(rwf_definition, compiled.units)
     return None if failures else [Candidate(each, each) for each in definitions]
 

@@ -53,14 +53,16 @@ def child_warnings(
         # A *unit* is one compiled workflow, and `ir` its stored form.
         unit = load(parent.ir).unit
         _, files = imports.split(Source(unit.path, parent.source))
+        # The workflows that the parent starts. The other two items are their parameters and result types.
         children = {(name, version) for name, version, _, _ in unit.children} - seen
-        # A comment in the source can silence the warning with this code.
+        # `CONTRACT_DIFFERS` is the code of this warning. Leave out the children for which a comment allows it.
         children -= allowed_in(parent.source, CONTRACT_DIFFERS)
         # For each imported workflow, by (name, version), the file that has it.
         paths = read_bundle(parent.source).imported_workflows if files and children else {}
         for key in sorted(children & paths.keys()):
             seen.add(key)
             path, view = paths[key], deployed.get(key)
+            # Compile the parent's stored copy of that file. `child` is None if the file only declares the workflow.
             units = compile_import(parent.source, path).units
             child = next((each for each in units if (each.name, each.version) == key), None)
             name, version = key
@@ -93,6 +95,7 @@ def queue_warnings(http: Client, given: Sequence[Definition]) -> list[str]:
         queues = http.queues() if any(map(queue_names, units)) else []
     except Unavailable as error:
         return [f"the names of queues are not checked: {error}"]
+    # A queue is `declared` if the cluster has limits for it.
     declared, found = [each.name for each in queues if each.declared], list[Diagnostic]()
     for code, unit in zip(in_rwf, units, strict=True):
         main, _ = imports.split(Source("", code.source))

@@ -73,6 +73,7 @@ def preview(
     else:
         for each, (_, target) in zip(found, codes, strict=True):
             print(*each.lines(), sep="\n")
+            # `example` is the first run that would not be the same. `repl` is the debugger.
             if each.example and target and not histories:
                 print(f"next: raftoral repl {shlex.quote(each.example)} --on {shlex.quote(target)}")
     if expect_same and not any(each.runs for each in found):
@@ -93,10 +94,11 @@ def _newest_code(targets: Sequence[str], node: str) -> list[tuple[Code, str]]:
             deployed = _deployed(target, node)
             found.append((deployed, f"v{deployed.version}"))
             continue
+        # `definition` is a version's stored form, and `code` what can replay it. A *bundle* is a file of stored forms.
         for definition, code in load_candidates([target], is_deploy=False):
             if code is None:
                 refuse(f"a bundle has no Python code; give the registry that has {definition}")
-            # No `repl` command is advised for a bundle, a file of exported definitions.
+            # `SUFFIX` marks a bundle, for which no `repl` command is advised.
             found.append((code, "" if target.endswith(SUFFIX) else target))
     if not found:
         refuse("these files have no workflow")

@@ -8,6 +8,9 @@ exit code.
 The reason for a divergence may quote values, and workflow code may print them, so both are discarded here. A Python
 function may be edited under its live runs, and any other version is *fixed*. A *shape* is a group of runs with the same
 sequence of steps.
+
+A `Candidate` is one workflow version in the files to check: its stored form (``definition``), its (name, version) as
+``key``, and the ``code`` that can replay it. A *bundle* is a file of such stored forms.
 """
 
 from __future__ import annotations
@@ -66,6 +69,7 @@ def _shapes(http: Client, candidate: Candidate, fixed: Sequence[Candidate]) -> l
     samples = (each for each in live_histories(http, name) if each.history.version not in newer)
     assert candidate.code is not None
     shapes = replay_by_shape(samples, candidate.code)
+    # `divergence` has the lines that say why a shape does not replay, and is empty if it does.
     return [each._replace(divergence=[_REDACTED]) if each.divergence else each for each in shapes]
 
 

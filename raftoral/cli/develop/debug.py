@@ -54,6 +54,7 @@ def _create_session(node: str, app: str | None) -> Iterator[Session]:
     from raftoral_repl.opening import Cluster, Sources
     from raftoral_repl.session import Session
 
+    # `Sources` says where the debugger finds code and runs.
     session = Session(Sources(Cluster(node), app))
     try:
         if application := find_application():
@@ -102,6 +103,7 @@ def repl(
     # Open the whole project only if the user has named nothing else.
     application = None if target or demo or app or on else find_application()
     with _create_session(node, app) as session:
+        # `may_deploy` enables the `deploy` command, which scripts and the debug adapter do not get.
         problem, session.may_deploy = "", True
         if application:
             session.sources.folders = application.workflows

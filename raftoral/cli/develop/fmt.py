@@ -39,6 +39,7 @@ def fmt(
     files = read_sources(paths)
     for source in files:
         diagnostics = Diagnostics()
+        # The text as the parser needs it: LF line endings, no trailing spaces, and one final newline.
         clean = source.clean()
         text = format_source(clean, diagnostics)
         # `text` is None if the file does not parse. An incomplete line may parse together with the next line, and

@@ -48,6 +48,7 @@ def graph(
     files = read_sources([file])
     if len(files) != 1:
         refuse(f"{file} contains {len(files)} files; name one of them")
+    # `clean` normalizes line endings and trailing spaces for the parser.
     source = files[0].clean()
     selected = _choose_workflow(_parse_workflows(source), workflow, file)
     from raftoral.errors import UsageError

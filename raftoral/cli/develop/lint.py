@@ -46,6 +46,8 @@ def lint(
     results = [_lint_target(target) for target in targets or _default_targets()]
     # Targets may overlap, so keep one report for each file.
     reports = {report.source.path: report for one in results for report in one.reports}
+    # Merge the results: the names of the workflows, the diagnostics of each file, and the activities that do not say
+    # whether they may be retried.
     checked = Checked(
         tuple(name for one in results for name in one.workflows),
         tuple(reports.values()),

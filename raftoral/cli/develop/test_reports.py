@@ -1,4 +1,8 @@
-"""Format test results as TAP or JUnit XML, and format coverage summaries."""
+"""Format test results as TAP or JUnit XML, and format coverage summaries.
+
+A `FileResult` has the ``cases`` (tests) of one file, or else the text of its compile ``errors``. Its ``covered`` has
+the coverage of each workflow. `sanitize` makes control characters harmless.
+"""
 
 from __future__ import annotations
 

@@ -222,6 +222,7 @@ def _test_case(
     failures = [(_format_location(compiled.source, span), actual) for span, actual in verdict.wrong]
     place = _format_location(compiled.source, trial.span)
     if failures:  # repetitions with crashes or faults would only report the same failure
+        # `exported` is the history of the failed run. Save it, and keep the command that opens it in the debugger.
         debug = (
             save_history(trial.title, verdict.exported, compiled.source.path)
             if verdict.exported

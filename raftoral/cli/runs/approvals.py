@@ -49,6 +49,7 @@ def approvals(
     if as_json:
         render.json([*map(asdict, found)])
         return
+    # `PYTHON.value` writes a value as it would look in Python.
     rows = [
         (
             each.id,

@@ -147,6 +147,7 @@ def one_of_each_shape(samples: Iterable[Sample]) -> Iterator[HistoryView]:
         calls: list[Hashable] = []
         for event in events:
             if isinstance(event, ActivityEnded):
+                # The packed call starts with the activity, and its arguments follow.
                 activity = cast("list[Any]", unpack(event.call))[0]
                 calls.append((str(activity), event.ok))
             elif isinstance(event, ChildRequested):
@@ -240,6 +241,8 @@ def replay_by_shape(
     watchdog.start()
     try:
         for history, runs, run in histories:
+            # The verdict says whether the history replays. `is_compensation` means that it does, but that a completed
+            # step would be undone differently. `render_verdict` returns no lines for a compatible history (`FITS`).
             verdict = check_history(history, code, run, watchdog)
             divergence = [] if verdict.is_compensation and other_undo else render_verdict(verdict)
             if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
@@ -250,7 +253,8 @@ def replay_by_shape(
                     print_error(f"warning: if run {run.id} moves to the new code: {warning}")
             events = [*map(decode, history.events)]
             steps = _steps_of(events)
-            # With a `position`, the reason describes a divergence. That may name its run, and would split the shape.
+            # A `position` is where the replay has diverged. The reason may then name the run, so it is left out of the
+            # key, or each run would get a shape of its own.
             problem = "" if verdict.position else verdict.reason
             key = history.version, steps, not divergence, problem, verdict.crashes
             first = Shape(

@@ -57,6 +57,7 @@ def delete(
             # be allowed to delete but not to read, and the run may be gone while its descendants remain.
             with suppress(Forbidden, ResultExpired, UnknownRun):
                 generation = http.show(run_id).generation
+            # `delete` returns the number of runs in the family.
             runs = http.delete(run_id, generation=generation, dry_run=True)
             if dry_run:
                 text = f"this would delete {_family(run_id, runs)}; nothing was changed"
@@ -134,6 +135,7 @@ def select_families(http: Client, ended: Iterable[RunView], where: str) -> Selec
     # Keep only ids and not the views, whose results together may be as large as the disk.
     for run in ended:
         workflows.add(run.name)
+        # For "order-1/pay", this gives "order-1".
         top_level, is_child, _ = run.id.partition("/")
         if is_child:
             children[top_level] += 1

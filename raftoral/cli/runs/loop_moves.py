@@ -37,7 +37,7 @@ class LoopMoves:
         from raftoral.cli.shared import render
         from raftoral.errors import RunConflict, RunEnded
 
-        # This stays if the call raises another error than `RunEnded`.
+        # Assume a refusal, so that this is the outcome if `migrate` raises anything but `RunEnded`.
         self.outcomes[run_id] = "refused"
         try:
             view = http.migrate(run_id, self.version, as_new=True, dry_run=self.dry_run)
@@ -45,6 +45,7 @@ class LoopMoves:
             self.outcomes[run_id] = "ended"
             raise
         assert view is not None
+        # `when` is "now" or "next". For "next", `view.reason` says why the run cannot move now.
         self.outcomes[run_id] = view.when
         ended = [
             *(f"child {each}" for each in view.children),

@@ -23,6 +23,7 @@ from raftoral.system.textfiles import BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+# `NewRun` describes one start. A line may give any of its fields but the workflow.
 _KEYS: Final = [each.name for each in fields(NewRun) if each.name != "workflow"]
 _EXAMPLE: Final = '{"id": "order-1", "input": {"item": "lamp"}}'
 _REPEAT: Final = "some runs may have started; repeat the command, which starts none of them twice"

@@ -47,6 +47,7 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
         render.json(views)
         return
     render.table(
+        # A call may have a *key*, such as a customer, with limits of its own. In a *fair* queue the keys take turns.
         ("queue", "running", "waiting", "concurrency", "rate", "per key", "rate per key", "fair"),
         [
             (

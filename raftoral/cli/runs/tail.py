@@ -39,6 +39,7 @@ def tail(
             else:
                 _print_text(items)
         except KeyboardInterrupt:
+            # The shell's exit code for Ctrl-C.
             raise typer.Exit(130) from None
 
 
@@ -62,6 +63,7 @@ def _print_text(items: Iterable[dict[str, Any]]) -> None:
                 lines.append(f"-- {source}{attempt}{'' if item['first'] else ', continued'}")
             if not isinstance(value, str):
                 lines.append(to_json(value).decode())
+            # `visible` escapes control characters, so that an item cannot control the terminal.
             text = "".join(f"{visible(line)}\n" for line in lines)
             # Headings and JSON need lines of their own, so end the running text first.
             text = ("\n" if is_mid_line and bool(lines) else "") + text

@@ -62,6 +62,7 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
         print(title)
         if rows:
             render.table(columns, rows)
+    # A *damaged* run is one whose committed writes an application's database has lost.
     if report.damaged:
         rows = [(each.id, loss_line(each)) for each in report.damaged]
         render.table(("damaged run", "loss"), rows)
@@ -109,6 +110,7 @@ def _build_screen(http: Client, where: str) -> list[Table]:
     cluster, runs = http.status(), http.list(limit=50, where=where)
     # A notation formats values in the language of a run's workflow.
     notations, now = notations_for(http, runs), now_of(http)
+    # In the last table, `owner` is the node that executes a run, and `why` says in a line what the run waits for.
     totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
     return [
         (
@@ -138,6 +140,7 @@ def _cause_tables(report: AttentionView, limit: int, now: int) -> Iterator[Table
     problems: list[tuple[str, ...]] = []
     waits: list[tuple[str, ...]] = []
     for c in report.causes[:limit]:
+        # A cause has its number of `runs`, and the ids of a few of them in `examples`.
         age = duration_text(now - c.since)
         row = (
             f"{c.runs:,}",

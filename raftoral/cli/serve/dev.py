@@ -38,6 +38,7 @@ def dev(
     # Only to check the option.
     parse_host_port(http, "--http")
     if not files and (application := find_application()):
+        # The code that `[tool.raftoral]` of pyproject.toml names.
         files = application.targets
     rwf_paths = [file for file in files or () if not is_python(file)]
     apps = [file for file in files or () if is_python(file)]
@@ -59,6 +60,7 @@ def dev(
     logs.set_up_for_development()
     try:
         require_unix()
+        # `develop` runs the node and reloads the files. `until_signal` runs that until the process is told to stop.
         work = develop(apps[0] if apps else "", [*map(Path, rwf_paths)], data, http)
         asyncio.run(until_signal(work, STOP_GRACE_S))
     except UsageError as error:

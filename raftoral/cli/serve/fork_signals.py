@@ -48,6 +48,7 @@ class ForkSignals:
         """The handler that a fork inherits, unless the application replaces it."""
         self._thread = threading.local()
         """Keeps the signal mask of each thread while it forks."""
+        # These run before each fork, after it in the parent, and after it in the child.
         around_fork(self._block, self._unblock, self._in_fork)
 
     def _note_stop(self, loop_handler: Any, number: int, frame: object) -> None:

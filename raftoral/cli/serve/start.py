@@ -1,6 +1,8 @@
 """The `start` command, which runs a node until it receives a signal, and `config`, which shows its settings.
 
-Both commands receive ``found``: every node setting with its resolved value and the source of that value.
+Both commands receive ``found``: every node setting with its resolved value and the source of that value. `SETTINGS`
+declares them, `find` resolves them from the options, the environment and the --config file (the option `FILE`), and
+`arguments` turns them into the keyword arguments of a node.
 """
 
 from __future__ import annotations
@@ -105,6 +107,7 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
 def _option_annotation(setting: Setting) -> Any:
     """Return the annotation from which Typer builds the option for a setting."""
     default = f" [default: {format_value(setting.default)}]" if setting.default else ""
+    # A setting's `kind` says how its value is parsed: `FLAG` is a boolean, and `TEXTS` a list of strings.
     is_flag = setting.kind is FLAG
     names = (
         f"{setting.option}/--no-{setting.option.removeprefix('--')}" if is_flag else setting.option
@@ -151,6 +154,7 @@ def start(
     --config file (stop_grace = 8). `raftoral config` shows the effective values.
     """
     if storage_only:
+        # Exits if such a node lacks a setting that it needs, or has one that is only for nodes with an application.
         check_settings(found, bootstrap=bootstrap)
     join = next(each for each in found if each.setting.name == "join")
     if bootstrap and join.value:

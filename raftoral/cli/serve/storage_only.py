@@ -3,6 +3,9 @@
 An application on two machines needs a third node for a majority. A *storage-only* node stores data and votes, but has
 none of the application's code or keys. If its settings were copied from an application node, such as ``--app``, the
 error names all that must go, and gives the corrected command.
+
+A `ResolvedSetting` is a setting's declaration (``setting``) with its ``value`` and its ``source``: "default",
+"argument", or another place, such as a file. ``shown`` is the value as it may be printed.
 """
 
 from __future__ import annotations

@@ -128,6 +128,7 @@ class LogQueue(QueueHandler):
         self._dropped = 0
         self._process = os.getpid()
         self._listener.start()
+        # From now on, Raftoral's loggers ask this queue for their handlers.
         OwnLogger.find_handlers = self._find_handlers
         atexit.register(self.abandon)
 
@@ -155,7 +156,8 @@ class LogQueue(QueueHandler):
         current = self._listener.current
         if current is not None and time.monotonic() - current.queued_at > LAG_S:
             _release_frames(record)
-        # In a workflow's context, whatever the handler calls would count as workflow code.
+        # `current_log_fields` is set while workflow code runs. In that context, whatever the handler calls would count
+        # as workflow code, so use an empty one.
         context = copy_context() if current_log_fields.get() is None else Context()
         self.enqueue(cast("Any", _Delivery(handler, record, context, filters)))
 
@@ -183,7 +185,7 @@ class LogQueue(QueueHandler):
         if is_drained.wait(EXIT_S):
             self._listener.stop()
             atexit.unregister(self.abandon)
-        # If the wait has timed out, the queue still has the event. That makes up for the record in the handler's call.
+        # After a timeout, `qsize` counts `is_drained` but not the record that is stuck in a handler. The two cancel.
         if count := self._dropped + self.queue.qsize():
             print(f"raftoral: a slow log handler has held back {count} records", file=sys.stderr)
         self._listener.enqueue_sentinel()

@@ -24,6 +24,7 @@ def other_urls(url: str, views: Sequence[NodeView]) -> list[str]:
     ``0.0.0.0`` is replaced by the peers' host.
     """
     scheme = "https" if url.startswith("https:") else "http"
+    # `this` marks the view of the node that answered.
     own_hosts = [each.address.rpartition(":")[0] for each in views if each.this]
     urls = []
     for view in views:
@@ -34,8 +35,8 @@ def other_urls(url: str, views: Sequence[NodeView]) -> list[str]:
         peer_host = view.address.rpartition(":")[0]
         is_local = is_loopback(peer_host) or peer_host in own_hosts
         is_wildcard = (ip := ip_of(host)) is not None and ip.is_unspecified
-        # The loopback address of another machine is useless. Its wildcard is omitted if `url` is a Unix socket, since
-        # that does not say whether a token may be sent without TLS.
+        # A node on another machine is useless if it listens only on loopback. If it listens on a wildcard and `url` is
+        # a Unix socket, it is left out too: a socket's URL does not say whether a token may be sent without TLS.
         is_usable_from_afar = not (is_loopback(host) or (is_wildcard and url.startswith("unix:")))
         if is_local or is_usable_from_afar:
             urls.append(f"{scheme}://{peer_host if is_wildcard else host}:{port}")

@@ -247,6 +247,7 @@ def _demo_display(
     from rich.table import Table
     from rich.text import Text
 
+    # A run's `owner` is the id (`number`) of the node that executes it. `events` is the length of its history.
     live = Counter(run.owner for run in runs if not run.ended)
     ended = Counter(run.owner for run in runs if run.ended)
     grid = Table(box=SIMPLE_HEAD, pad_edge=False)

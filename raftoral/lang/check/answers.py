@@ -12,6 +12,14 @@ through the rest of the block, and also reports a path with two (RWF0341). A pat
 The IR is the compiled program, as nested lists, and a *slot* is a variable's index. In the IR, what a wait waits for is
 its *source*. That of an update starts as ``["update", name, slot, None]``. If an `answer` statement names the variable,
 the source becomes ``["accept", name, slot, handle]``, where the slot ``handle`` holds the open update.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    value(node, type, subject)   returns the IR of an expression, and reports it unless it has that type
+    failure(node)                returns the IR of an error or a string to fail with
+    scope                        holds the variables
+    updates                      maps the name of each declared update to the type of its response
+    taken                        maps the slot of each update that is answered later to its `Taken`
 """
 
 from __future__ import annotations
@@ -72,6 +80,7 @@ def answer(checker: Body, node: ast.AnswerStmt) -> Node | None:
             label = "expected the name after `as` in a wait that has no `answer` clause"
             checker.error("RWF0341", f"`{name.text}` is not an open update", name.span, label)
         return None
+    # `branch` is the number of the concurrent branch that the variable, or the current statement, is in.
     if variable.branch != checker.scope.branch:
         checker.diagnostics.error(
             "RWF0320",
@@ -88,6 +97,7 @@ def answer(checker: Body, node: ast.AnswerStmt) -> Node | None:
     if operation == "update":
         handle = checker.scope.allocate_slot(NOTHING)
         source[:] = "accept", update, slot, handle
+    # `answer x fails ...` responds with an error, and `answer x with ...` with a value.
     if node.fails:
         value = checker.failure(node.value)
     else:
@@ -212,6 +222,7 @@ class _Counter:
                 )
                 # In a named race, `give` only supplies the race's value, and the code continues after the race.
                 return paths if name is None else _then(paths, _EMPTY, after="give")
+            # A `for` without a `fan` is sequential.
             case ast.While() | ast.For(fan=None):
                 return self._loop(node)
             case ast.Try():

@@ -2,6 +2,12 @@
 
 For ``fn fee(amount: int, rate: int = 2)``, the call ``fee(amount: 10)`` gives the arguments 10 and 2, in that order.
 Each is returned as IR: the intermediate representation, nested lists that the evaluator runs.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    expr(node)                   returns the type and the IR of an expression
+    value(node, type, subject)   returns the IR of an expression, and reports it unless it has that type
+    definitions                  holds what the file declares and imports
 """
 
 from __future__ import annotations

@@ -12,6 +12,16 @@ it fails.
 Each check reports errors to the checker and returns IR, the compiled program as nested lists. In the IR of a statement
 with a result, the operation is followed by the *slot* (the index) of the result's variable and by the step's name. Both
 are None if the statement has no name. A `Checked` is the IR, and whether the statement always exits its block.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    value(node, type, subject)     returns the IR of an expression, and reports it unless it has that type
+    block(node)                    returns the IR of a block, and whether it always exits before its end
+    branch(block, before, after)   is `block` for one of several alternatives, which may share step names
+    branch_type(target, always)    returns the common type of a branch's `give` statements
+    declare(name, type, role)      adds a variable; the role "compute" is that of a step's result
+    close_block()                  ends the scope of the innermost block's variables
+    give_target                    collects the types of the `give` statements at the current position
 """
 
 from __future__ import annotations
@@ -140,6 +150,7 @@ def parallel(checker: Body, node: ast.Parallel) -> Node:
         arms.append(ir)
         given.append(target)
         kind = entry_type(node, kind)
+        # A field without a default, which belongs to this file.
         fields[branch.name.text] = Field(branch.name, kind, None, checker.definitions)
     if node.name is None:
         report_unused_results(checker, node, given, "as")
@@ -230,6 +241,7 @@ def _check_arm(
         case ast.OnArm():
             # This scope holds the variable after `as`, which only the arm's block can see.
             checker.scope.open()
+            # The IR of the signal, update or callback that the arm waits for.
             waited = waits.check_source(checker, arm)
             body, exits = checker.branch(arm.block, before, after)
             checker.close_block()

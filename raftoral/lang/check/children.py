@@ -6,6 +6,14 @@ and returns the child's id. `restart` continues the run as new: it begins again 
 The checks return IR, the compiled program as nested lists. That of a child is ``[operation, slot, key, workflow,
 version, arguments, options...]``. ``slot`` is the index of the result's variable, and ``key`` is the step's name in the
 history. Both are None if the statement has no name.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    type_of(node)               returns the type that an annotation names
+    step(name)                  registers the name of a step, and reports a duplicate
+    declare(name, type, role)   adds a variable; the role "compute" is that of a step's result
+    inputs                      holds the workflow's parameters
+    definitions                 holds what the file declares and imports
 """
 
 from __future__ import annotations
@@ -82,6 +90,7 @@ def _result_type(checker: Body, node: ast.ChildStmt, of_callee: Type) -> Type:
         label = ""
     else:
         message = f"`call` returns {show(returned)}, not {show(stated)}"
+        # Suggests `decode` if that would convert the result.
         label = steps.decode_advice(returned, stated)
     checker.error("RWF0210", message, node.type.span, label)
     return stated
@@ -160,6 +169,7 @@ def restart(checker: Body, node: ast.Restart) -> Any:
     elif checker.in_branch:
         message = "`restart` is not allowed inside a branch"
         checker.error("RWF0322", message, node.span, "a branch ends with `give`")
+    # `before_finally`: this is in the body or a `catch` of a `try` that has a `finally`.
     elif checker.before_finally or checker.in_saga:
         message = (
             "`restart` skips the enclosing `finally`"

@@ -8,6 +8,14 @@ Otherwise a few lines such as ``const B = A + A`` and ``const C = B + B`` could 
 
 An invalid expression has the type `UNKNOWN`. ``checker.saw_invalid`` then tells an expression that uses it not to be
 evaluated either, since its value is only a placeholder.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    expr(node)                   returns the type and the IR of an expression
+    value(node, type, subject)   returns the IR of an expression, and reports it unless it has that type
+    calls                        lists the calls of functions so far
+    decoded                      lists the types that values are decoded to at run time
+    definitions                  holds what the file declares and imports
 """
 
 from __future__ import annotations
@@ -39,6 +47,7 @@ def evaluate_named(
     checker: Expressions, origin: Definitions, name: str, span: Span
 ) -> tuple[Type, Value]:
     """Return the type and value of the constant ``name`` in the file ``origin``."""
+    # The file caches each constant's (type, value) by name.
     evaluated = origin.evaluated.get(name)
     if evaluated is not None:
         kind, _ = evaluated
@@ -72,6 +81,7 @@ def evaluate_cached(
     checker: Expressions, origin: Definitions, node: ast.Expr, target: Type, subject: str
 ) -> Value:
     """Evaluate a constant expression in the file ``origin``. The result is cached."""
+    # `computed` caches the values by their place in the file. `computing` has the places that are in progress.
     if node.span not in origin.computed:
         if node.span in origin.computing:
             checker.error("RWF0302", f"{subject} depends on itself", node.span)
@@ -95,6 +105,7 @@ def evaluate(
     # Collect the errors apart from the caller's. If the expression is in an imported file, their positions would be
     # wrong in the caller's file, so they are not passed on.
     local = Diagnostics()
+    # A fresh checker for that file, with no variables in scope.
     inner = checker.constant_checker(origin, local, subject)
     try:
         if target == UNKNOWN:

@@ -5,6 +5,13 @@ The checks return a type and IR, the intermediate representation: nested lists s
 
 `UNKNOWN` is the type of an expression that already has an error, and gets no second one. ``required(kind)`` is a type
 without its ``?``. `do` builds the IR of a built-in operation, and `const` that of a constant.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    expr(node)                   returns the type and the IR of an expression
+    value(node, type, subject)   returns the IR of an expression, and reports it unless it has that type
+    error(code, message, span)   reports an error, and returns the type `UNKNOWN` with placeholder IR
+    scope                        holds the variables
 """
 
 from __future__ import annotations
@@ -56,6 +63,7 @@ def list_of(checker: Expressions, items: Sequence[ast.Expr], wanted: Type | None
         shared = common_type(kind, item_type)
         if shared is None:
             message = f"all items of a list must have the same type, but this is {show(item_type)}"
+            # Extra help if a timestamp is mixed with a string or an int.
             advice = mismatch_advice((item, item_type), (items[0], kind))
             checker.error("RWF0213", message, item.span, f"the others are {show(kind)}", advice)
             shared = UNKNOWN

@@ -4,6 +4,20 @@
 
 The checks return IR, the compiled program as nested lists, in which a *slot* is the index of a variable. A `Checked` is
 the IR, and whether the statement always exits its block.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    value(node, type, subject)     returns the IR of an expression, and reports it unless it has that type
+    block(node)                    returns the IR of a block, and whether it always exits before its end
+    branch(block, before, after)   is `block` for one of several alternatives, which may share step names
+    declare(name, type, role)      adds a variable; the role "compute" is that of a step's result
+    non_none_paths(condition)      returns what is not none if a condition is true, and if it is false
+    narrowing(keys)                treats these variables and fields as not none inside a `with`
+    narrowed_at_end                holds what was not none at the end of the block that was checked last
+    output                         is the type that `return` must have
+    pure                           names the function that is being checked, and is empty for a workflow
+    give_target                    collects the types of the `give` statements at the current position
+    before_finally                 is true in the body and the handlers of a `try` that has a `finally`
 """
 
 from __future__ import annotations
@@ -125,6 +139,7 @@ def match(checker: Body, node: ast.Match) -> Checked:
     has_error = kind == UNKNOWN
     for case in node.cases:
         count_before = len(checker.diagnostics)
+        # The result has the pattern's `ir`, its `space`, and the names that it binds (`bound`).
         checked = pattern(checker, case.pattern, kind)
         has_error = has_error or len(checker.diagnostics) > count_before
         has_error = has_error or not _check_reachable(checker, coverage, case, checked, rows, kind)
@@ -156,6 +171,7 @@ def _bind(
     after an error.
     """
     for name, bound, ir in checked.bound:
+        # The name binds the whole subject, whose type is optional. `required` is a type without its `?`.
         is_optional_subject = ir is checked.ir and bound != required(kind)
         if is_optional_subject and not _is_none_unmatched(cover, rows, kind):
             bound = required(kind)

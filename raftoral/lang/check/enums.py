@@ -31,6 +31,7 @@ def enum_of(checker: Expressions, node: ast.Member) -> Enum | None:
     path = checker.type_path(node.base)
     if path is None or node.optional:
         return None
+    # `origin` holds the definitions of that file.
     origin, name = path
     return origin.enums.get(name)
 
@@ -57,6 +58,7 @@ def case(
     """Return the type and IR of an enum case. ``args`` is None if it is written without parentheses."""
     kind = EnumType(enum.name.text)
     # `mention` looks the name up, and records the lookup for editors (completion, go to definition).
+    # The result has the `fields` of the case.
     shape = checker.definitions.mention(name, enum.cases)
     if shape is None:
         # Still check the arguments, to report the errors inside them.
@@ -78,6 +80,7 @@ def case(
         message = f"{subject} is missing its fields: `{name.text}({wanted})`"
         checker.error("RWF0204", message, span)
         return kind, const(None)
+    # The IR of each field's value, in the order of their declaration, with defaults filled in.
     given = check_arguments(checker, args or (), shape.fields, subject, span, named=True)
     pairs = [[field, ir] for field, ir in zip(shape.fields, given, strict=True)]
     return kind, ["list", [const(name.text), ["map", pairs]]]

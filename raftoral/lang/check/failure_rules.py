@@ -73,6 +73,7 @@ def _check(checker: Body, block: ast.Block | None) -> None:
                 _check_child(checker, node, may_lose=may_lose)
             case ast.Try():
                 for catch in node.catches:
+                    # This resolves the caught errors, and leaves out those that are not defined.
                     names = checker.definitions.error_names(catch.names)
                     if len(names) == len(catch.names):  # Otherwise a name is misspelt.
                         _check_reachable(checker, [node.block], names, catch.span, "`catch`")
@@ -187,6 +188,7 @@ def _check_reachable(
             raised |= {"DeadlineExceeded", "CompensationFailed"}
         # An expression, such as a division or an index, or a loop with its limit.
         elif not isinstance(node, _NEVER_FAILING):
+            # The built-in errors that evaluating may raise, such as `DivisionByZero`.
             raised |= {*EXPRESSION_ERRORS, "Failed"}
     # A handler that names `Cancelled` or `CompensationFailed` counts as reachable, whatever the body has.
     is_reachable = {*caught} & {*raised, "Cancelled", "CompensationFailed"} if caught else raised

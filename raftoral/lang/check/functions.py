@@ -58,9 +58,11 @@ def check_function(
     """Check one function and return its IR."""
     name = function.name
     scope = Scope(diagnostics, f"fn {name.text}")
+    # `Body` checks statements. With `pure`, it reports each effect, and calls the function by that text.
     body = Body(definitions, diagnostics, scope, pure=f"fn {name.text}")
     # An error about an effect in the body points to this name.
     body.pure_at = name.span
+    # The type that each `return` must have.
     body.output = function.result
     if function.definition.result is None:
         diagnostics.error(
@@ -75,9 +77,11 @@ def check_function(
         # An unused parameter gets no warning.
         scope.declare(param.name, param.type, "input").used = True
     # With `new=False`, the body shares the scope of the parameters.
+    # `exits` says whether every path leaves the block before its end, as by `return`.
     node, exits = body.block(function.definition.block, new=False)
     if not exits:
         body.report_missing_return(function.definition.block)
+    # The checks that need the whole body, such as that for unused variables.
     body.finish()
     # The deepest expression, plus two levels for each nested block and two for the function itself.
     height = body.depth_seen + 2 * body.block_depth_seen + 2

@@ -6,6 +6,16 @@ in the same scope would repeat these paths, so loops of one name are numbered, a
 
 The checks return IR, the compiled program: a list ``[operation, operands...]``. In it, a *slot* is the index of a
 variable.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    expr(node)                   returns the type and the IR of an expression
+    value(node, type, subject)   returns the IR of an expression, and reports it unless it has that type
+    block(node)                  returns the IR of a block, and whether it always exits before its end
+    declare(name, type, role)    adds a variable; the role "compute" is that of a step's result
+    step(name)                   registers the name of a step, and reports a duplicate
+    close_block()                ends the scope of the innermost block's variables
+    effects                      counts the statements so far that have effects, such as steps
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ A primitive is an operation of the evaluator, such as ``"add.int"``; `do` builds
 that applies one. In the checks, ``left`` and ``right`` are the operands' types, and ``a`` and ``b`` their IR.
 `UNKNOWN` is the type of an expression that already has an error, and `NOTHING` is the type of none.
 `checker.error` reports an error, and returns `UNKNOWN` with placeholder IR.
+
+``checker.expr`` returns an expression's type and IR, and ``checker.value`` its IR after a check of its type. `Simple`
+is a type without parts, such as int, and ``required(kind)`` is a type without its ``?``. `mismatch_advice` gives extra
+help if a timestamp is mixed with a string or an int.
 """
 
 from __future__ import annotations
@@ -106,6 +110,7 @@ def check_logical(checker: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of `and` and `or`."""
     subject = f"each operand of `{node.operator}`"
     left = checker.value(node.left, BOOL, subject)
+    # The variables and fields that are not none if the left side is true, and those if it is false.
     yes, no = checker.non_none_paths(node.left)
     # In `x is not none and x > 0`, the right side may treat `x` as not none. So may that of `x is none or x > 0`.
     with checker.narrowing(yes if node.operator == "and" else no):

@@ -10,6 +10,12 @@ For ``case Status.Paid(amount: n)``, the result has three parts:
 
 A *shape* pattern matches a record or an enum case. `UNKNOWN` is the type of a value that already has an error, and
 `NOTHING` is the type of none.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    expr(node)        returns the type and the IR of an expression
+    definitions       holds what the file declares and imports
+    imported(alias)   returns the definitions of an imported file, or None
 """
 
 from __future__ import annotations
@@ -107,7 +113,9 @@ def _check_literal(checker: Expressions, node: ast.LiteralPattern, kind: Type) -
             f"this pattern cannot match: {show(kind)} is never {show(literal_type)}",
             node.span,
         )
+    # Warn of a number that is matched against json, in which `0` and `0.00` differ.
     check_json_number(checker, node.span, kind, literal_type)
+    # The literal as the IR stores it.
     plain = encode_value(node.literal.value)
     # Each literal is a constructor of its own, named by its type and value. But `coverage` lists all values of a bool
     # and both forms of an optional, under the names true, false, none and some.
@@ -155,6 +163,7 @@ def _check_shape(
 ) -> CheckedPattern:
     """Check a pattern with a dotted name: ``Order``, ``Status.Paid``, ``shop.Status.Paid`` or ``outcome.Failed``."""
     parts = node.name.text.split(".")
+    # The type without its `?`.
     inner = required(kind)
     origin = checker.definitions
     enum: Enum | None = None
@@ -162,6 +171,7 @@ def _check_shape(
     # `outcome` is the built-in enum that says how a concurrent branch has ended, unless an import has that name.
     if parts[0] == "outcome" and "outcome" not in origin.imports:
         item = inner.item if isinstance(inner, OutcomeType) else UNKNOWN
+        # `origin.outcome` builds that enum for branches whose result has the type `item`.
         enum, pattern_type = origin.outcome(item), OutcomeType(item)
     else:
         # Types are capitalized, so a lowercase name is the alias of an import.

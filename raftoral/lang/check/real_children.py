@@ -4,6 +4,10 @@ A test of `order` usually mocks the child `payment`, so the checker reads only t
 With ``mock payment real``, the test runs its body, and those of the workflows in its file that it starts. So these
 bodies must be checked too. Their errors belong to the other file, and are reported here as one diagnostic. A *contract*
 is a declaration of a workflow without a body.
+
+`Definitions` holds what one file declares and imports. Its table "children" has the workflows that can be called, each
+as a list of versions. Such a `Child` has the definitions of its own file in ``origin``. Constructing a `Workflow`
+checks a body, and its ``children`` are then the (name, version) of the workflows that it starts.
 """
 
 from __future__ import annotations
@@ -52,6 +56,7 @@ class RealChildren:
         """
         name, find, error = step.name, self._definitions.find, self._diagnostics.error
         versions: list[Child] = find("children", name.text) or []
+        # The test's other `mock` lines, which replace a callee instead of running it.
         mocks = (each for each in test.steps if isinstance(each, ast.Mock | ast.MockTakes))
         if not versions and find("activities", name.text):
             label = "mock it with `returns`, or test it from Python with `real=True`"

@@ -11,6 +11,17 @@ or ``[version, input]``.
 
 A *compensation* undoes the step if its saga fails. The `else` block runs after a timeout. `NOTHING` is the type of no
 value, and `UNKNOWN` that of a value that already has an error.
+
+``checker`` is the state of the pass over one body. Its main members here:
+
+    value(node, type, subject)   returns the IR of an expression, and reports it unless it has that type
+    block(node)                  returns the IR of a block, and whether it always exits before its end
+    step(name)                   registers the name of a step, and reports a duplicate
+    declare(name, type, role)    adds a variable; the role "compute" is that of a step's result
+    shapes                       holds the fields of types that no file defines, such as "signal approve"
+    children                     holds the workflows that this one starts, by name and version
+    targets                      holds the workflows whose runs this one awaits or sends messages to
+    sent                         holds the declaration of each message that is sent
 """
 
 from __future__ import annotations
@@ -128,6 +139,7 @@ def _message_request(checker: Body, node: ast.Send) -> Typed:
     else:
         payload = const(None)
     start = None if node.start is None else _start(checker, workflow, node.start)
+    # The definitions of the file that declares the target.
     origin = workflow.origin
     # The messages of an imported workflow are resolved on first use, so their errors in that file appear only now.
     if origin is not checker.definitions and origin.diagnostics.has_errors:

@@ -38,16 +38,18 @@ def subscription(checker: Body, node: ast.Subscribe | ast.Unsubscribe) -> Node:
         )
     key = check_key(checker, node.key)
     if isinstance(node, ast.Unsubscribe):
-        # `asked` has the result type of each step that involves another run, here the one that manages the topic's key.
+        # `asked` has the result type of each step that a test can mock under this name. `NOTHING` is "no value".
         checker.asked["unsubscribe"] = NOTHING
         return ["unsubscribe", name.text, key]
     checker.asked["subscribe"] = NOTHING
+    # `value` returns the IR of an expression, and reports it unless it has the given type.
     since = None if node.since is None else checker.value(node.since, TIMESTAMP, "`since`")
     return ["subscribe", name.text, key, since]
 
 
 def check_key(checker: Expressions, node: ast.Expr) -> Node:
     """Return the IR of an event's key."""
+    # The expression's type and its IR.
     kind, key = checker.expr(node)
     if not (is_assignable(kind, STRING) or is_assignable(kind, INT)):
         checker.error("RWF0210", f"a key is a string or an int, not {show(kind)}", node.span)

@@ -65,6 +65,7 @@ class TypeTables:
     def _default(self, field: Field) -> Node:
         if field.default is None:
             return []
+        # A default is evaluated at compile time, and stored as a value.
         return [encode_value(self.checker.default_value(field))]
 
     def types(self) -> tuple[Node, Node]:
@@ -90,6 +91,7 @@ class TypeTables:
                 # "outcome<int>".
                 case OutcomeType(item) as kind if show(kind) not in enums:
                     todo.append(item)
+                    # `outcome_cases` has the fields of its three cases: completed, failed and unfinished.
                     rows = [
                         [case, [[name, to_ir(member), []] for name, member in fields.items()]]
                         for case, fields in outcome_cases(item).items()

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 def check_slips(names: Names, path_uses: list[ast.Attribute], findings: Findings) -> None:
     """Report the slips of one function, except where another rule has applied."""
+    # `names` resolves the names of the function, and `code` indexes its syntax tree.
     code = Code.of(names.project, names.function)
     for check in (dropped.check, conditions.check, writes.check, environment.check, inlined.check):
         for node, message, fix in check(code):
@@ -32,7 +33,9 @@ def check_slips(names: Names, path_uses: list[ast.Attribute], findings: Findings
                 # A slip that only spoils the text of a log line is just a warning.
                 is_harmless = conditions.is_only_shown(code, node)
                 findings.report(CODE, message, node, help=(fix,), is_warning=is_harmless)
+    # This check alone also says whether it is certain of a slip. An uncertain one is a warning.
     for (node, message, fix), is_certain in writes.check_arguments(code):
         if node not in findings.reported:
             findings.report(CODE, message, node, help=(fix,), is_warning=not is_certain)
+    # `path_uses` are the attributes that would use the disk if their object is a `Path`, such as `x.read_text`.
     check_paths(code, path_uses, findings)

@@ -8,6 +8,10 @@ must know that `approved` is the result of a `Checkpoint` (`Code.steps_of`), and
     if approved:
 
 A *kind* is a coarse type that the lint infers, such as "set", "effect", or "flow" for a generator of effects.
+
+An *effect* describes a step. ``names.effect(call)`` is the name of the one that a call creates, such as "Compute", and
+``names.target`` resolves an expression to a `Function` of the project or an `External` name of a library. `own_nodes`
+lists a function's nodes without the bodies of inner functions, and `per_project` caches a function's results.
 """
 
 from __future__ import annotations
@@ -243,6 +247,7 @@ class Code:
 
 def step_of(effect: str, call: ast.Call) -> Step:
     """Take a chain such as ``Compute(...).retry(3)`` apart."""
+    # `first` is the call of the effect's class, at the start of the chain.
     first, options = innermost_call(call), {}
     while (
         call is not first

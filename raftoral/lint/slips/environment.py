@@ -6,6 +6,10 @@ function itself shows the set. This module applies the same rule again, with wha
 helpers, and reports a *slip* (RPY38). It also reports ``.astimezone()`` without a zone.
 
 A slip is a misuse that Python accepts. A *kind* is a value's inferred type, such as "set".
+
+`Code` is an index of one function's syntax tree; its ``bindings`` are the places that bind each variable.
+``code.names`` infers kinds, and resolves a callee to a `Function` of the project. Plain `Names` does so without reading
+the bodies of helpers. Each slip is yielded as (node, message, fix).
 """
 
 from __future__ import annotations
@@ -79,6 +83,7 @@ def _ordered_sets(names: Names) -> list[ast.AST]:
 
         def report(self, code: str, message: str, node: ast.AST, *_: Any, **__: Any) -> None:
             line = getattr(node, "lineno", 0)
+            # Skip a line with a `# raftoral: allow RPY18` comment.
             if code == "RPY18" and not is_allowed_at(names.function, code, line):
                 found.append(node)
 

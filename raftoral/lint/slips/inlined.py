@@ -4,6 +4,10 @@ Suppose that `order`, in version 5, has ``yield from refund()``, and `refund` is
 That call starts no child: it runs the generator as a part of the order. So ``if run_version() >= 2`` in `refund`
 compares the order's 5. This *slip*, a misuse that Python accepts (RPY38), is reported only if the inner workflow or one
 of its helpers reads the version.
+
+`Code` is an index of one function's syntax tree. ``code.names.target`` resolves an expression, for example to a
+`Function` of the project, and ``code.library_name`` gives the short name of something from Raftoral, such as "ForEach".
+Each slip is yielded as (node, message, fix).
 """
 
 from __future__ import annotations
@@ -52,6 +56,7 @@ def _called(code: Code) -> Iterator[ast.expr]:
 def _workflow_name(function: Function, code: Code) -> str | None:
     """Return the source of the name that a function has as a workflow; None if it is none."""
     # `@durable("name")` states the name, and otherwise it is the function's.
+    # `role_decorator` returns ("workflow" or "activity", the decorator), or None.
     match role_decorator(function, code.names):
         case "workflow", ast.Call(_, [name, *_]):
             return ast.unparse(name)
@@ -65,6 +70,7 @@ def _reads_version(workflow: Function, code: Code) -> bool:
     """Return whether a workflow or one of its helpers calls `run_version`."""
     functions = [workflow]
     for function in functions:  # The list grows during iteration.
+        # The index of that other function.
         inner = code.of(code.names.project, function)
         for node in inner.parents:
             if inner.library_name(node) == "run_version":

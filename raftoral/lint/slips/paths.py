@@ -3,6 +3,10 @@
 In ``def report(file: Path)``, the call ``file.read_text()`` may get other contents in a replay. It names nothing that
 the lint forbids, so this module infers which expressions are paths: from annotations, from ``/``, from ``.parent`` and
 so on. A *kind* is such an inferred, coarse type.
+
+`Code` is an index of one function's syntax tree; its ``bindings`` are the places that bind each variable. `DeepNames`
+infers kinds. Its ``target`` and ``top`` resolve an expression, in the function and at a module's top level, for example
+to an `External`: a library's dotted name.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ def check_paths(code: Code, uses: list[ast.Attribute], findings: Findings) -> No
     for node in uses:
         if node in findings.reported or names.kind(node.value) != "path":
             continue
+        # `rules.IO` is the lint's rule against I/O: its code, its wording (`does`) and its help.
         message = f"`{source_text(module, node)}` {rules.IO.does}"
         calls = (each.func for each in ast.walk(node) if isinstance(each, ast.Call))
         created = next(filter(_is_path_class, map(names.target, calls)), None)
@@ -118,6 +123,8 @@ class _PathNames(DeepNames):
         return super().annotation_kind(annotation, module)
 
     def _declared_result_kind(self, node: ast.expr | None) -> Kind | None:
+        # This method gives the kind of a yielded step's result. Look at the step without options such as
+        # `.timeout(...)`.
         call = innermost_call(node)
         # `ReceiveSignal("file", Path)` returns a value of that type.
         if call is not None and self.effect(call) == "ReceiveSignal" and len(call.args) > 1:
@@ -125,6 +132,7 @@ class _PathNames(DeepNames):
         return super()._declared_result_kind(node)
 
     def _variable_kind(self, variable: Variable) -> Kind | None:
+        # The expressions that are assigned to a module variable.
         match variable.values:
             case [ast.Call(callee)] if _is_path_class(self.top(variable.module, callee)):
                 return "path"

@@ -11,6 +11,10 @@ class, and a closure that reads a loop's variable after the loop has moved on.
 
 `Code` is an index of one function: the parent of each node, and the bindings and reads of each variable. A *kind* is an
 inferred type, such as "list", or "flow" for a generator of effects.
+
+``code.names.target`` resolves an expression, for example to a `Function` of the project, and ``code.names.effect`` says
+whether a call describes a step. ``code.library_name`` gives the short name of something from Raftoral, such as
+"Compute". `bound_arguments` maps a function's parameters to a call's arguments. A slip is (node, message, fix).
 """
 
 from __future__ import annotations
@@ -137,6 +141,7 @@ def _is_write_only(code: Code, parameter: str, *, is_container: bool) -> bool:
 
 
 def _is_checkpoint(code: Code, node: ast.AST) -> bool:
+    # `steps_of` returns the steps whose result the expression may be.
     return {step.effect for step in code.steps_of(node)} == {"Checkpoint"}
 
 
@@ -205,6 +210,7 @@ def _closure(code: Code, function: ast.expr) -> ast.AST | None:
     match code.bindings.get(getattr(function, "id", "")), code.names.target(function):
         case [ast.Assign(_, ast.Lambda() as assigned)], _:
             return assigned
+        # A function that is defined inside another one.
         case _, Function(outer=Function()) as inner:
             return inner.node
         case _:
@@ -308,7 +314,7 @@ def _check_capture(
             yields = (
                 each for each in ast.walk(node) if isinstance(each, ast.Yield | ast.YieldFrom)
             )
-            # So is a step whose variable is yielded inside the loop.
+            # The step also runs in time if the variable that holds it is yielded inside the loop.
             if not is_deferred and any(
                 getattr(part, "id", "") in stored_in for each in yields for part in ast.walk(each)
             ):
