@@ -11,6 +11,7 @@ import pytest
 import raftoral
 from raftoral import Compute, ForEach, Log, Parallel, Race, ReceiveSignal, Topic, Update  # noqa: F401 - for `_branch`
 from raftoral.replay.activity.context import ActivityContext
+from raftoral.replay.bytecode import evaluation
 from raftoral.replay.bytecode.lookahead import last_inlets, may_end
 from raftoral.replay.effects.base import Effect
 from raftoral.replay.effects.branches import Group
@@ -335,6 +336,19 @@ def test_the_list_of_a_loop_that_is_under_way_is_known():
 
     next(generator := branch())
     assert last_inlets(generator) == set()
+
+
+def test_wrappers_with_a_method_of_one_name_are_not_followed_in_every_order(monkeypatch):
+    """That would stall the node."""
+    names, scans, scan = dict(globals()), [], evaluation._methods_named
+    monkeypatch.setattr(evaluation, "_methods_named", lambda *it: scans.append(1) or scan(*it))
+    body = "    def run(self):\n        yield from step()\n        yield from self.inner.run()\n"
+    exec("".join(f"class Stage{n}:\n{body}" for n in range(8)), names)
+    exec("def branch():\n    yield from step()\n    yield from Stage0().run()", names)
+    next(generator := names["branch"]())
+    evaluator, scope = evaluation.Evaluator(), evaluation.Scope.of(generator.gi_frame)
+    evaluator.ending(scope, scope.function.returns)
+    assert (len(scans), evaluation.EXPRESSIONS_MAX - evaluator._expressions_left < 200) == (1, True)
 
 
 def test_a_parallel_needs_a_message_for_each_of_its_waits():

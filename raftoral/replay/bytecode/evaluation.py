@@ -89,7 +89,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from types import FrameType
 
-EXPRESSIONS_MAX: Final = 20_000
+EXPRESSIONS_MAX: Final = 5_000
 """How many expressions one question may evaluate. Further ones are unknown, so that the node's loop is not stalled."""
 NESTING_MAX: Final = 60
 """How deep expressions, variables and calls are followed. A recursive helper ends here."""
@@ -108,6 +108,7 @@ _INSTANT_EFFECTS: Final = (
 _INSTANT_METHODS: Final = frozenset({"set", "respond", "refuse"})
 """Methods whose effects take no time: `set` of a *checkpoint* (a recorded variable, `Cell`), and the two that answer
 an *update* (a message whose sender waits for a response)."""
+_WAIT_CLASSES: Final = frozenset({"ReceiveSignal", "Update", "Race", "Parallel"})
 _SEQUENCES: Final = (list, tuple, set, frozenset)
 
 type _Values = list[Any]
@@ -209,6 +210,9 @@ class Evaluator:
     def __init__(self, *, finds_all: bool = False) -> None:
         self._finds_all = finds_all
         self._expressions_left, self._nesting = EXPRESSIONS_MAX, 0
+        self._namesakes: dict[tuple[str, int], list[MethodType]] = {}
+        """The methods of each name that were found from a module, which is identified by its globals."""
+        self._is_in_namesake = False
 
     # ------------------------------------------------------------------ generators
     def ending(self, scope: Scope, exits: Iterable[int]) -> Ending:
@@ -441,9 +445,24 @@ class Evaluator:
         ):
             return [_Effect.INSTANT]
         methods = _attribute(receiver, name)
-        if receiver is _UNKNOWN:
-            methods += _helpers_named(name, scope)
-        return [it for each in methods for it in self._call_value(each, call, scope)]
+        found = [it for each in methods for it in self._call_value(each, call, scope)]
+        return (
+            [*found, *self._waits_of_namesakes(name, call, scope)]
+            if receiver is _UNKNOWN
+            else found
+        )
+
+    def _waits_of_namesakes(self, name: str, call: Call, scope: Scope) -> list[Inlet]:
+        """Return the last waits of each method of this name, for ``order.confirm()`` with an unknown ``order``."""
+        # Wrappers that each call `self.inner.run()` would otherwise be followed in every order.
+        if self._is_in_namesake:
+            return []
+        if (key := (name, id(scope.globals))) not in self._namesakes:
+            self._namesakes[key] = [*_methods_named(name, scope.globals)]
+        self._is_in_namesake = True
+        values = [it for each in self._namesakes[key] for it in self._call_value(each, call, scope)]
+        self._is_in_namesake = False
+        return [each for each in values if type(each) is Inlet]
 
     def _call_value(self, callee: Any, call: Call, scope: Scope) -> Iterable[Any]:
         kind = type(callee)
@@ -456,6 +475,8 @@ class Evaluator:
             args = (Constant(callee.__self__), *call.args)
             bound = Call(call.callee, args, call.keywords, call.unpacked)
             return self._call_value(callee.__func__, bound, scope)
+        if kind is _Instance:
+            return self._call_method(callee, "__call__", call, scope)
         # The callee is a `partial`.
         if kind is _Unbuilt and isinstance(given := callee.source, Call):
             return self._values(_completed(given, callee.scope, call), scope)
@@ -615,7 +636,11 @@ def _attribute(of: Any, name: str) -> _Values:
         return [_UNKNOWN]
     if kind is _Instance:
         method = getattr_static(of.kind, name, None)
-        return [MethodType(method, of) if type(method) is FunctionType else _UNKNOWN]
+        if type(method) is FunctionType:
+            return [MethodType(method, of)]
+        return (
+            _attribute(of.kind, name) if type(method) in (staticmethod, classmethod) else [_UNKNOWN]
+        )
     if of is None:
         return []  # The None with which a variable starts.
     if of is sys.modules["raftoral"]:
@@ -642,15 +667,28 @@ def _attribute(of: Any, name: str) -> _Values:
     return [_UNKNOWN] if value is None else _or_changed(value)
 
 
-def _helpers_named(name: str, scope: Scope) -> Iterator[MethodType]:
-    """Yield each generator method of this name in the classes that the scope's module has among its globals.
+def _methods_named(name: str, names: Mapping[str, Any]) -> Iterator[MethodType]:
+    """Yield the methods of this name of all classes that a step's result may have, given a module's globals.
 
-    This is a guess for ``yield from order.confirm()`` if the class of ``order`` is unknown, as for a step's result.
+    Those are the classes in that module, in the modules that it imports, and in the modules of its activities.
     """
-    for kind in [each for each in scope.globals.values() if issubclass(type(each), type)]:
+    modules = {id(names): names}
+    for value in [*names.values()]:
+        function = (
+            stored_attribute(value, "function") if issubclass(type(value), Activity) else None
+        )
+        if type(function) is FunctionType:
+            modules[id(function.__globals__)] = function.__globals__
+        elif type(value) is ModuleType:
+            modules[id(vars(value))] = vars(value)
+    values = [each for module in modules.values() for each in [*module.values()]]
+    for kind in {id(each): each for each in values if issubclass(type(each), type)}.values():
         method = getattr_static(kind, name, None)
-        if type(method) is FunctionType and method.__code__.co_flags & CO_GENERATOR:
-            yield MethodType(method, _Instance(kind))
+        # Only a function that can yield or name an effect is worth following.
+        if type(method) is FunctionType and not _is_ours(method.__module__):
+            code = method.__code__
+            if code.co_flags & CO_GENERATOR or not _WAIT_CLASSES.isdisjoint(code.co_names):
+                yield MethodType(method, _Instance(kind))
 
 
 def _or_changed(value: Any) -> _Values:

@@ -407,6 +407,10 @@ def _result_of(instruction: dis.Instruction, stack: _Stack) -> tuple[int, Expres
             return 0, Global(instruction.argval)
         case "LOAD_ATTR":
             return 1, Attribute(stack[-1], instruction.argval)
+        case "LOAD_SUPER_ATTR":
+            return 3, Attribute(
+                ANYTHING, instruction.argval
+            )  # It takes `super`, the class and `self`.
         case "COPY":
             return 0, stack[-count]
         case "FOR_ITER":
