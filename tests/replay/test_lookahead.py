@@ -351,6 +351,23 @@ def test_wrappers_with_a_method_of_one_name_are_not_followed_in_every_order(monk
     assert (len(scans), evaluation.EXPRESSIONS_MAX - evaluator._expressions_left < 200) == (1, True)
 
 
+def test_a_long_list_of_objects_is_followed_once():
+    """Otherwise it would use up the evaluation's budget, and count as a wait for any message."""
+
+    class Parcel:
+        def ship(self):
+            yield from step()
+
+    def branch():
+        parcels = [Parcel() for _ in range(6_000)]
+        yield from step()
+        for parcel in parcels:
+            yield from parcel.ship()
+
+    next(generator := branch())
+    assert last_inlets(generator) == set()
+
+
 def test_a_parallel_needs_a_message_for_each_of_its_waits():
     """But not after `enough`."""
     group = "yield from Parallel(None, ReceiveSignal('a'), step(), _listen('b'))"

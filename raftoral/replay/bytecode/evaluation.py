@@ -55,7 +55,7 @@ from math import prod
 from types import CodeType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.introspection import read_global, read_member, stored_attribute
+from raftoral.introspection import is_proxy, read_global, read_member, stored_attribute
 from raftoral.replay.bytecode.expressions import (
     ANYTHING,
     Assignment,
@@ -93,6 +93,8 @@ EXPRESSIONS_MAX: Final = 5_000
 """How many expressions one question may evaluate. Further ones are unknown, so that the node's loop is not stalled."""
 NESTING_MAX: Final = 60
 """How deep expressions, variables and calls are followed. A recursive helper ends here."""
+OBJECTS_MAX: Final = 200
+"""With more values, as in a loop over a long list, the objects of one class are followed once for all."""
 TEXTS_MAX: Final = 64
 """How many texts an f-string may stand for. With more, a part that has several values becomes a wildcard."""
 
@@ -290,7 +292,7 @@ class Evaluator:
         self._nesting += 1
         found = {id(each): each for each in self._evaluate(expression, scope)}
         self._nesting -= 1
-        return [*found.values()]
+        return [*found.values()] if len(found) <= OBJECTS_MAX else _by_class(found.values())
 
     def _all(self, expressions: Iterable[Expression], scope: Scope) -> _Values:
         return [value for each in expressions for value in self._values(each, scope)]
@@ -560,6 +562,20 @@ def _result_of(effect: Inlet | _Effect) -> _Text | _Effect:
     return _HANDLE if is_update or effect is _Effect.INSTANT else _UNKNOWN
 
 
+def _by_class(values: Iterable[Any]) -> _Values:
+    """Replace the application's objects by one `_Instance` of each class. Texts, effects and the like stay."""
+    kept: _Values = []
+    kinds: dict[int, type] = {}
+    for each in values:
+        kind = type(each)
+        is_special = issubclass(kind, (str, type, Effect, Enum, partial))
+        if is_special or kind.__module__ == "builtins" or _is_ours(kind.__module__):
+            kept.append(each)
+        else:
+            kinds[id(kind)] = kind
+    return [*kept, *map(_Instance, kinds.values())]
+
+
 def _is_ours(module: object) -> bool:
     return type(module) is str and module.startswith("raftoral.")
 
@@ -643,6 +659,8 @@ def _attribute(of: Any, name: str) -> _Values:
         )
     if of is None:
         return []  # The None with which a variable starts.
+    if is_proxy(of):
+        return [_UNKNOWN]  # Even to read its `__dict__` may evaluate a lazy one.
     if of is sys.modules["raftoral"]:
         return [getattr(of, name, _UNKNOWN)]  # It imports its names on first use.
     if kind is ModuleType:
