@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from typing import TextIO
 
 _ADVICE: Final = re.compile(r"(?:`|(?<!Usage): )raftoral ([a-z][^`\n]*)")
-"""Matches an advised command, after a backtick or a colon, but not the line ``Usage: raftoral ...``."""
+"""Matches an advised command, after a backtick or a colon, but not the line that starts with "Usage"."""
 
 _COMMANDS_MAX: Final = 100
 """How many different commands are remembered, since `tail` prints without end."""

@@ -1,5 +1,4 @@
 // Shows confirmation dialogs, and submits forms to the HTTP API as JSON.
-// The node describes each form in `data-` attributes. `$`, `$$`, `pending`, `keyOf` and `live` come from live.js.
 "use strict";
 
 function toast(text) {
@@ -33,7 +32,6 @@ async function call(url, body) {
     }
   }
 
-  // Like JSON.stringify, but writes a Raw as the user has typed it.
   function json(value) {
     if (value instanceof Raw) return value.text;
     if (value === null || typeof value !== "object") return JSON.stringify(value);
@@ -46,7 +44,6 @@ async function call(url, body) {
     // Spaces around a pasted id would be invisible on every page.
     const text = field.dataset.name === "id" ? field.value.trim() : field.value;
     if (!text) return undefined;
-    // An input that takes a number or a text is sent as JSON if it looks like a number or a quoted string.
     const isText = "text" in field.dataset || ("orText" in field.dataset && !/^\s*(-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d+)?|".*")\s*$/.test(text));
     return isText ? text : new Raw(field);
   }
@@ -67,8 +64,6 @@ async function call(url, body) {
   function bodyOf(scope) {
     const body = JSON.parse(scope.dataset.item ?? scope.dataset.body ?? "{}"), filled = [];
     const own = query => $$(query, scope).filter(one => one.closest("[data-item], form") === scope);
-    // Sets a dotted path such as "input.to.city". A name may contain dots itself, so descend only into existing
-    // objects.
     function put(path, value, into = body) {
       const [name, ...inner] = path.split(".");
       if (inner.length && [Object, Array].includes(into[name]?.constructor)) put(inner.join("."), value, into[name]);
@@ -137,8 +132,6 @@ async function call(url, body) {
       throw new Error(`Not sent: your earlier request may have arrived, with ${json(earlier.body)}. Send those values again, or reload the page and check the run.`);
     }
     await checkWait(form, earlier);
-    // `once` names the field by which the node recognizes a repeated request: a time for a schedule, or else a random
-    // id.
     const request = earlier ?? { typed, body, id: once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-") };
     pending.set(key, request);
     const text = await call(form.action, json({ ...once && { [once]: request.id }, ...request.body })).catch(error => {
@@ -250,7 +243,6 @@ async function call(url, body) {
   // What this tab has done about the approval on its page: "edited", "sent" without a response, "accepted" or "refused".
   let mine = "";
 
-  // Sends the decision on an approval, and shows whether it has counted.
   async function decide(form) {
     mine = "sent";
     try {

@@ -19,16 +19,11 @@ const live = (() => {
   // The other pages are more expensive, especially with a filter.
   const PAUSE_MS = IS_RUN ? 1000 : 2000, LATE_MS = 4000, GIVE_UP_MS = 100_000;
   const FOCUSABLE = "a, button, summary";
-  // The HTML of each live element as the node has last sent it, by id.
   const known = new Map($$("[data-live]").map(one => [one.id, one.outerHTML]));
-  // `newest` is the last page that was received, and `tag` identifies it to the node, which responds with 204 if
-  // nothing has changed. Requests are numbered, so that a late response cannot replace a newer one: `sent` and
-  // `applied`.
   let timer, newest, tag = "", sent = 0, applied = 0, isLeaving = false;
   // When the next response is due, and since when a received change is not shown.
   let dueAt = performance.now() + PAUSE_MS, deferredAt;
 
-  // Returns the URL to poll: without the slider's position, and with `top`, so that new runs do not shift the rows.
   function address() {
     const url = new URL(location);
     ["at", "generation", "started"].forEach(name => url.searchParams.delete(name));
@@ -127,7 +122,6 @@ const live = (() => {
     if (document.hidden) return;
     const started = performance.now();
     await refresh();
-    // Poll an expensive page less often, so that it does not keep the node busy.
     const pause = IS_RUN ? PAUSE_MS : Math.max(PAUSE_MS, 3 * (performance.now() - started));
     clearTimeout(timer);
     timer = setTimeout(poll, Math.min(pause, 30_000));

@@ -51,8 +51,6 @@
     return box && line ? [{ x: box.x + box.width / 2, y: box.y - 16, height: 0 }] : [];
   }
 
-  // Shows a *stop*, the state of the run after `stop.position` events. `reached` has the position at which the run
-  // first reached each source location. A parked run is one that is blocked.
   function draw(stop, reached, isOver, isParked) {
     const holds = word => word[0] === "-" ? !holds(word.slice(1)) : reached[word] <= stop.position;
     $$("[data-at]", svg).forEach(one => one.classList.toggle("on", one.dataset.at.split(" ").filter(Boolean).every(holds)));
@@ -84,7 +82,6 @@
     if (here.length) reveal(pane, here[0][0].y * scale, here[0][0].x * scale);
   }
 
-  // On a workflow's page, shows how many runs wait at each step, and how many have failed there.
   function showTotals() {
     badges.replaceChildren();
     const steps = shapes.filter(one => one.is("step")), nameOf = shape => shape.element.lastElementChild.textContent.split(" ")[0];
@@ -107,7 +104,6 @@
   // ---------------------------------------------------------------- the slider
   const WINDOW = 50, DEBOUNCE_MS = 60;
   const slider = $("#at"), url = $("#replay").dataset.stops;
-  // Stops are fetched WINDOW at a time. `windows` has the promise of each such range, by its first position.
   let windows = new Map(), shownHistory = historyId(), replay, debounceTimer, playing;
   // A position means something only in one generation of one run. An id can be used again.
   function historyId() {

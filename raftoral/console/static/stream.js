@@ -5,7 +5,6 @@
   if (!card) return;
   const SOURCES_MAX = 100, TEXT_MAX = 20_000, RECONNECT_MS = 250, QUIET_MS = 1000, REFUSED_MS = 10_000;
   const list = $("dl", card), note = $("header span", card), rows = new Map();
-  // `last` is the id of the newest item, after which the next request continues. `isCut`: some text was dropped.
   let events, timer, last = "", missed = 0, isCut = false;
 
   function remove(source) {

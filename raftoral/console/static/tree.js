@@ -17,7 +17,6 @@
     return Object.entries(value).map(([key, one]) => branch(`${JSON.parse(key)}`, one));
   }
 
-  // Returns the row of one value. Its children are built only when it is first unfolded.
   function branch(label, value, open = false) {
     const text = json(value), row = make("div", "item"), copy = make("button", "plain", "Copy");
     const folds = text.length > (typeof value === "string" ? PREVIEW : 2);
@@ -45,7 +44,6 @@
     }
   });
 
-  // A button with `data-query` runs a query of the run, and shows the result as a tree.
   addEventListener("click", async ({ target }) => {
     if (!target.dataset.query) return;
     const shown = await call(target.dataset.query).then(text => branch("", parse(text)['"value"'], true), error => make("p", "wrong", error.message));
