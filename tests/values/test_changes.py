@@ -125,7 +125,9 @@ def history(shop, rules, monkeypatch):
             "checked_input",
             lambda *given, **options: check(*given, rules, **options),
         )
-        patch.setattr(World, "_start_command", lambda *a: replace(command(*a), rules=rules.number))
+        patch.setattr(
+            World, "_start_command", lambda *a, **k: replace(command(*a, **k), rules=rules.number)
+        )
         world.start("order", INPUT)
         world.signal("run", "go")
         world.run()

@@ -17,8 +17,8 @@ from tests.runtime.execution.slow_code import LIMIT_S, VirtualWatchdog, compute,
 def slowly(function):
     """Return a function that computes whenever it has a result under the watchdog."""
 
-    def slow(*arguments):
-        result = function(*arguments)
+    def slow(*arguments, **options):
+        result = function(*arguments, **options)
         if result is not None and not VirtualWatchdog.current.may_enter():
             compute()
         return result

@@ -217,7 +217,7 @@ async def test_a_backfill_is_refused_beside_runs_of_an_earlier_calendar():
 async def test_a_backfill_that_cannot_search_for_earlier_runs_starts_none():
     """A single time needs no search."""
 
-    async def unavailable(*_arguments):
+    async def unavailable(*_arguments, **_options):
         raise Unavailable("group 2 is down")
 
     async with virtual_node(REGISTRY) as node:
