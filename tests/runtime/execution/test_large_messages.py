@@ -59,9 +59,9 @@ async def test_heartbeats_are_sent_between_conversions(monkeypatch):
     def keep_alive(_host):
         calls.append("heartbeat" if VirtualWatchdog.current.may_enter() else "watched")
 
-    def noting(name, function, *arguments):
+    def noting(name, function, *arguments, **options):
         calls.append(name)
-        return function(*arguments)
+        return function(*arguments, **options)
 
     monkeypatch.setattr(Host, "keep_alive", keep_alive)
     monkeypatch.setattr(updates, "read_message", partial(noting, "read", updates.read_message))
