@@ -158,7 +158,9 @@ def probe(monkeypatch: pytest.MonkeyPatch, journey: list[Journey]) -> None:
 
         @wraps(method)
         def probed(*args: Any, **kwargs: Any) -> Any:
-            seen = look(*args) if journey else None
+            # The driver passes the token of an attempt by keyword.
+            token = (kwargs["done"], kwargs["token"]) if "token" in kwargs else ()
+            seen = look(*args, *token) if journey else None
             if seen is not None:
                 journey[0].say(*seen)
             return method(*args, **kwargs)
