@@ -1,4 +1,4 @@
-"""The keywords of the language by category, for syntax highlighters.
+"""The keywords of the `.rwf` workflow language by category, for syntax highlighters.
 
 A test checks that each keyword of the grammar is in exactly one group. The ``CONTEXTUAL_`` patterns are for words that
 are keywords only in certain surroundings, and may be names elsewhere.

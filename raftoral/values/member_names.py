@@ -34,8 +34,11 @@ def fit(data: bytes, limit: int = VALUE_BYTES_MAX) -> bytes:
 
     ``data`` must be valid. It is returned itself if it needs no change, or if dropping names would not help.
 
-    A run of an old release may have no larger values (`allows_large`), and also has that release's small limit for its
-    whole history. So its values lose their repeated names even if they would fit.
+    ``limit`` is the most that the caller accepts. It may be above `VALUE_BYTES_MAX`, the size beyond which a value
+    counts as *large*.
+
+    A run that an old release has started may not have large values (`allows_large` is false), and its whole history has
+    a smaller limit too. To save space there, its values lose their repeated names even if they would fit.
     """
     # Leave room for what an event, or the encryption, adds around the value.
     target = min(limit, VALUE_BYTES_MAX - SPARE_BYTES)
@@ -44,7 +47,8 @@ def fit(data: bytes, limit: int = VALUE_BYTES_MAX) -> bytes:
     # Without the pattern's first byte there is no named member. This test is many times faster than the search.
     if _NAMED.pattern[0] not in data:
         return data
-    # A value that would still be large without its names keeps them: release 0.7 could not store it either.
+    # From here on, `limit` is about the most that release 0.7 could store. A value that exceeds it even without names
+    # keeps them, since dropping them would not bring it within that size.
     limit, count = min(limit, VALUE_BYTES_MAX + SPARE_BYTES), len(_NAMED.findall(data))
     # There are no names, or the value would be too large even without them.
     if not count or len(data) - count * _NAME_BYTES_MAX > limit:
@@ -55,8 +59,8 @@ def fit(data: bytes, limit: int = VALUE_BYTES_MAX) -> bytes:
     _drop_repeated(form, first)
     if len(shorter := wire.pack(form)) <= target:
         return shorter
+    # That was not enough, so drop the first occurrences too. The name is a member's last item.
     for member in first.values():
-        # The name is the last item.
         member.pop()
     shortest = wire.pack(form)
     return shortest if len(shortest) <= limit else data
@@ -77,10 +81,10 @@ def _drop_repeated(form: Any, first: dict[tuple[Any, ...], list[Any]]) -> None:
 
 
 def has_stored_name(value: Any) -> bool:
-    """Return whether a value has a name that was read from bytes, and not just written from a member.
+    """Return whether a value contains a member whose name was decoded from stored bytes.
 
-    Such a value must keep its names: packing it again must give the bytes that are already stored. `TaggedInt` is a
-    member in memory, and its ``extra`` is the name.
+    Such a value must keep its names: packing it again must give the bytes that are already stored. In memory, a member
+    is a `TaggedInt` whose ``extra`` is the name. It ``is_new_member`` if it was made from a Python enum instead.
     """
     if type(value) is TaggedInt:
         return type(value.extra) is str and not value.is_new_member

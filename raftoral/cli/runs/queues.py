@@ -31,7 +31,7 @@ def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
     if has_subcommand(context):
         return
     with client(node) as http:
-        # Say if Django's tasks still wait in the application's database, and so are in no queue yet.
+        # Say if tasks still wait in the outbox, a table in the application's database. They are in no queue yet.
         note_backlog(http, "they are not counted as waiting")
         views = http.queues()
         # An attempt that has timed out keeps its place in the queue while its code still runs. It counts as running,

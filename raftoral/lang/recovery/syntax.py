@@ -8,7 +8,14 @@ the author intended. No repair adds or removes a line. If none works, the statem
 *cut*.
 
 A *guess* is a diagnosis with an optional repair (``edits``). A *habit* is a guess that recognizes syntax from another
-language, and *advice* is a habit without a repair. `Explanation._best` prefers, in this order:
+language, and *advice* is a habit without a repair. Four flags say how far a guess can be trusted:
+
+    safe           it is the only plausible reading
+    is_confident   it is trusted even if the program has other errors
+    is_complete    the repaired line is the whole fix, so it can be offered as one
+    is_unlikely    the repair lets parsing go on, but is probably not what the author meant
+
+`Explanation._best` prefers, in this order:
 
 1. advice that is marked as safe;
 2. a likely repair after which the text parses, and its line type-checks;
@@ -66,10 +73,12 @@ class _LineErrors:
 class Explanation:
     """The diagnosis of a source: ``reports`` holds its syntax errors, and ``text`` the repaired source.
 
-    ``judge`` is used to choose between repairs. It returns the lines with other errors in a text, or None if it
-    cannot check the text. That works only for the last syntax error, because the text must parse. The caller
-    therefore type-checks `text` in the end. If a repair turns out to be wrong, it tries again, and passes that line in
-    ``refuted``.
+    Several repairs may parse, so ``judge`` helps to choose: it type-checks a repaired text, and returns the lines with
+    errors, or None if it cannot check that text. A text must parse to be judged, so only the repairs of the last syntax
+    error can be.
+
+    The caller therefore type-checks the final `text` too. If that shows an earlier repair to be wrong, the caller
+    builds a new `Explanation`, and passes the repair's line in ``refuted``.
     """
 
     def __init__(
@@ -81,8 +90,8 @@ class Explanation:
     ) -> None:
         self._refuted = refuted
         self._source, self._judge, self._scanner = source, judge, Scanner(parser)
-        # `CLOSE` is the private character by which repairs insert a `}`. If the source has it, use another invalid one
-        # there.
+        # A repair must not add a line, so it writes the private-use character `CLOSE` for a `}` that belongs on a line
+        # of its own. If the source itself contains that character, replace it by another invalid one.
         self._text = source.text.replace(CLOSE, "\ue001")
         self._tokens = [self._scanner.first]
         self._errors: list[_LineErrors] = []
@@ -131,8 +140,9 @@ class Explanation:
             # The offset of the next error; beyond the end if there is none.
             at = size - self._remaining(cut)
             is_balanced = all(gone.count(a) == gone.count(b) for a, b in ("()", "[]", "{}"))
-            # An error at the first token of a line may be a remnant of what was cut. One later in a line shows that
-            # the parser has accepted the start of that line.
+            # Has parsing resumed after the cut? If the next error is at the start of a line, it may be a remnant of the
+            # statement that was cut. If it is later in its line, the parser has accepted the start of that line.
+            # `masked` is the text with the contents of its strings hidden.
             has_resumed = error.at < at < size and at > line_at(error.masked, at)[0]
             if at > size or (is_balanced and has_resumed):
                 return cut
@@ -154,7 +164,8 @@ class Explanation:
             return certain
         habit_repairs, tried = self._try_repairs(error, habits)
         advice = next((guess for guess in habits if not guess.edits), None)
-        # Deleting a word often yields a valid program, but not the intended one.
+        # Take the guesses after which the whole text parses. If there is advice, take only the confident ones: deleting
+        # a word often yields a valid program, but not the intended one.
         parsing = [
             guess for left, guess in tried if left < 0 and (guess.is_confident or advice is None)
         ]
@@ -173,7 +184,7 @@ class Explanation:
     ) -> tuple[list[tuple[int, Guess]], list[tuple[int, Guess]]]:
         """Return the ``habits`` that get past the error, and all guesses that get past its line.
 
-        Each comes after the number of characters left after the next error. Fewer is better; -1 means that it parses.
+        Both lists hold pairs (``left``, guess). A lower ``left`` is better, and -1 means that the text parses.
         """
         size = len(self._text)
         habit_repairs = []
@@ -187,7 +198,8 @@ class Explanation:
                 habit_repairs.append((left, guess))
         _, line_end = line_at(error.masked, error.at)
         typos = [(self._remaining(guess.edits), guess) for guess in error.typos()]
-        # Where a repair has failed to type-check, do not try single tokens (RWF0001) again.
+        # RWF0001 is the code of a plain unexpected token. Do not try such a guess again in a line whose repair has
+        # failed to type-check.
         typos = [
             (left, guess)
             for left, guess in typos
@@ -201,7 +213,8 @@ class Explanation:
     def _best_habit(self, repairs: list[tuple[int, Guess]], advice: Guess | None) -> Guess:
         """Return the repair that gets furthest. If it is in doubt, weaken it or prefer the ``advice``."""
         left, best = min(repairs, key=lambda pair: pair[0])
-        # If the repaired text parses, the checker must have rejected this line.
+        # If the repaired text parses (`left` is -1), `_best` has considered this repair already and passed it over, as
+        # when its line does not type-check. It is then in doubt, like one that was refuted earlier.
         if left >= 0 and not self._is_refuted(best):
             return best
         if best.safe:
@@ -264,7 +277,7 @@ class Explanation:
 
         line = current.place(guess.span.start)[0]
         last = self._errors[-1] if self._errors else None
-        # An unexplained error directly after skipped code is a follow-on error.
+        # A plain unexpected token directly after a cut is probably a consequence of that cut, and no new error.
         follows = (
             last is not None
             and not last.guesses[-1].edits

@@ -1,11 +1,12 @@
 """Find values that may differ between processes: the order of a set that passes through a helper, and local time.
 
 A replay on another node must take the same steps in the same order. But with ``def tags(order): return
-set(order.tags)``, the loop ``for tag in tags(order)`` has another order in each process. RPY18 reports that only if the
-function itself shows the set. This module applies the same rule again, with what `DeepNames` infers from the bodies of
-helpers, and reports a *slip* (RPY38). It also reports ``.astimezone()`` without a zone.
+set(order.tags)``, the loop ``for tag in tags(order)`` has another order in each process. The lint's rule RPY18 reports
+a loop over a set, but it does not look into helpers such as `tags`. This module applies that rule again, with what
+`DeepNames` infers from the bodies of helpers. It also reports ``.astimezone()`` without a zone.
 
-A slip is a misuse that Python accepts. A *kind* is a value's inferred type, such as "set".
+Both are reported as *slips* (RPY38), misuses that Python accepts. A *kind* is a value's inferred type, such as
+"set".
 
 `Code` is an index of one function's syntax tree; its ``bindings`` are the places that bind each variable.
 ``code.names`` infers kinds, and resolves a callee to a `Function` of the project. Plain `Names` does so without reading

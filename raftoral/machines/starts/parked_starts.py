@@ -1,15 +1,16 @@
 """Handles a *parked start*: a child that no deployed version accepts yet.
 
 A new release of `order` calls the child `invoice`, whose code is deployed ten minutes later. If that call failed, the
-order would compensate its steps because of a mere mismatch between deploys. If the start waited in the parent's queue
-of outgoing messages, it would be invisible, and would block the purge of runs. So the child is created all the same, as
-a *parked* (blocked) run that is ``unstarted``: it has no code, no node executes it, and it is in no queue. It can be
-shown and cancelled, and collects messages like any run. The same happens if the child's workflow exists, but refuses
-the input.
+order would undo its steps because of a mere mismatch between deploys. If the start waited in the parent's queue of
+outgoing messages, no operator would see it.
+
+So the child is created all the same, as a *parked* (blocked) run that is marked ``unstarted``: it has no code, and no
+node executes it. It can be shown and cancelled, and collects messages like any run. The same happens if the child's
+workflow exists, but refuses the input. The original request is kept in `start_requests`.
 
 The wait ends in one of three ways:
 
-- A version that accepts it is deployed. The group's leader notices that
+- A version that accepts it is deployed. The leader of the child's Raft group notices that
   (`raftoral.runtime.control.sweeps.parked_starts`), and `start` gives the child that version.
 - A release corrects the parent's call (`raftoral.machines.runs.refused_calls`), and `correct` passes that on.
 - It is cancelled or terminated. It then ends at once, and a parent that awaits it gets the refusal.
@@ -63,13 +64,14 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
     """
     if not isinstance(error, InvalidInput | UnknownDefinition):
         return None
-    # An id without a slash is that of a scheduled run, whose workflow is gone.
+    # A child's id has a slash, as in `order-7/0/invoice`, so an id without one is that of a scheduled run. Such a run
+    # waits if its input is refused, but not if its workflow is unknown.
     if "/" not in begin.run_id and isinstance(error, UnknownDefinition):
         return None
     refusal = refusal_of(error)
     error_name, _message = refusal
-    # The parent's code may have declared that it expects this error (`raises`). And the policy `REVIVE` only retries an
-    # existing child, and never starts one.
+    # If the parent's code has declared that it expects this error (`raises`), it gets the error. And a message with the
+    # policy `REVIVE` only asks to retry an existing child, so it must not create one.
     if error_name in begin.raises.split() or begin.policy == commands.REVIVE:
         return None
     # The run has no code yet, so the two fields that identify its code, a hash and an index in the catalog, are empty.
@@ -83,8 +85,8 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
         policy=begin.policy,
         parent=begin.parent,
         rules=rules.number,
-        # `JOIN` is the ordinary policy; any other comes from a retried parent. If such a start retries an existing run,
-        # `thorough` has it repeat every failure that led to that run's end.
+        # The policy says what to do if the id is in use. An ordinary start joins that run (`JOIN`), whereas a retried
+        # parent may ask to retry it. With `thorough`, that retry repeats every failure that led to the run's end.
         thorough=begin.policy != commands.JOIN,
         refusal=refusal,
         # The parameters' names, if the input is positional.
@@ -98,10 +100,10 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
     former = None if old is None else children.parent_of(old.parent)
     if old is None or not old.unstarted or parent is None or former is None:
         return ok_result("dropped")
-    # `asked` is the log index of a request. Accept only a newer request from the same step of the same parent.
+    # A `parent` field identifies a request: the parent run, its step, and `asked`, the log index at which the step
+    # asked for the child. Accept only a newer request from the same step of the same parent.
     if former.asked >= parent.asked or replace(former, asked=parent.asked) != parent:
         return ok_result("dropped")
-    # ``Run.parent`` identifies the request: the parent, its step, and ``asked``.
     run = old._replace(parent=command.parent)
     first, *others = runs.history(context.txn, old.id)
     if old.live:
@@ -122,7 +124,8 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
         times = runs.event_times(context.txn, old.id)
         run = runs.put_history(context.txn, run, [first, *others], times)
         context.events.append(RunCreated(run, first))
-    # The child has been stopped. Its parent ignores the report for the old request, so send one for the new.
+    # The child was cancelled or terminated, and has reported its end for the old request. The parent waits for the new
+    # request and ignores that report, so send it again.
     elif isinstance(end := history.decode(others[-1]), history.RunEnded):
         run = children.report_end(context, run, end)
     runs.put(context.txn, run, old)
@@ -167,7 +170,8 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
         input_hash=starting.input_hash(accepted),
         catalog_index=accepted.catalog_index,
         search=tuple(accepted.search),
-        # A run with a generation above 0 may have earlier histories, which it must outlive.
+        # `retention` is how long the run is kept after its end. A run whose `generation` is above 0 may still have the
+        # histories of earlier generations, so its retention must not shrink.
         retention=max(accepted.retention, old.retention) if old.generation else accepted.retention,
         id_retention=accepted.id_retention,
         unstarted=False,
@@ -176,7 +180,8 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
     )
     first = starting.first_event(context, run, given, starting.check_rules(accepted.rules))
     events = [history.encode(first, floats=True)]
-    # The parent had asked for a queue. The child enters it now, and is paused until the queue lets it run.
+    # The parent's call named a queue that limits how many runs start. The child enters that queue only now, and is
+    # paused until its turn comes.
     if request.queue:
         place = request.queue, request.key, request.priority
         run = starting.enqueue(context, run, *place, ordered=True)

@@ -102,11 +102,11 @@ def lost_field(replay: Replay) -> str:
 
 
 def _why_busy(replay: Replay, since_check: Sequence[h.Event]) -> str:
-    """Return what a run has done or is doing that a true result of its last check would have skipped, or "".
+    """Return why a run has done more than wait since its last `HistoryIsLong`, or "" if it has only waited.
 
-    ``since_check`` has the events after that check.
+    ``since_check`` has the events after that call.
     """
-    # The events are not enough, since an attempt of an activity leaves none until it ends.
+    # Look at the pending steps first, since an activity that is still running has no event yet.
     for wait in replay.waits.values():
         # A callback is a step that an external system completes. This one is open, but no code waits for it.
         is_unawaited = isinstance(wait, CallbackWait) and not replay.callbacks.is_awaited(wait)
@@ -161,7 +161,8 @@ def _is_length_check(event: h.Event) -> bool:
 
 def _is_no_work(event: h.Event) -> bool:
     """Return whether an event has brought nothing into the code, and has done nothing outside the run."""
-    # An update is no work only if it was refused, and its handler has changed no variable (which sets `replayed`).
+    # An update counts as no work only if it was refused, and its handler has changed no variable. `replayed` is set if
+    # the handler has changed one.
     if isinstance(event, h.UpdateAnswered):
         return not (event.ok or event.replayed)
     return isinstance(

@@ -5,9 +5,11 @@ Version 4 of `checkout` gets 10 % of the new runs, as a *canary*, and is rolled 
 its starts are refused. They leave no run, so the canary would look flawless. `raftoral.runtime.control.starts`
 therefore reports each such refusal here, and the canary counts it as a failed run.
 
-Each node counts in memory, and starts from zero after a restart. New refusals then count again, and so do the refused
-starts of children, which are tried regularly. A count belongs to one *share*, the canary's percentage of the new runs,
-and starts again when an operator sets another.
+Each node counts in memory, so a restart loses its counts. They grow again with new refusals. Those include the starts
+of children that were refused earlier, since such a start is tried again regularly.
+
+When an operator changes the canary's *share*, its percentage of the new runs, the count starts from zero. So each count
+carries the time at which the share was set, ``since``.
 """
 
 from __future__ import annotations

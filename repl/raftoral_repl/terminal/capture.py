@@ -26,8 +26,9 @@ class Capture(NamedTuple):
 def capture_output() -> Iterator[Capture]:
     """Send both standard streams to a file, which unlike a pipe never blocks its writer.
 
-    Their descriptors are diverted too, since log handlers and subprocesses keep those. A Windows console is drawn
-    through them, so there only `sys.stdout` and `sys.stderr` are.
+    On Unix, the file descriptors 1 and 2 themselves are diverted, since log handlers and subprocesses write to them
+    without looking at `sys.stdout`. On Windows, the screen is drawn through those descriptors, so they must stay as
+    they are. There, only `sys.stdout` and `sys.stderr` are replaced.
     """
     with ExitStack() as stack:
         folder = stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True))

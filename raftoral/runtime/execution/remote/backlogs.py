@@ -45,13 +45,18 @@ class Backlog(Line):
         self.without_taker_since: float | None = now
         """Since when it has had no session, for operators; None while it has one."""
         self.is_inviting = False
-        """Whether it grants no slot permit yet, because nodes that have the activity were just asked to open
-        sessions."""
+        """Set for a moment in a new backlog, while the nodes that have its activity are invited to open sessions.
+
+        No slot permit is granted during that time.
+        """
         self.jobs: OrderedDict[RemoteJob, None] = OrderedDict()
         """The jobs that any session may take."""
         self.probes: OrderedDict[RemoteJob, None] = OrderedDict()
-        """The *probes*: calls of an activity that only ask the application's database whether a step's transaction has
-        committed. They need no slot."""
+        """The *probes*, which are jobs that need no slot.
+
+        An activity may write to the application's database in a transaction. A probe does not do that work, but only
+        asks the database whether a step's transaction has committed.
+        """
 
     @property
     def needs_taker(self) -> bool:
@@ -60,8 +65,8 @@ class Backlog(Line):
 
     def wait_reason(self) -> str:
         """Return why its steps are not running, for an operator."""
-        # A taker has fewer slots for activities that need a process of their own; `pool_of` says which number applies.
-        # A silent session has stopped responding, but has not expired yet.
+        # A taker has two pools of slots: one for activities that need a process of their own, and one for the others.
+        # `pool_of` selects the pool of this shape. A silent session has stopped responding, but has not expired yet.
         slots = sum(
             each.slots[each.pool_of(self.shape)] for each in self.sessions if not each.is_silent
         )
@@ -92,7 +97,7 @@ class Backlog(Line):
     def revoke(self) -> None:
         """Return the waiting steps to their runs, which decide again where they go.
 
-        This follows a change in which processes have the activity.
+        This is called when the set of processes that have the activity has changed.
         """
         # Those that wait for their queue's limits, and those that wait for a slot.
         for slot_permit in [*self.queued, *(waiting for _, _, waiting in self._heap)]:
