@@ -45,6 +45,7 @@ def _passes_on(wrapper: Any, inner: object) -> bool:
     args, kwargs = node.args.vararg, node.args.kwarg
     if args is None or kwargs is None:
         return False
+    # The call must repeat the wrapper's own parameters exactly, such as `self, *args, **kwargs`.
     own = [each.arg for each in (*node.args.posonlyargs, *node.args.args)]
     passed = ", ".join([*own, f"*{args.arg}", f"**{kwargs.arg}"])
     nodes = [each for statement in node.body for each in ast.walk(statement)]

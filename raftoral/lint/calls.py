@@ -33,7 +33,8 @@ def check_calls(names: Names, visitor: Visitor) -> None:
         is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
         if is_compensation:
             parts = node.args
-        # `effect` is also "Compute" for an option, as in `Compute(...).retry(3)`. `External` means the class itself.
+        # Check only the call `Compute(...)` itself, whose function is a class of Raftoral's, and so is `External`. An
+        # option such as `Compute(...).retry(3)` has the same `effect`, but its arguments are not the activity's.
         elif effect == "Compute" and isinstance(names.target(node.func), External):
             parts = node.args[1:]
         else:

@@ -1,24 +1,25 @@
-"""Keeps whatever would win a race from overtaking a message that was acknowledged earlier.
+"""Makes a race fair: nothing may win it ahead of a message that was acknowledged earlier.
 
-A run races the signal ``withdrawn`` against a manager's approval. At 9:00 the customer withdraws the claim. The
-application writes that signal to its *outbox*, a table whose rows are delivered a little later. At 9:01 the manager
-approves. The decision reaches the run first, but it must not win.
+A run races the signal ``withdrawn`` against a manager's approval:
 
-A *contender* is what would end a pending step: a timer, a signal, an update, a topic's event, a callback's result or a
-decision. Its time is when it was due, or was acknowledged. An earlier message for a *rival*, another branch of the
-race, can be in three places:
+    9:00  The customer withdraws. The application writes the signal to its *outbox*, a table that is delivered later.
+    9:01  The manager approves. That decision reaches the run first, but it must not win.
 
-- In an outbox, or on its way from a topic. These *sources* are asked, in that order since an outbox feeds topics, until
-  they have delivered all that they had at the contender's time.
-- In the mailbox of a step that is waiting for it. The run takes the oldest message first (`raftoral.owner.mailboxes`).
-- In the mailbox of a step that a busy branch has yet to reach (`raftoral.replay.rivalry`). The contender waits for that
-  branch's steps, unless it is a timer, whose purpose is to limit them.
+The approval is a *contender*: something that would end a pending step. So is a timer that is due, or any other message.
+The other branches of its race are its *rivals*. The contender must wait while a rival may have an earlier message,
+which can be in three places:
 
-A run without such a rival asks nothing, and neither does a message for a branch that never ends, such as a listener.
-`raftoral.owner.advancing` delays the contenders.
+1. In a *source*: the outbox, or a topic (a publish-subscribe channel). The contender waits until each source has
+   delivered all that it had at the contender's time. The outbox is asked first, since it also feeds topics.
+2. In the run's mailbox, while a rival is waiting for it. That needs nothing here, since the run takes the oldest
+   message first (`raftoral.owner.mailboxes`).
+3. In the mailbox, while the rival is still busy with the steps before its wait (`raftoral.replay.rivalry`). The
+   contender waits for those steps. A timer does not, since its purpose is to limit how long they take.
+
+This module only answers whether a contender must wait; `raftoral.owner.advancing` delays it.
 
 An `Inlet` is a way by which a message reaches a branch, such as "the signal ``withdrawn``". An `Arrival` is a message's
-place in the order of all messages of its run.
+place in the order of all messages of its run, with its time in ``at``.
 """
 
 from __future__ import annotations
@@ -53,15 +54,20 @@ class Behind(Enum):
     """What a message has to wait for."""
 
     DELIVERY = auto()
+    """A source may still deliver an earlier message."""
     STEP = auto()
+    """A rival has an earlier message in the mailbox, and must finish its steps before it can take that."""
 
 
 class Barrier(NamedTuple):
-    """How a node asks the sources what they have delivered to a run.
+    """The callbacks with which a node asks the sources what they have delivered to a run.
 
-    ``clear_until`` asks the outbox, and ``delivered_until`` the topics. Each gets a time, and returns until when the
-    run has all messages of that source. If that is earlier than the given time, the node processes the run again once
-    it has changed, or once the outbox ``is_overdue``; see `raftoral.owner.outbox_timers`.
+    ``clear_until`` asks the outbox, and ``delivered_until`` asks the topics. For example, ``clear_until(run, 9:01)``
+    returns 8:59 if the outbox is known to have delivered only the messages up to 8:59. The contender then waits, and
+    the node processes the run again when the source has caught up.
+
+    ``is_overdue`` says that the outbox has been behind for too long, so that an operator must be told
+    (`raftoral.owner.outbox_timers`). The defaults describe a cluster without sources.
     """
 
     has_outbox: Callable[[], bool] = lambda: False
@@ -119,7 +125,11 @@ class Barrier(NamedTuple):
 
 
 def time_before(run: Run, arrival: Arrival) -> int:
-    """Return the run's time just before a message. Its own time would not do, since an outbox may still list it."""
+    """Return the run's time one millisecond before a message.
+
+    The sources are asked about that time. If they were asked about the message's own time, an outbox that still lists
+    this very message would make it wait for itself.
+    """
     # `clock_offset` converts from the time of the Raft log to the run's own clock.
     return arrival.at - run.clock_offset - 1
 
@@ -129,8 +139,9 @@ def earlier_at(
 ) -> Inlet | None:
     """Return one of the ``inlets`` that has a message from before ``arrival``, or None.
 
-    A branch that waits for several messages in parallel cannot end by one of them. So an inlet counts only if those
-    ``beside`` it have an earlier message too.
+    A branch that waits for ``paid`` and ``packed`` in parallel ends only when it has both, so an earlier ``paid`` alone
+    would not have won the race. ``inlet.beside`` has the possible inlets of each such parallel wait. The inlet counts
+    only if each of those waits has an earlier message.
     """
 
     def is_earlier(inlet: Inlet) -> bool:

@@ -4,12 +4,20 @@ A charge that the bank declines has had no effect. One that times out may have g
 failures, a saga would not refund the second. So `failed_event`, which builds the failed end of every attempted step,
 records an `AttemptOutcome` with the failure.
 
-An interrupted attempt has an unknown outcome unless its node proves that it never started. An exception of the
-activity's own means what `raftoral.replay.errors.outcomes` says. `raftoral.replay.attempt_outcomes` reads the result.
+The outcomes are:
+
+    NOT_STARTED   the activity was never called
+    NO_EFFECT     it raised an ordinary exception, such as the bank's refusal
+    PARTIAL       it stopped early for a cancellation, or failed after it had saved a *part* (an intermediate result)
+    DONE          it returned, but its result could not be stored
+    UNKNOWN       it was interrupted, or its response was lost
+
+A ``wait`` below is the pending step, and ``wait.outcome`` is the outcome of its earlier attempts. ``wait.rules`` has
+the behaviour of the release that started the run. Early releases did not record outcomes (``records_outcomes``), and
+their runs must keep behaving as they did.
 
 A stored failure is ``[name, message, details, ...]``. Raftoral keeps notes of its own, called *marks*, among the
-details, and the helpers at the end add and remove them. A *part* is an intermediate result that an activity has
-recorded with `remember`. `Rules.records_outcomes` is false only for the runs of early releases.
+details. The helpers at the end of the module add and remove them.
 """
 
 from __future__ import annotations
@@ -33,16 +41,17 @@ if TYPE_CHECKING:
 def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> ActivityEnded:
     """Return the event that ends a step with ``failure``.
 
-    ``last`` is the outcome of its last attempt, unless the failure itself says that this may have taken effect.
+    ``last`` is the caller's view of the last attempt. The failure overrides it if it implies a possible effect, as a
+    timeout does.
     """
-    # `wait` is the pending step, and `wait.outcome` the outcome of its earlier attempts. That counts if the last
-    # attempt never started.
+    # If the last attempt never started, the earlier attempts decide.
     outcome = wait.outcome if last is AttemptOutcome.NOT_STARTED else last
     if (implied := outcome_of_failure(failure)).may_have_effect:
         outcome = implied
     elif outcome is AttemptOutcome.UNKNOWN:
-        failure = keep_outcome_unknown(failure, always=True)  # Workflow code can read that mark.
-    # The step has recorded `parts`, or an attempt has `reached` some.
+        # Mark the failure too, since workflow code sees only the failure, and not the event's outcome.
+        failure = keep_outcome_unknown(failure, always=True)
+    # `wait.parts` has the step's saved parts, and `wait.reached` counts those that its attempts got through.
     elif wait.parts or wait.reached or wait.outcome is AttemptOutcome.PARTIAL:
         outcome = AttemptOutcome.PARTIAL  # Some attempt has done part of the work.
     # The events of early releases have no such field, and their runs keep that form.
@@ -54,13 +63,14 @@ def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> A
 
 def outcome_of_raising(wait: ComputeWait, name: str, classes: Sequence[str]) -> AttemptOutcome:
     """Return the outcome of an attempt that started and failed, unless its failure implies another one."""
-    # `name` and `classes` are the exception's. `cancelling` says that the step's branch has been cancelled, and `undo`
-    # is the step's compensation.
+    # `name` and `classes` describe the exception that the attempt raised. In the first case, the step's branch has been
+    # cancelled (`cancelling`), and the attempt has ended with that cancellation.
     if wait.cancelling and name == "Cancelled":
         if wait.outcome is AttemptOutcome.UNKNOWN:
             return AttemptOutcome.UNKNOWN  # A cancellation says nothing about earlier attempts.
         if wait.effect.options.undo is not None or wait.in_saga:
-            # A cancellation does not interrupt such a step of a saga, so the activity has stopped by itself.
+            # The step has a compensation (`undo`), or its saga has earlier steps to undo. A cancellation does not
+            # interrupt such a step. So the activity has noticed the cancellation, and has stopped by itself.
             return AttemptOutcome.PARTIAL
         return outcome_of_interruption(wait)
     # asyncio has cancelled the activity's task, which can happen in the middle of its work.
@@ -75,7 +85,8 @@ def outcome_of_raising(wait: ComputeWait, name: str, classes: Sequence[str]) -> 
 def outcome_of_interruption(wait: ComputeWait) -> AttemptOutcome:
     """Return the outcome of a cancelled step's interrupted attempt.
 
-    It is unknown. In the runs of early releases, it counts only if the step has a compensation.
+    It is unknown. Early releases assumed that only for a step with a compensation, and ignored the interrupted attempt
+    of any other step. For their runs, `NOT_STARTED` has that effect.
     """
     is_counted = wait.rules.records_outcomes or wait.effect.options.undo is not None
     return AttemptOutcome.UNKNOWN if is_counted else AttemptOutcome.NOT_STARTED
@@ -130,8 +141,8 @@ def mark_outcome(failure: Failure, *, done: bool) -> Failure:
     assert isinstance(details, dict)
     if done:
         return [name, message, {**details, "outcome": AttemptOutcome.DONE.value}, *rest]
-    # If the failure says "done" all the same, it was raised by another run, which the activity awaited. That says
-    # nothing about this step's work.
+    # The failure can say "done" although this step's work is not. That happens if the activity awaited another run, and
+    # passed on that run's `BadResult`. The mark is then about the other run's step, so replace it.
     if details.get("outcome") == AttemptOutcome.DONE:
         return [name, message, {**details, "outcome": "unknown"}, *rest]
     return failure

@@ -1,7 +1,8 @@
 """Finds the *slips* of a new `.rwf` version: code that compiles, but whose runs would continue with a wrong value.
 
-For example, a ``restart`` inside a saga silently drops its compensations. The checker only warns of that, but a deploy
-of a new version is refused, unless a comment allows the line.
+`.rwf` is our workflow language. In it, a ``restart`` inside a saga silently drops the compensations that would undo the
+saga's steps. The compiler only warns of that. But the deploy of a new version is refused, unless the author has
+accepted the warning with a comment, ``# raftoral: allow CODE because ...``.
 
 One slip shows only beside the previous version. If ``transfer(source, target)`` becomes ``transfer(target, source)``, a
 caller that passes a list would send the money the wrong way.
@@ -23,15 +24,15 @@ if TYPE_CHECKING:
 
 def find(new: Definition, old: Definition | None = None) -> list[str]:
     """Describe each slip in the source of a `.rwf` version, and each parameter that it has moved since ``old``."""
-    # `read_bundle` compiles the stored source, which includes its imports. `comment_for` words the comment that allows
-    # a warning.
+    # `read_bundle` compiles the stored source, which includes its imports. `comment_for` returns the text of the
+    # `allow` comment, for the advice.
     found = [
         f"line {new.source.count(chr(10), 0, each.span.start) + 1}: {each.message} [{each.code}]; correct it, "
         f"or write `{comment_for(each.code)}`"
         for each in read_bundle(new.source).diagnostics.all()
         if each.is_slip
     ]
-    # Whether such a comment at the workflow allows moved parameters, whose warning is `VERSION_DIFFERS`.
+    # `VERSION_DIFFERS` is the code of the warning about moved parameters. The author can allow it for a workflow.
     is_allowed = (new.name, new.version) in allowed_in(new.source, VERSION_DIFFERS)
     if old is None or old.kind != "rwf" or is_allowed:
         return found

@@ -95,7 +95,7 @@ def crash_at_every_event(
 def _crash_everywhere(plan: Plan[R], baseline: Tested[R], settled: list[tuple[str, Event]]) -> None:
     """Repeat the plan with a crash after each of the baseline's ``settled`` events, and then in each attempt."""
     for number, (run, event) in enumerate(settled, 1):
-        # This event only says that an attempt is about to start. The second loop covers a crash in that attempt.
+        # `AttemptClaimed` only announces a step's call or attempt. The second loop covers a crash in that attempt.
         if not isinstance(event, AttemptClaimed):
             where = f"following event {number} ({describe(event)} of {run})"
             _require_same(baseline, _run_with_crash(plan, where, after_event=number), where)
@@ -177,6 +177,7 @@ def _run_with_crash(
     except RunHeld as held:
         # A step is *held* when it waits for an operator. That is correct for an at-most-once step that the crash has
         # interrupted: it may have done its work, and must not be repeated.
+        # Both arguments are the crashed run's events, since those have the step's claim as well as its interruption.
         if _was_interrupted(events, events):
             return None
         raise AssertionError(f"after a crash {where}: {held}") from None
@@ -277,7 +278,8 @@ def _has_checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event
 
 def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
     """Return whether the crash interrupted an at-most-once step, given the events of all runs."""
-    # Each attempt of an at-most-once step is announced by an `AttemptClaimed`.
+    # An at-most-once step records an `AttemptClaimed` before each attempt. Some other steps record one too, such as
+    # those in a queue.
     once = {event.path for event in baseline if isinstance(event, AttemptClaimed)}
     return any(
         getattr(event, "path", "") in once and _error_name(event) == "Interrupted"
@@ -301,7 +303,8 @@ def _all_events(tested: Tested[Any]) -> list[Event]:
 def _count_parts(tested: Tested[Any]) -> int:
     """Count the intermediate results (*parts*) that activities have saved with `remember`.
 
-    The responses of an AI agent's model, and the outcomes of validating them, are left out.
+    The count shows whether an attempt has repeated finished work. For an AI agent with ``Durable(by=...)``, the model's
+    responses and the outcomes of validating them are left out.
     """
     parts = (each.part for each in _all_events(tested) if isinstance(each, Remembered))
     return sum(not is_keyed_response(part) for part in parts)

@@ -4,9 +4,10 @@ A *capability* is a plug-in of an agent. Suppose that one of them pays a model t
 ``@durable_operation`` method. A later attempt of the activity runs all hooks again, and would pay again, for another
 summary. Pydantic AI lets only a durable engine store such results, so ``stored_capabilities=True`` adds one.
 
-A *durable engine* is the capability to which Pydantic AI dispatches the *operations* of the other capabilities (their
-``@durable_operation`` methods, and calls of the workspace) and their waits for external events. Here a *run*, or
-*turn*, is one run of an agent, and a *part* is a named result that the activity stores for its later attempts.
+A *durable engine* is itself a capability. Pydantic AI passes it the *operations* of the other capabilities: their
+``@durable_operation`` methods, and their calls of the agent's workspace. It also passes it their waits for external
+events. This engine stores each result as a *part*: a named result that later attempts of the activity reuse. In this
+module, a *run* or *turn* is one run of an agent, not of a workflow.
 
 Two capabilities enclose the application's:
 
@@ -17,9 +18,10 @@ Two capabilities enclose the application's:
 
 Outside an activity, they store nothing.
 
-Responses and tool results are stored by `Durable`, Raftoral's own capability, which has that option. An engine that
-stored them would buffer streams and refuse ``ctx.cancel``, so this one wraps neither the model nor the toolsets. Its
-model hooks override those of the base class, which would replace the request's model with a durable wrapper.
+The model's responses and the tools' results are not stored here, but by `Durable`, the capability that has the option
+``stored_capabilities``. Pydantic AI's base class for engines would store them by wrapping the model and the toolsets.
+But its wrappers buffer streamed responses, and refuse ``ctx.cancel``. So `SPEC` wraps no toolset, and
+`StoredCapabilities` overrides the hooks that would wrap the model.
 """
 
 from __future__ import annotations
@@ -88,8 +90,9 @@ class OperationScope(AbstractCapability[Any]):
         """Run the agent. Tools run one at a time if there is state, so that none stores half of another's changes."""
         if not is_in_attempt() or ctx.agent is None:
             return await handler()
-        # `identity` names the part for the operations before the first request, so a later attempt must get the same
-        # one. The responses in the history tell a follow-up from the first turn with that id.
+        # Operations are stored under the model request that they follow. Those before the first request need another
+        # name, which must be the same in each attempt. It is a digest of the turn's id and of the conversation's
+        # earlier responses, so that two turns of one conversation get different names.
         responses = [each for each in ctx.messages if isinstance(each, ModelResponse)]
         identity = digest_arguments([self._id_of(ctx), responses])
         operations = Operations(ctx.run_id, f"{agent_name(ctx)}~start.{identity[:16]}")
@@ -119,8 +122,8 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
     def get_default_run_id(self) -> str | None:
         """Return an id for the agent's run that is the same in each attempt.
 
-        Pydantic AI shows this hook none of the run's arguments. So the id says which run of this agent it is, the first
-        or a later one, within the current part of the workflow's step.
+        Pydantic AI shows this hook none of the run's arguments, so the id cannot be derived from them. Instead, the
+        runs of each agent are counted within the current part, and the id is a digest of the step and that number.
         """
         if not is_in_attempt():
             return None
@@ -144,7 +147,8 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         """
         if ctx.agent is None or not isinstance(ctx.model, Model) or not is_in_attempt():
             return self
-        # The engine is already bound to the agent, and the run's model is the agent's own, or has an id.
+        # No copy is needed if the engine is bound to the agent, and can find the run's model: that is the agent's own
+        # model, or has an id.
         if self.agent is not None and (ctx.model is ctx.agent.model or ctx.model_id):
             return self
         bound = StoredCapabilities(name=self.name, models={"run": ctx.model}).for_agent(ctx.agent)
@@ -164,7 +168,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
             operations.note_handled(event)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
-        """Note the context of the turn."""
+        """Tell `Operations` which part the turn runs in, so that it can tell the turn's operations from a tool's."""
         if operations := _operations_of(ctx):
             operations.note_turn()
         return await super().wrap_run(ctx, handler=handler)
@@ -172,7 +176,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: Any, handler: Any
     ) -> Any:
-        """Note the context of the request. Unlike the base class, do not wrap its model."""
+        """Tell `Operations` to store the next operations under this request. Do not wrap the model."""
         if operations := _operations_of(ctx):
             operations.note_request()
         return await handler(request_context)
@@ -182,7 +186,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         return request_context
 
     async def prepare_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:
-        """Note that the model is called. Unlike the base class, do not wrap it."""
+        """Tell `Operations` to keep the results so far, since the model now acts on them. Do not wrap the model."""
         if operations := _operations_of(ctx):
             operations.note_model_call()
         return request_context
@@ -190,7 +194,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
     async def before_tool_execute(
         self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any
     ) -> Any:
-        """Note that the tool is called."""
+        """Tell `Operations` to keep the results on which this tool call acts."""
         if operations := _operations_of(ctx):
             operations.note_tool_call()
         return args
@@ -198,7 +202,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
     async def after_tool_execute(
         self, ctx: RunContext[Any], *, call: Any, tool_def: Any, args: Any, result: Any
     ) -> Any:
-        """Note that the tool has returned."""
+        """Tell `Operations` that the tool has returned, so that the call's later operations get no parts."""
         if operations := _operations_of(ctx):
             operations.note_tool_result()
         return result
@@ -242,6 +246,7 @@ class _BoundOperation:
                 return codec.dump(await self.operation.handler(params))
 
         operations = _operations_of(params.run_context)
+        # Store nothing outside a turn of an activity, or for an operation that belongs to no capability.
         if operations is None or not isinstance(operation, CapabilityOperationId):
             return codec.load(await body())
         arguments = (
@@ -261,7 +266,8 @@ class _Waiter(ExternalEventWaiter):
         async def body() -> dict[str, Any]:
             variables = self._outside.copy()
             variables.run(attempt_context.set, current())
-            # In a context with this waiter, the call would come back to this method.
+            # Pydantic AI passes this call to the waiter of the current context. So it runs in `variables`, which has no
+            # such waiter, or it would come back to this method forever.
             waiting = wait_for_external_event(name, ask=ask, timeout=timeout)
             try:
                 return {"payload": await asyncio.create_task(waiting, context=variables)}

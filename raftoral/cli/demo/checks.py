@@ -1,7 +1,9 @@
 """Verify the demo's invariants, as a pure function of the collected evidence.
 
-The sources are independent: steps are counted in each node's own history, attempts in a journal that the
-activities write, and results in the responses to clients.
+The demo starts runs on a cluster, and kills nodes meanwhile. Afterwards no run may be lost, no step may be recorded
+twice, and all nodes must have the same histories. The evidence comes from independent sources: the steps from each
+node's own histories, the attempts from a journal that the activities write, and the results from the responses to
+clients.
 
 A step is *settled* when its result is recorded in the history, which must happen exactly once. It may be attempted
 more often, since its node may be killed before it records the result.

@@ -74,7 +74,8 @@ def child_warnings(
                     target,
                     f"{calls}, which is not deployed, so that step fails; deploy {what} too [{CONTRACT_DIFFERS}]",
                 )
-            # `meaning_hash` identifies a version's code. If the hashes differ, compare the programs before warning.
+            # Equal values of `meaning_hash` prove that the code is the same. If they differ, fetch the deployed program
+            # and compare it before warning.
             elif (
                 child is not None
                 and child.meaning_hash != view.meaning_hash

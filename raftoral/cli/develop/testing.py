@@ -1,7 +1,11 @@
 """The `test` command: run the test blocks of `.rwf` files, optionally with injected crashes and faults.
 
-`.rwf` is our workflow language, whose files can contain tests. A *trial* is a compiled test block. A `Verdict` is the
-result of running it once, and its ``wrong`` lists the failed expectations.
+`.rwf` is our workflow language, whose files can contain tests. Each test first runs once. If it passes, it can be
+repeated: with a simulated crash after each event of its history, and with a *fault*, an injected error, in each attempt
+of an activity.
+
+A *trial* is a compiled test block. A `Verdict` is the result of running it once, and its ``wrong`` lists the failed
+expectations.
 """
 
 from __future__ import annotations
@@ -158,7 +162,10 @@ def _default_paths() -> list[str]:
 
 # ------------------------------------------------------------------ running
 def failure_messages(compiled: Compiled) -> Iterator[str]:
-    """Run the tests of a compiled file once, and those of its imported functions. Yield a message for each failure."""
+    """Run the tests of a compiled file once, and those of its imported functions. Yield a message for each failure.
+
+    A deploy uses this to test a file before it stores the file's workflows.
+    """
     from raftoral.lang.compile import compile_source
     from raftoral.lang.imports import loader_for
     from raftoral.lang.render import render_all

@@ -4,7 +4,7 @@ A fork inherits asyncio's signal handling, and so would ignore ``SIGTERM``. But 
 either: when a service manager stops the node, it may signal all its processes, and running activities should get the
 node's grace period.
 
-So a fork that gets ``SIGTERM`` waits for `PROGRAM_TERMINATED_S`. If the node is stopping by then, the fork carries on.
+So a fork that gets ``SIGTERM`` waits for a second. If the node is stopping by then, the fork carries on.
 Otherwise the signal was meant for the fork, which dies. The node tells its forks of a stop through a shared byte.
 """
 

@@ -1,13 +1,16 @@
 """Checks ``mock NAME real``, with which a test runs an imported workflow and the children in its file.
 
-A test of `order` usually mocks the child `payment`, so the checker reads only the signature of that imported workflow.
-With ``mock payment real``, the test runs its body, and those of the workflows in its file that it starts. So these
-bodies must be checked too. Their errors belong to the other file, and are reported here as one diagnostic. A *contract*
-is a declaration of a workflow without a body.
+In our workflow language, a file imports the workflow `payment`, and its own workflow `order` starts that as a child. A
+test of `order` usually mocks `payment`, so the checker reads only its signature. But with the line ``mock payment
+real``, the test runs the body of `payment`, and the bodies of the workflows in the same file that `payment` starts. So
+those bodies must be checked too. Their errors belong to the other file, and are reported here as one diagnostic.
 
-`Definitions` holds what one file declares and imports. Its table "children" has the workflows that can be called, each
-as a list of versions. Such a `Child` has the definitions of its own file in ``origin``. Constructing a `Workflow`
-checks a body, and its ``children`` are then the (name, version) of the workflows that it starts.
+The checker's classes that appear here are:
+
+- `Definitions`: what one file declares and imports. ``find("children", name)`` returns all versions of a workflow.
+- `Child`: the signature of one such version. Its ``origin`` is the `Definitions` of the file that declares it.
+- `Workflow`: a checked body. The constructor does the checking, and ``children`` then has the (name, version) of each
+  workflow that the body starts.
 """
 
 from __future__ import annotations
@@ -67,6 +70,7 @@ class RealChildren:
             same = (Suggestion(each) for each in known if each.endswith(f".{name.text}"))
             label = next(same, None) or did_you_mean(name.text, known, "not declared")
             error("RWF0203", f"cannot find workflow `{name.text}`", name.span, label)
+        # A *contract* declares a workflow without a body, so there is nothing to run.
         elif all(each.definition.block is None for each in versions):
             label = "import the file that has its body, or mock it with `returns`"
             error("RWF0220", f"`{name.text}` is only a contract", name.span, label)
@@ -86,7 +90,8 @@ class RealChildren:
         """Return the checked workflows of an imported file, and report at ``step`` if they have errors."""
         if origin.path not in self._checked:
             bodies, local = self._checked[origin.path] = [], Diagnostics()
-            # The file's definitions report errors themselves, such as an undefined type in a body. Collect those too.
+            # While a body is checked, `origin` reports some errors itself, such as an undefined type. Collect those in
+            # `local` too.
             origin.diagnostics = local
             # The limit on errors only ends the check early. One error is enough for the report below.
             with suppress(TooManyErrors):

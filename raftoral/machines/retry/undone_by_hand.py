@@ -1,16 +1,20 @@
 """Remembers that an operator has undone a step by hand, so that no retry or fork undoes it again or relies on it.
 
-An order is terminated while its refund keeps failing. The operator refunds the customer at the provider, and records
-that with `raftoral resolve`: the *verdict* "done" on ``undo/charge``. The history has ended, and still shows a charge
-without a refund. A retry would refund it a second time, and a fork would continue as if the order were paid. So the
-verdict is stored under a key of its own, and both are refused.
+A *saga* is a block that undoes its steps if it fails. The step ``charge`` is undone by its *compensation*, a refund,
+which runs as the step ``undo/charge``. Suppose that this happens:
 
-The verdict may also be on ``charge`` itself, if its outcome was unknown when the run was terminated. If the step's saga
-was still open, it would have refunded the charge, so the verdict counts as a refund by hand too. Only a replay shows
-whether the saga was open. If no node could replay the run at that time, the verdict is stored as *unchecked*, and the
-retry or the fork makes the replay.
+1. The refund keeps failing, and an operator terminates the run.
+2. The operator refunds the customer at the provider, and records the *verdict* "done" on ``undo/charge``.
+3. The run's history has ended, so it still shows a charge without a refund.
 
-`raftoral.machines.runs.verdicts` calls `record`.
+A retry of the run would refund the charge a second time. A fork, which is a new run with a copy of the history, would
+continue as if the order were paid. So `record` stores the verdict outside the history, and `explain_retry` and
+`explain_fork` give the reasons for refusing both.
+
+The verdict "done" may also be on ``charge`` itself, if its outcome was unknown when the run was terminated. If the saga
+was still open then, it would have had to refund the charge, so the step counts as undone by hand too. Only a replay
+shows whether the saga was open. If no node can replay the run when the verdict is given, the verdict is stored as
+*unchecked*, and a later retry or fork makes that replay.
 """
 
 from __future__ import annotations
@@ -47,9 +51,10 @@ def record(context: CommandContext, run: Run, hold: Hold, command: ResolveStep) 
 
     ``hold`` is the record by which the step is listed for operators.
     """
-    # `key_generation` is the number in a run's idempotency keys, which changes when it continues as new or starts
-    # again. `hold.keys` is that number when the step ran. If they differ, no retry reaches the step. A log entry from
-    # before the feature "failed_compensations" must store nothing, as it did then.
+    # Store nothing in two cases. First, the run may have continued as new, or started again, since the step ran. Each
+    # of those changes `key_generation`, of which `hold.keys` is the old value, and a retry does not go back that far.
+    # Second, the log entry may be older than the feature "failed_compensations". Every replica must apply such an entry
+    # as the old release did.
     if hold.keys != run.key_generation or not context.supports("failed_compensations"):
         return
     # The key names the step that was undone: `charge` for `undo/charge`.
@@ -94,9 +99,9 @@ def explain_retry(run_id: str, by_hand: Sequence[str], events: Sequence[Event], 
 
     ``cut`` has the positions of the ``events`` that the retry keeps.
     """
-    # A step is safe (`staying`) if the retry keeps the event that ended its compensation, since the code then does not
-    # request that again. The exception is a retry whose purpose is to repeat failed compensations
-    # (`retries_compensations`). It does so although it keeps their ends, so then no step is safe.
+    # If the retry keeps the event that ended a compensation, the code does not request that compensation again.
+    # `staying` has the steps that are safe for this reason. But one kind of retry (`retries_compensations`) exists to
+    # repeat failed compensations, although it keeps all events. In that kind, no step is safe.
     kept = () if cut.retries_compensations or not by_hand else map(events.__getitem__, cut.kept)
     staying = compensation_results(kept)
     path = next((each for each in by_hand if each not in staying), "")

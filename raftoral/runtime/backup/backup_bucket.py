@@ -60,7 +60,7 @@ class BackupBucket(BackupSeries):
                 raise BucketError("the store has returned other bytes than were written") from None
             raise
         self._unchecked.remove(self._new)
-        # The base class now considers the backups up to this name for deletion, and keeps the newest of them.
+        # `delete_old` thins out only the backups up to this name, so that an unchecked one never displaces a good one.
         self._checked = self._new.name
 
     def discard(self) -> None:

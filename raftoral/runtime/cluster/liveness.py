@@ -75,7 +75,8 @@ class Liveness:
         """
         if self.responds(node):
             return False
-        # If the node is not being observed yet, this makes `observe` start to measure its silence.
+        # `observe` measures the silence of every node in `_silent_s`, even one that is no member. So adding the node
+        # here starts that measurement.
         silent_s = self._silent_s.setdefault(node, 0.0)
         # `is_refused`: the peer's port has refused a connection since it was last connected.
         has_exited = self._host.is_refused(node) and not may_be_starting

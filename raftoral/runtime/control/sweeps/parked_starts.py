@@ -1,16 +1,20 @@
 """Continues the runs that wait for a deploy, in the Raft groups that this node leads.
 
-A new release of `order` calls the child `invoice`, whose code is deployed ten minutes later. Meanwhile the child exists
-as a *parked start*: a blocked run without code or owner (`raftoral.machines.starts.parked_starts`). The deploy changes
-only group 0, which has the versions, so nothing in the child's group would wake it. That group's leader therefore makes
-a *pass* after each change of group 0, and regularly while such runs exist. A pass does three things:
+A new release of `order` calls the child workflow `invoice`, whose code is deployed ten minutes later. Meanwhile the
+child exists as a *parked start*: a blocked run that has no code, and that no node executes
+(`raftoral.machines.starts.parked_starts`). The deploy changes only group 0, the Raft group that stores the versions, so
+nothing in the child's own group would wake the child.
 
-1. If the new release has changed the caller instead, as by correcting a misspelt child, it replaces the refused call
-   (`raftoral.runtime.control.sweeps.refused_calls`).
-2. It builds each parked start again, and starts the child if a version accepts it. It reports to the parent first,
-   whose group decides between this start and a correction.
-3. After a change of group 0, it resumes the runs that are parked because another run's version refused their message
-   (`raftoral.owner.asks.park_reason`). They then send it again.
+That group's leader therefore makes a *pass* after each change of group 0, and regularly while parked runs exist. A pass
+has three steps:
+
+1. Correct calls. The deploy may have mended the parent instead, which called `invoce` by mistake and now calls
+   `invoice`. The recorded call is then replaced by the new one (`raftoral.runtime.control.sweeps.refused_calls`).
+2. Try each parked start again, and start the child if a deployed version accepts its input. The child must not start
+   with the old call while step 1 replaces that call, perhaps on another node. So the start is first reported to the
+   parent, whose group decides which of the two came first.
+3. Resend messages, only after a change of group 0. A run also parks if it sends a signal or an update that the target's
+   version does not accept. Such runs are resumed, and then send their message again.
 """
 
 from __future__ import annotations
@@ -57,17 +61,20 @@ class ParkedStarts:
     def __init__(self, routing: Routing, starts: Starts, calls: RefusedCalls) -> None:
         self._calls = calls
         self._noted: set[bytes] = set()
-        """The parked starts that have been reported to their parents, each as its packed reference to that parent."""
+        """The parked starts that have been reported to their parents (step 2).
+
+        Each is identified by its ``run.parent``: the packed id of the parent, and the path of the step that called it.
+        """
         self._has_news = False
         """Whether `on_parked` has asked for a pass."""
         self._has_parked = False
-        """Whether a group may have parked runs whose calls can be corrected."""
+        """Whether a group may have parked runs of any kind, so that step 1 may have work."""
         self._routing = routing
         self._starts = starts
         self._led: set[GroupId] = set()
         self._due_at = 0.0
         self._rests_until = 0.0
-        """Until when `on_parked` causes no pass, so that passes take only a small share of the time."""
+        """The end of the pause after the last pass (see `PAUSE_FACTOR`). `on_parked` does not shorten that pause."""
         self._checked_index = 0
         """The applied index of group 0 when a pass was last considered."""
         self._resends_due = 0
@@ -91,8 +98,9 @@ class ParkedStarts:
         if not self._led or (self._task is not None and not self._task.done()):
             return
         if self._starts.loader.unchecked:
-            # This node has new code that is still being checked against the live runs, and counts as missing until
-            # then. A pass would therefore let a message through unvalidated, although its target refuses it.
+            # This node has new code that is still being checked against the live runs, and does not use it until then.
+            # If step 3 resent a message now, the node could not validate it against that code, and would deliver a
+            # message that the target does not accept.
             return
         loop, index = asyncio.get_running_loop(), self._routing.applied(MANAGEMENT)
         if self._has_news and loop.time() >= self._rests_until:
@@ -100,11 +108,11 @@ class ParkedStarts:
         if loop.time() < self._due_at and index == self._checked_index:
             return
         if index != self._checked_index:
-            # The new code may correct calls that the old code did not.
+            # `futile` caches the runs for which step 1 has found no correction. After a deploy, that may be outdated.
             self._calls.futile.clear()
             self._has_parked = True
-            # Step 3 is done in two passes, since a run may park just after the first, for a refusal from before the
-            # deploy.
+            # Do step 3 in the next two passes. A message may have been refused just before the deploy, while its sender
+            # parks only after the first pass.
             self._resends_due = 2
         self._due_at, self._checked_index = loop.time() + CHECK_EVERY_S, index
         # Clear the flag once no run is parked, so that later ticks need not look.
@@ -209,6 +217,7 @@ class ParkedStarts:
         if not is_reported and not await self._note(run.parent, start):
             return None
         self._noted.add(run.parent)
+        # If the start is still refused for the same reason, there is nothing to store.
         return None if start == request else StartParked(run.generation, start.encode())
 
     async def _note(self, packed_parent: bytes, start: StartRun) -> bool:
@@ -225,9 +234,11 @@ class ParkedStarts:
 def _awaits_deploy(state: Reader, run_id: RunId) -> bool:
     """Return whether a run is parked for a message that no deployed version has accepted."""
     run = runs.find(state, run_id)
-    # A resume would also lift a pause, and count as an operator's decision after a restore.
+    # Step 3 resumes the run, which has two side effects to avoid. It would lift an operator's pause. And in a run that
+    # was `restored` from a backup, it would count as an operator's permission to repeat steps that may be done.
     if run is None or run.paused is not None or run.restored:
         return False
+    # The run is parked for another reason than the version of a message's target.
     if park_kinds.of_fault(run) is not park_kinds.Kind.TARGET_VERSION:
         return False
     # An ask is a step that sends a message to another run.

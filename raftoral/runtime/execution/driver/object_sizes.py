@@ -1,10 +1,12 @@
 """Estimates the memory that a replay keeps alive, by visiting a bounded sample of its objects.
 
-A waiting run keeps a list of 100,000 dicts in a local variable, and `cache_budget` needs to know roughly how large the
-run is. Visiting every object would block the node's loop, and `tracemalloc` would slow down the whole application. So
-about 32 of the dicts are visited, and each counts for its share of the list, some 3,000 *copies*. Two corrections keep
-a sample from misleading: items far above the average size are sampled apart, and an object that many items refer to is
-not multiplied.
+A node keeps the suspended generators of waiting runs in a cache, and must know roughly how large each run is
+(`cache_budget`). Suppose that a run has a list of 100,000 dicts in a local variable. Visiting every object would block
+the node's loop, and `tracemalloc` would slow down the whole application. So about 32 of the dicts are visited, and each
+is counted some 3,000 times. That factor is called ``copies``.
+
+Two corrections keep a sample from misleading. Items far above the average size are sampled separately. And an object
+that many items share is not counted once for each of them.
 
 Classes, modules, their globals and compiled `.rwf` code are shared by all runs, and do not count.
 """
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 VISITS_MAX: Final = 3_000
-"""After about this many objects, those that are queued still count, but what they refer to does not."""
+"""After about this many objects, the search follows no further references, and only adds up what it has queued."""
 SAMPLES: Final = 32
 NESTED_SAMPLES: Final = 8
 """How many items represent a large container; fewer if it is itself a sample, or the visits are running out."""
@@ -87,7 +89,8 @@ def _sample_of(
     # Sample the outliers and the other items separately. Each such group is a stratum.
     strata = _split_outliers(parts) if len(parts) > SAMPLES else (parts,)
     for stratum in strata:
-        # An odd stride takes both the keys and the values of a map.
+        # `gc.get_referents` can list a dict's keys and values alternately. An even stride would then pick only keys, or
+        # only values, so make it odd.
         stride = (len(stratum) // sample_size) | 1 if len(stratum) > unsampled_max else 1
         sample = stratum[::stride]
         for part in sample:
@@ -99,7 +102,8 @@ def _sample_of(
 
 def _closure_of(function: FunctionType, seen: set[int]) -> list[object]:
     """Return the closure cells of a function, and add the globals of its module to ``seen``, so that none counts."""
-    # Such a function is compiled code of a `.rwf` workflow, which all its runs share.
+    # A function from `raftoral.lang` is the compiled code of a workflow in our `.rwf` language, which all runs of that
+    # workflow share.
     if str(function.__module__).startswith("raftoral.lang."):
         return []
     if id(function.__globals__) not in seen:

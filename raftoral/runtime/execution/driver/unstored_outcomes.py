@@ -1,12 +1,16 @@
-"""Keeps the outcomes that a stopping node could not store in their group, and proposes them after its next start.
+"""Keeps on disk the results that a stopping node could not commit, and proposes them after its next start.
 
-The nodes of a cluster are stopped in turn, and the last one finishes a charge when its group has no majority any more.
-If it dropped the result, the step would be attempted again after the start. So the node writes the step's event to its
-own folder, encrypted if the run is. Each such step has one *row* there. An attempt that the stop has interrupted gets a
-row without an event, so that it is not blindly repeated (`raftoral.owner.stops`).
+The nodes of a cluster are stopped one after the other. The last one finishes a charge when its Raft group has no
+majority any more, so the result cannot be committed. If the node dropped it, the card would be charged again after the
+restart. So:
 
-A row applies only while this node still *owns* (executes) the run, and the step is in the same state. Otherwise another
-owner has decided on the step, and the row is dropped.
+1. At the stop, `UnstoredOutcomes.keep` writes one *row* for each such step to the node's data folder. The row has the
+   event with the result, encrypted if the run is. If the stop has interrupted the attempt, the row has no event, and
+   only keeps the step from being repeated blindly (`raftoral.owner.stops`).
+2. After the start, `UnstoredOutcomes.restore` hands the rows back to their run, which proposes them.
+
+A row applies only while this node still *owns* (executes) the run, and the step is in the same state as at the stop.
+Otherwise the step has been dealt with meanwhile, and the row is dropped.
 """
 
 from __future__ import annotations
@@ -81,7 +85,8 @@ class UnstoredOutcomes:
     def restore(self, cached: CachedRun) -> bool:
         """Pass a run's rows to its state machine, which proposes them. Return False while they are being decrypted."""
         core, vault = cached.core, cached.vault
-        # Nothing can be applied now. The rows stay, for a later call or for `drop`.
+        # The run is not replayed on this node, or the node does not own it. Keep its rows for a later call, or until
+        # the caller drops them.
         if core.replay is None or not core.is_owner:
             return True
         rows = self.by_run[cached.id]
@@ -102,8 +107,8 @@ class UnstoredOutcomes:
     def drop(self, run_ids: list[RunId]) -> None:
         """Forget the rows of these runs.
 
-        Outdated rows do no harm in the stored record. But they hold results, so the record is emptied with the last
-        one.
+        The record on disk is not rewritten each time, since `restore` ignores outdated rows. But rows contain the
+        application's results, which should not stay on disk, so the record is emptied when no row is left.
         """
         for run_id in run_ids:
             del self.by_run[run_id]
