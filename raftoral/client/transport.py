@@ -63,7 +63,8 @@ class HttpTransport:
         # which of the run's histories has failed. None means that nothing is left to do.
         if (sent := await op.make_idempotent(self.call)) is None:
             return cast("R", None)
-        # These two may wait on the node. Tell it how long this client waits, so that it can respond in time.
+        # A consistent query, and a start that may retry a failed run, can both have to wait on the node. Tell the node
+        # how long this client waits, so that it can respond in time.
         is_consistent_query = isinstance(op, runs.Query) and op.consistent
         if is_consistent_query or (isinstance(op, runs.Start) and op.policy == "retry_failed"):
             sent = sent.replace(
@@ -71,8 +72,8 @@ class HttpTransport:
             )
         # An operation without a timeout waits for nothing, and takes a single request.
         if not (timeout := getattr(op, "timeout", 0)):
-            # These two ask for a shorter response with a custom header. A browser would need each node's permission
-            # (CORS) to send that.
+            # A start and the read of a history ask for a shorter response with a custom header. In a browser (Pyodide)
+            # they do not, since it would need each node's permission (CORS) to send that header.
             if isinstance(sent, runs.Start) and not IS_PYODIDE:
                 return cast("R", await self._start(sent))
             if isinstance(sent, runs.History) and not IS_PYODIDE:
@@ -84,7 +85,8 @@ class HttpTransport:
             started_at = time.monotonic()
             wait = min(max(deadline - started_at, 0.001), POLL_SECONDS)
             response = await self._wait_alone(sent.replace(timeout=wait), wait)
-            # There are too many long polls. Waits for the end of a run can share one; an update polls briefly instead.
+            # No long poll was possible. Waits for the end of a run can share one request. Any other operation, such as
+            # an update, polls briefly instead.
             if response is None and isinstance(sent, runs.Show):
                 response = await self._wait_together(sent, deadline)
             elif response is None:
@@ -107,7 +109,8 @@ class HttpTransport:
     async def _history(self, op: runs.History) -> HistoryView:
         """Fetch a history. The node need not decode and describe its events."""
         body = await self._short_body(op, ONLY_BYTES)
-        # The node has sent an ordinary history instead of the bytes, as it does if the caller may not see the values.
+        # A `HistoryBytes` has the key "joined". Without it, the node has sent an ordinary history, as it does if the
+        # caller may not see the values.
         if "joined" not in body:
             return op.result_of(from_plain(body, op.spec.response))
         return history_bytes.result_of(op, from_plain(body, HistoryBytes))

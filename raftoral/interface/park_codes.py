@@ -1,9 +1,13 @@
-"""The public codes that say why a run is parked; see `RunView.park_code`. They are coarser than the stored kinds.
+"""The public codes that say why a run is parked; see `RunView.park_code`.
 
 A *parked* run is blocked until its code or an operator changes something. Its reason is a sentence for people, which
-may change. A program that reacts to it needs a stable word, such as "missing_activity". Only the cases that are listed
-here have a code of their own. Any other is "missing_code" if no member of the run's Raft group has accepted the run,
-and otherwise "bug".
+may be reworded. A program that reacts to it needs a stable word, such as "missing_activity".
+
+The reason is stored with a `Kind`. Some kinds are public, and their names serve as codes. All others get one of two
+general codes, depending on whether a node has accepted the run, and so has become its *owner*:
+
+    "missing_code"   the run is *refused*: no member of its Raft group has accepted it
+    "bug"            its owner has parked it
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner.obstacles import WITHHELD
 from raftoral.replay.transactional import NOT_ATTEMPTED
 
-# The kinds whose names are codes.
+# The kinds that are public whether or not the run has an owner.
 _ALWAYS_PUBLIC: Final = {
     *park_kinds.AFTER_RESTORE,
     *park_kinds.HARMFUL_TO_REPLAY,
@@ -28,14 +32,15 @@ _ALWAYS_PUBLIC: Final = {
     Kind.MISSING_ACTIVITY,
     Kind.REFUSED_START,
 }
-# Two more count if a node has accepted the run, and so is its owner.
+# The kinds that are public for a run with an owner.
 _PUBLIC_WITH_OWNER: Final = {*_ALWAYS_PUBLIC, Kind.BUG_AFTER_CLEANUP, Kind.INTERRUPTED_STEP}
 _MISSING_ROWS: Final = re.compile(
     rf"activity [^`]+ \(step `.+?`\) {NOT_ATTEMPTED}(the|its) database "
 )
-"""The reason of a run whose committed row the application's database has lost.
+"""Matches the reason of a run that is parked because the application's database has lost a commit.
 
-It is recognized by its text, because a new stored kind would need a new cluster format.
+A transactional activity commits a row to that database, and a failover may lose the row. This case has no `Kind`, and
+is recognized by its text: a new kind could be stored only after all nodes have been upgraded to read it.
 """
 
 

@@ -1,5 +1,6 @@
 """A fast path for validating the inputs and activity results of `.rwf` workflows against their declared types.
 
+A caller sends an order with a thousand items as JSON, and each field of each item must be checked. The general
 `boundary.Decoder` interprets the type anew for each value, and builds a path such as ``input.items[2].price`` for each
 part, in case it has to report an error. Here a type becomes a *converter*, a closure that is built once and keeps no
 paths.
@@ -26,7 +27,11 @@ if TYPE_CHECKING:
     from raftoral.lang.ir import Node
 
 Convert: TypeAlias = Callable[[Any, int], Any]
-"""Takes a value and an upper bound of its depth. The decoder counts depth by the dots and brackets in a path."""
+"""Takes a value and an upper bound of its nesting depth.
+
+The decoder refuses a value that is nested more deeply than `DEPTH_MAX`, and measures that by counting the dots and
+brackets in the value's path. A converter has no path, so it passes the count along.
+"""
 
 _ABSENT: Final = object()
 _INLINE: Final = {"string": str, "int": int}
@@ -99,7 +104,9 @@ class Converters:
             nonlocal plan
             if type(given) is not dict or (depth := depth + 1) > DEPTH_MAX:
                 raise TypeMismatch
-            if not plan:  # Not earlier, because a record may contain itself.
+            # The plan is built at the first call. A record may contain itself, so building it in advance would never
+            # end.
+            if not plan:
                 plan = [
                     (name, _INLINE.get(kind[0]), self.of(kind), default, kind[0] == "optional")
                     for name, kind, default in fields
@@ -121,6 +128,7 @@ class Converters:
                     decoded[name] = decode_value(default[0]) if default else None
                 else:
                     raise TypeMismatch
+            # A strict decoder refuses fields that are not declared.
             if is_strict and not given.keys() <= decoded.keys():
                 raise TypeMismatch
             return decoded
@@ -154,7 +162,8 @@ def _map_converter(convert: Convert, general: Convert) -> Convert:
         if type(given) is not dict or len(given) > ITEMS_MAX or {*map(type, given)} != {str}:
             return general(given, depth)
         inner = depth + 1
-        if "." in (keys := "".join(given)) or "[" in keys:  # The decoder counts these as levels.
+        # A key becomes part of the decoder's path, so the key "a.b" counts as two levels there.
+        if "." in (keys := "".join(given)) or "[" in keys:
             inner += max(key.count(".") + key.count("[") for key in given)
         if inner > DEPTH_MAX:
             return general(given, depth)

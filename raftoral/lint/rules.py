@@ -169,7 +169,8 @@ _ALLOWED: Final = frozenset(
         *("uuid.UUID", "uuid.SafeUUID", "uuid.uuid3", "uuid.uuid5", "uuid.NIL", "uuid.MAX"),
         *("uuid.NAMESPACE_DNS", "uuid.NAMESPACE_OID", "uuid.NAMESPACE_URL", "uuid.NAMESPACE_X500"),
         *("uuid.RESERVED_FUTURE", "uuid.RESERVED_MICROSOFT", "uuid.RESERVED_NCS", "uuid.RFC_4122"),
-        # Pure paths are just strings, and exceptions from activities can be caught by class.
+        # The harmless names of refused modules: paths that touch no disk, constants, plain types, and exceptions, by
+        # which a workflow catches the failures of its activities.
         *("pathlib.PurePath", "pathlib.PurePosixPath", "pathlib.PureWindowsPath"),
         *("os.PathLike", "os.fspath", "os.sep", "os.path.basename", "os.path.dirname"),
         *("os.path.join", "os.path.normpath", "os.path.split", "os.path.splitext"),
@@ -178,7 +179,7 @@ _ALLOWED: Final = frozenset(
         *("http.HTTPStatus", "http.HTTPMethod", "sys.maxsize", "sys.intern"),
         *("time.struct_time", "sqlite3.Error", "sqlite3.IntegrityError"),
         "logging",  # A replay mutes it.
-        # Libraries that only define data types.
+        # Libraries that define data types, and Raftoral itself.
         *("attr", "attrs", "msgspec", "pydantic", "typing_extensions", "raftoral"),
     }
 )
@@ -222,7 +223,7 @@ PATH_IO: Final = frozenset(
         *("symlink_to", "touch", "unlink", "walk", "write_bytes", "write_text"),
     }
 )
-"""What a `Path` has beyond a `PurePath`, in any supported Python. Its constructor is pure."""
+"""The attributes that a `Path` has beyond a `PurePath`. Unlike its constructor, they depend on the machine."""
 
 TYPES: Final = frozenset({PATH, "zoneinfo.ZoneInfo"})
 """Refused classes that a workflow may name as the type of a value: ``ReceiveSignal("file", Path)``."""
@@ -237,7 +238,8 @@ def rule_of(dotted: str) -> Rule | None:
     The longest matching prefix of the name decides.
     """
     if dotted == "uuid":
-        return None  # A constant such as `uuid.UUID("...")` names the module too.
+        # The bare module is allowed, since a harmless use such as `uuid.UUID("...")` must name it too.
+        return None
     name = dotted
     while name:
         if name in _ALLOWED:

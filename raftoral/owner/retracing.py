@@ -4,26 +4,32 @@ A retry cuts a failed run's history back, and the code runs again from there. Su
 a race, in which a timer won against the signal ``approved``, and that the signal has arrived since. Left alone, the
 signal would win this time. The code would take another path, although the steps after the timeout are done.
 
-So `raftoral.machines.retry.outcomes` has recorded a *rank* for each *wait* (a step that the code is blocked on) that
-had ended: its place in the order of those ends. Of the open waits, the one with the lowest rank goes first, and the
-others are *deferred*. A wait without a rank had lost, was still open, or is new; it is deferred until no open wait has
-a rank. So the same branches win, and each message reaches the same wait.
+So the retry stores an `Outcome` for each *wait* that it cuts off. A wait is a step that the code is blocked on, and its
+*path* names it within the run. If the wait had ended, its outcome has a *rank*, its place in the order of those ends:
 
-Three refinements keep this from blocking a run:
+    wait                  before the retry    rank    after the retry
+    the timer             fired               12      goes first, and wins again
+    signal ``approved``   lost                none    is *deferred* while any open wait has a rank
 
-- Only open waits are compared. If a repeated step leads the code elsewhere, the ranks of waits that it never reaches
-  defer nothing.
-- A step that is executed again is deferred only by lower ranks in other branches of a *contest*: a race, or a group
-  that ends once ``enough`` branches have succeeded. So parallel steps stay parallel.
-- An *ask* (an update to another run, or a wait for its result) that is sent again may wait forever, or for a parallel
-  branch to release something. So it defers only the other branches of its contests, and not their time limits.
+Of the open waits, the one with the lowest rank goes first, and the others are deferred. So the same branches win, and
+each message reaches the same wait. Three refinements keep this from blocking a run:
 
-The ends of children and callbacks are normally appended by the run's group, and would come out of order. So after a
-retry the group *withholds* them, until this module appends them or releases them with `MarkCallback`.
+1. Only open waits are compared. If the code takes another path this time, the waits that it never reaches defer
+   nothing.
+2. An activity that must be executed again does not wait for all lower ranks, since parallel steps would then run one
+   by one. It waits only for its *rivals*: the other branches of a *contest* that it is in. A contest is a race, or a
+   group of branches that ends once enough of them have succeeded.
+3. An *ask* is a request to another run, such as an update, or a wait for its result. If it is sent again, its response
+   may never come, or may depend on a parallel branch. So it defers only its rivals, and not even a rival that is
+   merely its time limit.
 
-A wait is identified by its *path*, and ``replay.waits`` has the open ones. ``core`` is the run's state on its node. An
-`Outcome` is the record of how a wait had ended, with its rank. A `WorkWait` is an activity's step or an ask. The
-decision `Later` leaves a wait open, and `Settle` appends an event for it.
+A *callback* is a wait that an outside party ends, with a *token* that an activity has handed out. The run's Raft group
+normally appends the end of a callback or of a child as soon as it arrives, which could overtake a ranked wait. So after
+a retry the group *withholds* such ends. This module appends the recorded end in its turn, or else tells the group that
+the code awaits it (`MarkCallback`).
+
+The node that executes the run calls `Retracing.update` when waits have changed, and `Retracing.decide` for each wait.
+Throughout, ``core`` is the run's state on that node, and ``replay.waits`` has the open waits.
 """
 
 from __future__ import annotations
@@ -63,15 +69,16 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import Wait
 
 SPAN_TOLERANCE_MS: Final = 10_000
-"""A history has a timer's end, but only roughly its start. Timers whose lengths differ by more are different ones."""
+"""Two timers count as the same if their lengths differ by at most this. A history shows a length only roughly."""
 
 
 class _Rank(NamedTuple):
-    """The rank of an open wait, which is ``order``.
+    """An open wait that has a rank.
 
-    ``is_attempted`` means that the step is executed again, and does not reuse its earlier result. ``contests`` has the
-    path of each contest around it, with the index of its branch. ``carries`` has the callbacks whose tokens the step
-    hands out.
+    - ``order``: the rank. It starts with the negated number of the history, followed by the position of the wait's end.
+    - ``is_attempted``: the step is executed again, and does not reuse its earlier result.
+    - ``contests``: for each contest around the wait, the contest's path and the index of the wait's branch.
+    - ``carries``: the paths of the callbacks whose tokens the step hands out.
     """
 
     order: tuple[int, ...]
@@ -87,16 +94,17 @@ class Retracing:
         self.deferred: dict[str, None] = {}
         """The paths of the waits that must let another go first."""
         self.unstarted: dict[str, None] = {}
-        """The paths of the children and asks that wait for a commit, such as that of a child's request."""
+        """The paths of the children and asks that must be decided again after the run's next commit."""
         self._ranks: dict[str, _Rank] = {}
+        """The open waits that have a rank, by path."""
         self._first = ""
         """The path of the wait with the lowest rank."""
         self._asks: dict[str, _Rank] = {}
-        """The ranks of the asks that wait for another run again. They are not in ``_ranks``."""
+        """The asks of refinement 3, by path. They are kept out of ``_ranks``, where they would defer every wait."""
         self._asking: dict[str, dict[int, tuple[int, ...]]] = {}
-        """Like ``_leaders``, for the ranks in ``_asks``."""
+        """The lowest ranks of ``_asks`` in each contest; see `_leaders_of`."""
         self._leaders: dict[str, dict[int, tuple[int, ...]]] = {}
-        """For each contest, the lowest rank in each of its two leading branches, by the index of the branch."""
+        """The lowest ranks of ``_ranks`` in each contest; see `_leaders_of`."""
         self._requested: set[str] = set()
         """The callbacks whose tokens a repeated step is handing out again."""
 
@@ -108,10 +116,12 @@ class Retracing:
             self.deferred.pop(path, None)
             self.unstarted.pop(path, None)
             self._refresh(core, reader, replay, path)
+        # Find the lowest rank that still applies. A wait loses its rank if, for example, another wait has taken its
+        # message. `_refresh` then removes it, and the loop tries the next one.
         while self._ranks:
             self._first = min(self._ranks, key=lambda path: self._ranks[path].order)
             if self._refresh(core, reader, replay, self._first):
-                break  # Otherwise another wait has taken its message, or its result was dropped.
+                break
         self._leaders, self._asking = _leaders_of(self._ranks), _leaders_of(self._asks)
         ranks = (*self._ranks.values(), *self._asks.values())
         self._requested = {path for each in ranks if each.is_attempted for path in each.carries}
@@ -132,16 +142,17 @@ class Retracing:
         if outcome is None or not order:
             self._ranks.pop(path, None)
             return False
-        # `reused_answer` is the step's result from before the retry, if that still applies.
+        # A `WorkWait` is an activity's step or an ask. `reused_answer` is its result from before the retry, if that
+        # still applies.
         is_attempted = isinstance(wait, WorkWait) and core.reused_answer(path, wait.call) is None
-        # The third refinement: such an ask is ranked apart, so that it defers only its rivals.
+        # Refinement 3: such an ask is ranked apart, so that it defers only its rivals.
         if is_attempted and isinstance(wait, AskWait) and wait.effect.verb in ("update", "result"):
             self._ranks.pop(path, None)
             self._asks[path] = _Rank(tuple(order), True, replay.contests(path), outcome.carries)
             return False
         if is_attempted and isinstance(wait, WorkWait) and wait.cancelling:
-            # The step is cancelled, so it will not start. Before the retry, its group of branches had stayed open until
-            # the step was compensated. So the step takes the rank of that compensation.
+            # The step is cancelled, so it will not start. If it was undone by a compensation before the retry, its
+            # group of branches had ended only after that. So the step takes the rank of the compensation.
             order, is_attempted = _last_rank(core, reader, path, order), False
         contests = replay.contests(path)
         self._ranks[path] = _Rank(tuple(order), is_attempted, contests, outcome.carries)
@@ -153,10 +164,10 @@ class Retracing:
             return False
         rank = self._ranks.get(wait.path) or self._asks.get(wait.path)
         if isinstance(wait, WorkWait):
-            # The path of a compensation starts with `UNDO`.
+            # A compensation undoes an earlier step, and its path starts with `UNDO`.
             is_ending = wait.cancelling or wait.cleanup or wait.path.startswith(UNDO)
-            # A step that has started cannot be deferred any more. Nor is a cancelled step or clean-up, unless it has a
-            # rank and the run is not cancelled.
+            # It is too late to defer a step that has started. A cancelled step, a clean-up or a compensation is
+            # deferred only if it has a rank, and not at all once the run is cancelled.
             if core.has_started(wait) or (is_ending and (rank is None or core.run.cancel_asked)):
                 return False
         # No branch waits for this callback, so its end cannot change the code's path.
@@ -168,8 +179,8 @@ class Retracing:
             return False
         if rank is None:
             return True
-        # An end that is only repeated waits for every lower rank. A step that is executed again waits only for a lower
-        # rank in another branch of one of its contests.
+        # A wait that only repeats its earlier end is deferred by every lower rank. A step that is executed again is
+        # deferred only by a rival's lower rank (refinement 2).
         return not rank.is_attempted or any(
             rival != index and order < rank.order
             for group, index in rank.contests
@@ -185,17 +196,22 @@ class Retracing:
         ) and not (rank is None and isinstance(wait, TimerWait) and any(replay.time_limits([wait])))
 
     def decide(self, core: OwnerState, reader: Reader, wait: Wait) -> decisions.Decision | None:
-        """Return the next action for a wait, or None if the usual rule decides it."""
+        """Return the next action for a wait, or None to treat it as in a run that was never retried.
+
+        The action `Later` leaves the wait open, and `Settle` appends an event for it.
+        """
         path = wait.path
         if self._must_wait(core, wait):
             self.deferred[path] = None
             if path in self._requested and _is_withheld(wait, _outcome_of(core, reader, wait)):
-                # Release the callback early: the step that hands out its token may wait for the token's holder.
+                # Let the group accept the callback's result before its turn. The step that hands out the token may
+                # itself wait until the token's holder has sent that result.
                 return decisions.MarkCallback(abandoned=False)
             return decisions.Later()
         self.deferred.pop(path, None)
         if isinstance(wait, AskWait) and core.replay is not None and core.replay.yielded:
-            # The code has `yielded` events that are not committed yet. They may replace a child that is the target.
+            # The code has yielded events that are not committed yet. One of them may start the ask's target, a child,
+            # anew. So send the ask only after their commit.
             self.unstarted[path] = None
             return decisions.Later()
         outcome = None if isinstance(wait, WorkWait) else _outcome_of(core, reader, wait)
@@ -207,14 +223,15 @@ class Retracing:
                 if wait.due is not None:
                     # The timer has started again. If it had fired before the retry, it fires without another wait.
                     return decisions.Settle(TimerFired(path)) if outcome.rank else None
-                # A time limit that had not fired starts again, and a `SleepUntil` has its date from the code. Any other
-                # timer keeps its due time.
+                # The timer has yet to be started. A time limit that had not fired gets its full length again, and a
+                # `SleepUntil` has its date from the code. Any other timer keeps the due time that it had.
                 is_limit = not outcome.rank and any(core.replay.time_limits([wait]))
                 if is_limit or isinstance(wait.effect, SleepUntil):
                     return None
                 return decisions.Settle(TimerStarted(path, Millis(outcome.due)))
             case TokenWait():
-                # The callback gets its earlier token, which its holder may still have.
+                # The callback is opened with its earlier token, which the outside party may still have. For an
+                # encrypted run, `core.decrypted` supplies the plaintext.
                 fresh = decisions.decide(wait, core)
                 assert isinstance(fresh, decisions.Settle)
                 assert isinstance(fresh.event, CallbackOpened)
@@ -228,9 +245,11 @@ class Retracing:
             case CallbackWait() | ChildWait() if outcome.event:
                 data = core.decrypted.event(outcome.event) if core.decrypted else outcome.event
                 return decisions.Settle(decode(data))
+            # The child has no recorded end, as after losing a race. The group starts it again only once it is told that
+            # the code awaits it.
             case ChildWait():
                 self.unstarted[path] = None
-                return decisions.MarkCallback(abandoned=False)  # It has not lost this time.
+                return decisions.MarkCallback(abandoned=False)
             case _ if _is_withheld(wait, outcome):
                 return decisions.MarkCallback(abandoned=False)
             case _:
@@ -242,7 +261,10 @@ class Retracing:
 
 
 def _leaders_of(ranks: dict[str, _Rank]) -> dict[str, dict[int, tuple[int, ...]]]:
-    """Return `Retracing._leaders`. Two branches are enough, since one of them is a rival of any given branch."""
+    """Return ``{contest: {index of a branch: its lowest rank}}``, for the two branches with the lowest ranks.
+
+    A wait needs only the lowest rank outside its own branch, and that is always one of these two.
+    """
     found: dict[str, dict[int, tuple[int, ...]]] = {}
     for order, _, contests, _ in sorted(ranks.values()):
         for group, index in contests:
@@ -252,7 +274,7 @@ def _leaders_of(ranks: dict[str, _Rank]) -> dict[str, dict[int, tuple[int, ...]]
 
 
 def _is_withheld(wait: Wait, outcome: Outcome | None) -> bool:
-    """Return whether a wait is a callback whose result the code could read, but the group would refuse."""
+    """Return whether a wait is a callback that the code wants, but for which the group still refuses results."""
     is_wanted = isinstance(wait, CallbackWait) and not wait.abandoned
     return is_wanted and outcome is not None and outcome.is_withheld
 
@@ -262,13 +284,17 @@ def _last_rank(core: OwnerState, reader: Reader, path: str, rank: Sequence[int])
     # The paths of the compensation, and of the step by which a saga finds out whether it must compensate.
     for each in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
         compensation = outcomes.find(reader, core.run, each, outcomes.ACTIVITY)
-        if compensation and compensation.rank[:1] == rank[:1]:  # In the same generation.
+        # The first number of a rank names the history. A compensation from another history does not count.
+        if compensation and compensation.rank[:1] == rank[:1]:
             return compensation.rank
     return rank
 
 
 def _outcome_of(core: OwnerState, reader: Reader, wait: Wait) -> Outcome | None:
-    """Return the record at a wait's path, if it is about the same wait and can happen again."""
+    """Return the `Outcome` at a wait's path, if it still applies.
+
+    Changed code may have another kind of step at that path, and a message that the wait had received may be gone.
+    """
     outcome = outcomes.find(reader, core.run, wait.path)
     if outcome is None:
         return None
@@ -301,13 +327,14 @@ def _is_same_timer(
 ) -> bool:
     """Return whether a wait has the recorded timer.
 
-    Under the same code, it must have about the same length. Other code keeps the timer whatever its length, as in a
-    migration.
+    If the code is unchanged, the timer must have about the same length as before. If the code was edited, the recorded
+    timer applies whatever its length, as it does when a live run is moved to new code.
     """
     now = core.now()
     due = timer_due(wait.effect, now, runs.clock_ahead(reader, core.run))
     if due is None:
         return False
+    # A sleep until a date can repeat its earlier end only if that date has passed.
     if isinstance(wait.effect, SleepUntil):
         return (due if wait.due is None else wait.due) <= now
     if wait.due is not None:

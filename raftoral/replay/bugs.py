@@ -13,11 +13,14 @@ until corrected code replays its history, and then continues. A `finally` block 
 Python runs the `finally` before the error leaves the generator. If ``unlock`` were executed and recorded, the corrected
 code would yield ``book`` where the history has ``unlock``, and could not replay.
 
-So a bug that no handler can catch is reported at the first effect of its clean-up (`raftoral.replay.bytecode.escapes`
-finds out whether one can). The clean-up is then *withheld*: the node that executes the run, its *owner*, parks the run,
-and starts and records nothing new. The generator itself continues as always, so a history that does have the clean-up
-replays, on this release and on earlier ones. Withheld clean-up is *released* if the history turns out to have some of
-it, or if the run is cancelled.
+So the bug is reported as soon as the `finally` yields ``unlock``, its first *effect* (a request to the engine),
+provided that no `except` further out can catch the error. `raftoral.replay.bytecode.escapes` finds that out. The
+clean-up is then *withheld*: the node that executes the run, its *owner*, parks the run, and neither starts nor records
+``unlock``.
+
+Only the owner holds back. The generator accepts the result of ``unlock`` like any other, so a history that already has
+that step still replays. Withheld clean-up is *released*, and runs after all, in two cases: the history turns out to
+have some of it, or the run is cancelled.
 
 A *slip* is a misuse of the API that Raftoral detects while the code runs, such as a direct call of an activity
 (`raftoral.replay.slips.reporting`). It is raised as `UsageError`, and counts as a bug even if the code catches it.
@@ -49,9 +52,12 @@ _DESCRIPTION_MAX: Final = 1_900
 class _Unwinding:
     """The clean-up of one branch after the bug ``error``.
 
-    ``since`` is the history position of the event that had last resumed the code when the clean-up began. While the
-    clean-up is withheld, ``withheld_from`` is the sequence number of its first event in `PendingEvents`, and otherwise
-    0. ``cancel`` is the reason of the cancellation that has released the clean-up, if one has.
+    A *branch* is one generator of the run: the workflow's function, or one of the concurrent parts that it has opened.
+
+    - ``since``: when the clean-up began, as the position in the history of the last event that had resumed the code.
+    - ``withheld_from``: the sequence number of the clean-up's first event, or 0 if the clean-up is not withheld. The
+      events that the code yields are numbered from 1.
+    - ``cancel``: the reason of the cancellation that has released the clean-up, if one has.
     """
 
     error: BaseException
@@ -63,8 +69,8 @@ class _Unwinding:
 class BugTracker:
     """The base class of `raftoral.replay.scheduler.Scheduler` that knows which branches have a bug.
 
-    A *branch* is one generator of the run, and a *wait* is a pending step. ``body`` is the started workflow, and
-    ``rules`` is the replay behaviour of the release that started the run.
+    A *wait* is a pending step, and its *path* names it within the run. ``body`` is the started workflow. ``rules`` say
+    how the release that started the run behaved, which a replay must repeat.
     """
 
     __slots__ = ("_branch_of", "_pending", "_slips", "_unwindings", "body", "bugs", "rules")
@@ -94,6 +100,7 @@ class BugTracker:
     def is_withheld(self, wait: Wait) -> bool:
         """Return whether a wait follows a bug whose clean-up is withheld, so that no owner has acted on it."""
         branch = self._branch_of.get(wait.path)
+        # A `CallbackWait` stands for a callback that is already open, so the owner has acted on it.
         if not self._pending.withheld_from or branch is None or isinstance(wait, CallbackWait):
             return False
         # A wait that began before the bug's clean-up is not affected. One that began with it or later is, in any
@@ -144,12 +151,14 @@ class BugTracker:
         """
         assert self.body is not None
         slip = self._take_slip()
-        # The slip has left the generator, or has reached a saga, which reports it with `Broken`.
+        # The slip has left the generator, or has reached a saga: a block that undoes its steps if it fails, and that
+        # yields `Broken` at a bug.
         if outcome is slip or (isinstance(outcome, Broken) and outcome.error is slip):
             is_bug = self.is_bug(slip)
         else:
             is_suspended = getattr(branch.generator, "gi_frame", None) is not None
-            # The code may be in a `finally` through which the slip passes. True means that no handler can catch it.
+            # The code may be in a `finally` through which the slip passes. `bug_in_flight` returns the propagating bug,
+            # and whether it will get past every handler.
             is_bug = is_suspended and bug_in_flight(branch.generator, self.is_bug) == (slip, True)
         if not is_bug:
             branch.blocked = Broken(slip)
@@ -183,7 +192,8 @@ class BugTracker:
         withheld_from = self._pending.sequence + 1
         if (known := self._unwindings.get(branch)) is not None:
             if not escapes:
-                self._release_cleanup(branch)  # The clean-up itself has replaced the exception.
+                # The clean-up itself has replaced the exception, so the bug no longer stops the branch.
+                self._release_cleanup(branch)
             # The branch is still in the clean-up that is already noted.
             if is_unwinding and (known.error is error or not escapes):
                 return
@@ -200,7 +210,8 @@ class BugTracker:
 
     def _release_cleanup(self, branch: Branch, *, cancel: str | None = None) -> None:
         """Stop withholding a branch's clean-up: the history has some of it, or the run is cancelled for this reason."""
-        # A compensation runs in a branch of its own. The bug is in the branch that has requested it.
+        # A compensation, which undoes a step of a saga, runs in a branch of its own. The bug is in the branch that has
+        # requested it, its `caller`.
         branch = branch.caller or branch
         unwinding = self._unwindings.get(branch)
         if unwinding is None or not unwinding.withheld_from:

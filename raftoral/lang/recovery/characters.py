@@ -1,4 +1,8 @@
-"""Diagnoses characters that cannot start a token, including Unicode look-alikes."""
+"""Diagnoses characters that cannot start a token, including Unicode look-alikes.
+
+Code that is pasted from a document may have an en dash in place of `-`. The two look alike, so the error must name the
+character, and the one that was probably meant.
+"""
 
 from __future__ import annotations
 

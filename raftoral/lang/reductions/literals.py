@@ -1,7 +1,10 @@
-"""Parses and validates number and string literals.
+"""Parses and validates the literals of the `.rwf` language: numbers, timestamps and strings.
 
-Errors that the grammar cannot detect (a number that is too large, an unknown escape, an invalid interpolation)
-are reported, and a harmless value is substituted.
+The grammar matches ``"order {order.id}"`` as one token. This module resolves any escapes in it, and parses the
+*interpolation* in braces as an expression.
+
+It also finds the errors that the grammar cannot, such as a number that is too large. ``report`` records one, with its
+code, message, place and a label for that place. A harmless value is then substituted, so that parsing can continue.
 """
 
 from __future__ import annotations
@@ -79,7 +82,7 @@ def has_whole_millis(timestamp: str) -> bool:
 
 
 def percent(token: Token) -> int:
-    """Return the number before the `%`, cut to four significant digits, which is already out of range."""
+    """Return the number before the `%`. Only four digits are read: that is enough for it to be refused as too large."""
     return int(token.value[:-1].lstrip("0")[:4] or "0")
 
 

@@ -1,10 +1,11 @@
 """What a retry must record about asks, beyond what `raftoral.machines.retry.reuse` records about any step.
 
 An *ask* is a step that signals, updates, cancels or awaits another run (`raftoral.machines.asks.asks`). A retry cuts
-the failed run's history back (`Cut`), and the code repeats the dropped steps. For each, a `ReusableStep` says whether
-it keeps its idempotency key. A key contains a *generation*, the number of one history of the run, and the id of an
-ask's message is derived from that too. So an ask that keeps its key is a duplicate at the target, and one with a new
-key is a new message.
+the failed run's history back (`Cut`), and the code repeats the dropped steps. For each, a stored `ReusableStep` says
+whether it keeps its idempotency key.
+
+Each retry starts a new *generation* of the run, and both a step's key and the id of an ask's message contain a
+generation's number. So if an ask keeps its key, the target sees a duplicate. With a new key, it sees a new message.
 
 Suppose that order-7 has sent the update `reserve` to stock-3, has failed, and is retried:
 
@@ -77,8 +78,9 @@ def record(
         # Note each ask to a child, for `on_child_replaced`. Only the id of a child has a slash.
         if isinstance(event, RunAsked) and "/" in event.target:
             context.txn.put(keyspace.asked_child_key(run.id, event.target, event.path), b"")
-        # The ask was refused. It is repeated if the retry drops it, or if it is a compensation (its path starts with
-        # `UNDO`) and the retry repeats the failed ones. A failure that the code has `handled` is not repeated.
+        # The ask has ended without an effect, as when the target has refused it. It is repeated if the retry drops it,
+        # or if it is a compensation (its path starts with `UNDO`) and the retry repeats the failed ones. A failure that
+        # the code has `handled` is not repeated.
         elif isinstance(event, AskEnded) and not recorded_outcome(event).may_have_effect:
             is_repeated = at in dropped or (
                 cut.retries_compensations and event.path.startswith(UNDO)

@@ -10,9 +10,9 @@ So the retry goes back to the *stop*, the event with which the engine stopped th
 - One that was *held*, that is waiting for an operator's decision (a *verdict*), is held again.
 - A child that the run's end has *closed* (cancelled or terminated) is retried with its parent.
 
-There are three such stops: a full history, the run's time limit, and the close of a child by its parent. After a time
-limit, the retry is still refused if one of the run's own steps may not be repeated and is *in doubt*: it may have done
-its work.
+There are three such stops: the history is full, the run has reached its time limit, or it is a child that its parent
+has closed. After a time limit, one refusal remains: a step of the run that must not be repeated is *in doubt*, which
+means that it may have done its work.
 
 Only a replay knows which steps were in flight; it reports them as `Evidence`. `raftoral.machines.retry.plans` calls
 `reopen` on the `Cut`, which lists the events that the retry keeps and drops.
@@ -44,7 +44,8 @@ def stop_of(events: Sequence[h.Event], options: Options, *, is_overdue: bool = F
     """
     for at, event in enumerate(events):
         if isinstance(event, h.HistoryFull):
-            # The run can continue from there only if the retry can still raise the limits of its history.
+            # `is_extended` says whether a retry may give this history more room. Without that, it would be full again
+            # at once.
             return at if truncation.is_extended(events) else None
         if isinstance(event, h.CancelRequested):
             return at if options.reopens or is_overdue else None
@@ -53,8 +54,8 @@ def stop_of(events: Sequence[h.Event], options: Options, *, is_overdue: bool = F
 
 def closed_children(events: Sequence[h.Event], stop: int) -> list[h.ChildRequested]:
     """Return the requests of the children that the run has cancelled or terminated from position ``stop`` on."""
-    # Leave out the children that were over before the stop, and those that ended by themselves. A child with the policy
-    # `abandon` is left running.
+    # Leave out the children that were over before the stop, and those that ended by themselves. A child with the close
+    # policy `abandon` is never stopped by its parent.
     ended = {each.path for each in events[:stop] if h.closes_step(each)}
     ended |= {each.path for each in events if isinstance(each, h.ChildEnded) and not each.stopped}
     return [
@@ -77,16 +78,16 @@ def need_verdicts(events: Sequence[h.Event], evidence: Evidence) -> set[str]:
 def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut, set[str]]:
     """Return the cut with the interrupted steps left open, and the steps that the retry can safely continue.
 
-    ``cut`` drops the events from the stop on. The steps in the result are exempt from the refusal that the module's
-    docstring describes.
+    The given ``cut`` drops the events from the stop on. The returned steps may have had an effect, but the retry must
+    not be refused because of them.
     """
     # The paths of the steps that were in flight at the stop, and of those that may safely be attempted again.
     interrupted, repeatable = {*evidence.interrupted}, {*evidence.repeatable}
     ends = [e for e in events if isinstance(e, h.ActivityEnded) and e.path in interrupted]
     held = _held(events, need_verdicts(events, evidence))
-    # The code does not wait for the commit of some events (`LEAD_TO_STEPS`), such as the opening of branches. So a step
-    # may have started although such an event before it was recorded only after the stop. `evidence.unrecorded` has one
-    # item for each of those events, and the retry keeps that many.
+    # The code continues without waiting for the commit of some events (`LEAD_TO_STEPS`). For example, it opens two
+    # branches, a step starts in one, the stop is recorded, and only then is the opening. The retry must keep that
+    # opening, although it follows the stop. `evidence.unrecorded` has one item for each such event, so keep that many.
     yielded = [at for at in cut.dropped if isinstance(events[at], LEAD_TO_STEPS)]
     kept = {*cut.kept, *yielded[: len(evidence.unrecorded)]}
     # Keep the events about a held step's attempts (`AttemptState`). Replaying them holds the step again.
@@ -95,14 +96,16 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
     )
     # The children whose requests are kept. Each one's own retry checks what that child has done.
     children = {path_of(events[at]) for at in kept if isinstance(events[at], h.ChildRequested)}
-    # A step in `handled` or `pinned` would get its recorded failure again, which here is only the interruption.
+    # The retry repeats the recorded end of each step in `handled` or `pinned`. For an interrupted step that end is only
+    # the interruption, so take it out of both.
     cut = cut._replace(
         kept=sorted(kept),
         dropped=[at for at in cut.dropped if at not in kept],
         handled={*cut.handled} - interrupted,
         pinned={*cut.pinned} - interrupted,
     )
-    # These steps have returned despite the stop, or have saved intermediate results. The retry reuses both.
+    # These steps have returned a result despite the stop, or have saved intermediate results. The retry reuses what
+    # they have stored.
     stored = {each.path for each in ends if has_whole_result(each) or has_only_parts(each)}
     return cut, repeatable | held | children | stored
 

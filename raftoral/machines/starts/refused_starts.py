@@ -5,11 +5,13 @@ then refused for good. No code is left to get the error, so the receipt would be
 refusal is stored as a run that has failed with `START_REFUSED`, and is shown, listed, counted and purged like any
 other.
 
-That record has no code and no owner, and it does not reserve its id: the next start with that id replaces it. If a
-child was refused because its id names another run, the record has that id with a suffix.
+That record has no code, no node executes it, and it does not reserve its id: the next start with that id replaces it.
+If a child was refused because its id names another run, the record has that id with a suffix.
 
-Any other message between Raft groups that is refused gets such a record too, with `MESSAGE_REFUSED` and an id of its
-own. A `Begin` is the message that starts a run, and a `Say` carries any other command.
+A start reaches the child's Raft group as a message, a `Begin`. Any other command between groups is a `Say`. If one of
+those is refused, it gets such a record too, with `MESSAGE_REFUSED` and an id of its own.
+
+`command_for` and `command_for_message` build the command `RefuseStart`, and `record` applies it.
 """
 
 from __future__ import annotations
@@ -63,16 +65,18 @@ def command_for(
     # `REVIVE` only retries a child that exists, so no start is lost if it is refused.
     if is_awaited or begin.policy == commands.REVIVE:
         return None
-    # The child's id is taken, so make another. `asked`, the log index of the request, makes it unique.
+    # Another run has the child's id, so the record needs a different one. A child's id is derived from the path of its
+    # step, so extend that path. `asked`, the log index of the request, makes it unique.
     if parent.path and isinstance(error, RunConflict):
         parent = replace(parent, path=f"{parent.path}~refused-{parent.asked}", awaited=False)
-        # `Parent.child` builds a child's id, ``parent/generation/path``. It shortens one that is too long, unless told
-        # not to.
+        # `Parent.child` builds the id, ``parent/generation/path``, where a generation numbers the histories of the
+        # parent. An id that is too long is dealt with below.
         begin = replace(begin, run_id=parent.child(shortens=False), parent=parent.encode())
     cause, message, _ = failure_of(error)
     if len(begin.run_id) > child_ids.LENGTH_MAX:
-        # The id is too long, so use its shortened form, `top-level run/generation/digest`. Naming the top-level run as
-        # the parent makes that a valid id even for release 0.5, which shortens none. The message names the real step.
+        # The id is too long to be stored, so use its shortened form, `top-level run/generation/digest`. A child's id
+        # must match its parent and step, and release 0.5 knows no shortened ids. So the record names the top-level run
+        # as its parent and the digest as its step, and only its message names the real ones.
         top_level, generation, path = parent.child().split("/")
         link = children.Parent(top_level, int(generation), path, awaited=False, asked=parent.asked)
         begin = replace(begin, run_id=link.child(), parent=link.encode())
@@ -144,8 +148,8 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         at=context.now,
         parent=parent.id if parent else "",
         generation=0,
-        # This normally names the behaviour of the starting release. Here it is fixed, since members of all releases
-        # must store the same bytes.
+        # `rules` normally identifies the replay behaviour of the release that starts a run. Here it is a constant,
+        # because every replica applies this command and must store the same bytes, whatever its release.
         rules=RELEASE_0_5.number,
     )
     failure: history.Failure = [

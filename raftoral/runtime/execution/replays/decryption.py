@@ -9,8 +9,9 @@ The plaintext is kept in each run's `raftoral.runtime.execution.replays.vault.Va
 decrypted: the history before a replay is built, new events before they are fed, and what the run's pending steps (its
 *waits*) may read next, such as the oldest message in a mailbox.
 
-Committed events that wait for decryption are the vault's *backlog*. A *sealed* value is an encrypted one, and a
-*sealer* wraps the cluster's codec. ``cached.core`` is the run's state machine.
+`Vault.ensure_decrypted` returns True if the given items are ready, and otherwise starts decrypting them. Committed
+events that wait for decryption are the vault's *backlog*. A *sealed* value is an encrypted one, and a *sealer* wraps
+the cluster's codec. ``cached.core`` is the run's state machine, and its ``replay`` runs the workflow's code.
 """
 
 from __future__ import annotations
@@ -79,8 +80,8 @@ class Decryptor:
     def catch_up(self, cached: CachedRun, vault: Vault) -> bool:
         """Feed a run its decrypted events. Return whether everything that it may read next is decrypted."""
         core, reader = cached.core, self._port.reader
-        # There is no replay yet, perhaps because the history was not decrypted. Unless the replay has failed, try again
-        # once no decryption is in progress, which is what `ensure_decrypted(())` tests.
+        # The replay could not be built earlier, perhaps because the history was not decrypted. Try again, unless it has
+        # failed for good or a decryption is in progress. With no items, `ensure_decrypted` tests only the latter.
         if (
             core.replay is None
             and not core.obstacles.prevents_replay
@@ -88,7 +89,8 @@ class Decryptor:
         ):
             self._replayer.build(cached)
         if core.replay is None and cached.definition is not None:
-            # Even if its own code cannot replay the history, another version may have to be checked against it.
+            # The run still has no replay. Decrypt its history all the same, because another version of the code may
+            # have to be checked against it.
             vault.ensure_decrypted(runs.live_history(reader, cached.id))
         if vault.backlog and not self._feed_backlog(cached, vault):
             return False
@@ -117,8 +119,8 @@ class Decryptor:
                 plain = Committed(item.run, item.base, [*map(vault.event, item.events)])
                 core.step(plain)
             else:
-                # The news that the run was stopped or released. It has no events, and has only waited to keep its
-                # order.
+                # This item says that the run was parked (blocked) or resumed. It needs no decryption, and is in the
+                # backlog only so that it does not overtake earlier events.
                 core.step(item)
         # Free the plaintext of heartbeats and the like, which are not read again.
         vault.release(fed)
@@ -149,14 +151,16 @@ def _sealed_for(reader: Reader, run_id: RunId, waits: Iterable[Wait]) -> list[by
 def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
     """Return whether all events and calls that a new replay reads are decrypted. If not, start decrypting them."""
     run = cached.core.run
-    # Besides its history, a replay reads the state of open attempts, and what a retry has kept of earlier histories.
+    # A replay reads more than the history: the state of open attempts, such as their heartbeats, and the results that a
+    # retry has kept from the run's earlier histories.
     others = (
         *runs.events_outside_history(reader, run),
         *reuse.events_of(reader, run),
         *outcomes.events_of(reader, run),
         *earlier_children.events_of(reader, run),
     )
-    # The tokens of callbacks and the calls of steps that a retry has dropped are encrypted on their own.
+    # A retry also keeps the tokens of callbacks and the calls of dropped steps. These are no events, and are encrypted
+    # separately.
     tokens = filter(None, map(stored_tokens.ciphertext, outcomes.tokens_of(reader, run)))
     calls = [*reuse.sealed_calls(reader, run), *tokens]
     return vault.ensure_decrypted([*runs.live_history(reader, cached.id), *others, *calls])
