@@ -1,4 +1,4 @@
-"""Keep the values in API requests from error trackers, which patch Starlette for the whole process.
+"""Hide the values in API requests from error trackers, which patch Starlette for the whole process.
 
 Sentry exports the body of each request whose endpoint is a function, and the query string of each request that a
 Starlette application receives. Bodies hold inputs, and query strings hold the values of searches. So our endpoints are

@@ -67,7 +67,7 @@ class Message(NamedTuple):
 
 def wait_seconds(request: Request) -> float:
     """Return how long a request may wait for a run."""
-    # Only the node's own server has this event. It is None if the API is mounted.
+    # `stopping` is an `asyncio.Event` in the node's own server, and None if the API is mounted.
     return WAIT_SECONDS_MAX if request.app.state.stopping else MOUNTED_SECONDS
 
 

@@ -1,8 +1,9 @@
 """Conversion errors that track the path to the invalid part of a value.
 
-A reader that finds a string for an `int` does not know where in the whole value it is. So it raises `ValueMismatch`,
-and each level that the error passes adds its own segment: ``.count``, then ``[2]``, then ``.items``. The caller finally
-gets an error about ``input.items[2].count``, and a valid value pays for no path.
+A conversion descends recursively into a value. The level that finds a string in place of an `int` does not know where
+in the whole value it is. So it raises `ValueMismatch`, and each level that the error passes adds its own segment:
+``.count``, then ``[2]``, then ``.items``. The caller finally gets an error about ``input.items[2].count``. For a valid
+value, no path is ever built.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from raftoral.errors import InvalidInput
 in_workflow_code: ContextVar[bool] = ContextVar("in_workflow_code", default=False)
 """Whether workflow code is running, for which the wording of an error must never change.
 
-That code may catch the error and pass its text to a step. With other words, its replay would make another call.
+That code may catch the error and pass its text to a step. If a later release reworded the error, a replay would make
+another call than the history has recorded.
 """
 
 
@@ -50,7 +52,7 @@ class Unreadable(InvalidInput):
     """A stored value is incompatible with the types that the code now declares."""
 
     def __init__(self, message: str) -> None:
-        super().__init__(message)  # Marks it as distinct from `InvalidInput`, whose code it shares.
+        super().__init__(message)
 
 
 def path_segment(key: object) -> str:

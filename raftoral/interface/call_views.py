@@ -1,8 +1,12 @@
 """Views of the calls that `.rwf` workflows make of other workflows.
 
-If `order@3` starts `payment@1`, then `payment@1` is still needed while `order@3` has runs or can get new ones. A
-`CallerView` says so. A `CallWarningView` says that such a call does not fit its target. A version's *share* is its
-percentage of the new runs. `Public` marks a field that a caller may see without the permission to read values.
+A *view* is a record that the API returns. Suppose that `order@3`, a workflow in our language `.rwf`, starts
+`payment@1`. Then `payment@1` is still needed while `order@3` has runs or can get new ones. A `CallerView` says so. A
+`CallWarningView` says that such a call does not fit its target. Its ``target`` is empty if it only reports that not all
+calls could be checked.
+
+A version's *share* is its percentage of the new runs. `Public` marks a field that a caller may see without the
+permission to read values.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rules on races and handlers that the source shows (RPY33, RPY34). What cannot be proved is not reported.
+"""Lint rules for steps that may lose a race (RPY33), and for handlers that no error can reach (RPY34).
 
 A step in a race may finish its work just as it loses. Here the card may be charged, although the code sees `late` win:
 
@@ -11,6 +11,8 @@ an operator decides. So this handler never runs:
         yield from Compute("mail", "mail.send", order.id)
     except WorkflowFailed:    # RPY34
         yield from Log("no mail")
+
+Both are reported only if the source proves them.
 
 A *group* is a `Race`, a `Parallel` or a `ForEach`, which runs *branches* concurrently. `Names` resolves the names in
 one function, and ``names.effect(call)`` is the name of the effect that a call creates, such as "Compute".
@@ -53,11 +55,11 @@ def _check(names: Names, visitor: Visitor) -> None:
                     _report_unreachable(visitor, handler.type, "handler")
         elif isinstance(node, ast.Call) and (effect := names.effect(node)):
             method = getattr(node.func, "attr", "")
-            # `tolerate` catches the errors of a group's branches, so it can be in vain like a handler.
+            # `tolerate` catches the errors of a group's branches. Like a handler, it is useless if they cannot fail.
             if method == "tolerate" and _cannot_fail(names, _branches(node, effect)):
                 _report_unreachable(visitor, node, "`tolerate`")
-            # `enough(n)` cancels the other branches after n successes, so those race too. A `Race` is checked at its
-            # own call, and not again at each option that is chained to it.
+            # `enough(n)` cancels the other branches after n successes, so those race too. A `Race` is checked once, at
+            # `Race(...)` itself, and not again at a method that is chained to it.
             elif method == "enough" or (effect == "Race" and innermost_call(node) is node):
                 for branch in _branches(node, effect):
                     _check_racing_branch(names, branch, visitor)
@@ -65,7 +67,7 @@ def _check(names: Names, visitor: Visitor) -> None:
 
 def _branches(group: ast.Call, effect: str) -> list[ast.expr]:
     """Return the expressions that give a group its branches."""
-    # The call without its options: `Race(...)` in `Race(...).tolerate(1)`.
+    # The call without its options: `Parallel(...)` in `Parallel(...).tolerate(failures=1)`.
     call = innermost_call(group)
     assert call is not None
     # `ForEach(key, items, body)`, or else `Race(key, *branches, **named_branches)`.
@@ -110,7 +112,7 @@ def _yielded(statements: Iterable[ast.AST]) -> Iterator[ast.expr | None]:
 def _check_racing_branch(names: Names, branch: ast.expr, visitor: Visitor) -> None:
     """Report a racing step or child that declares neither a compensation nor `best_effort`.
 
-    It is the branch itself, or the branch's function yields or returns it unconditionally.
+    A step counts if it is the branch itself, or if the branch's function yields or returns it unconditionally.
     """
     steps: list[ast.expr | None] = [branch]
     if (helper := _helper(names, branch)) is not None:
@@ -146,7 +148,7 @@ def _check_racing_branch(names: Names, branch: ast.expr, visitor: Visitor) -> No
 
 
 def _is_unreachable(names: Names, body: list[ast.stmt], caught: ast.expr) -> bool:
-    """Return whether no error of ``body`` can reach a handler for ``caught``, if that is one for all failures."""
+    """Return whether ``caught`` is `WorkflowFailed` or `Exception`, and no error of ``body`` can reach its handler."""
     target = names.target(caught)
     is_failure = isinstance(target, External) and target.dotted.endswith(".WorkflowFailed")
     if not (is_failure or target == Builtin("Exception")):
@@ -187,7 +189,8 @@ def _declares_nothing(names: Names, step: ast.Call) -> bool:
     methods, call = _methods(names, step), innermost_call(step)
     if methods is None or methods & {"raises", "best_effort", "deadline"} or call is None:
         return False
-    # The arguments are the key and the activity. An activity that is named by a string brings no `raises` with it.
+    # The arguments are the step's name and its activity. If the activity is given as a string, the step does not get
+    # the `raises` of the activity's decorator.
     match call.args:
         case [_, ast.Constant(), *_]:
             return True

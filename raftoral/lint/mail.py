@@ -1,8 +1,9 @@
 """Find the signals, updates and callbacks that a Python workflow receives.
 
-For ``yield from ReceiveSignal("approve", Decision)``, it finds a `Receiver` with the expressions ``"approve"`` and
-``Decision``. The list also says whether it is complete. It is not if the workflow yields a generator that a caller has
-passed in, for example, since that may wait for any name. A *flow* is a generator function that yields effects.
+For ``yield from ReceiveSignal("approve", Decision)``, this module finds a `Receiver` with the expressions ``"approve"``
+and ``Decision``. `Mail` collects a workflow's receivers, and says whether that list is complete. For example, the list
+is incomplete if the workflow yields a generator that a caller has passed in, since that generator may wait for any
+name. A *flow* is a generator function that yields effects.
 
 This module only reads the source; `raftoral.registry.mail` resolves the expressions that it finds.
 
@@ -56,13 +57,14 @@ class Mail:
         """The function that was read first, which is the workflow's."""
         self.uses: dict[ast.AST, list[Function]] = {}
         """The functions that each expression calls or names."""
-        # The last three attributes are not about messages. `raftoral.lint.traps` sets them for `caught_class`.
+        # The last three attributes are not about messages, but about handlers such as `except Declined`, where a step
+        # has declared `raises(Declined)`. `raftoral.lint.traps` sets them, and `caught_class` reads them.
         self.caught = ""
-        """The name of a class that the workflow catches or tests for, and that a step declares in ``raises``."""
+        """The name of such a class, if the workflow certainly relies on matching it."""
         self.also_caught: dict[Function, str] = {}
-        """Such a class for each function without ``except WorkflowFailed``. It counts unless that is in `guarded`."""
+        """For each function, such a class that it catches without a handler for all failures of steps around it."""
         self.guarded: set[Function] = set()
-        """The helpers that are called under a handler for all failures of steps."""
+        """The functions whose callers have that general handler. Their entries in `also_caught` do not count."""
 
     def add(self, other: Mail) -> None:
         """Add what was read in other functions."""

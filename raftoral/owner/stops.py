@@ -1,16 +1,17 @@
 """Holds a step whose attempt a graceful stop has cut off, so that an operator decides whether to repeat it.
 
-A node gets ``SIGTERM`` while it charges a card, and its grace period or its supervisor ends the attempt. The node that
-takes the run over would see only that its *owner* was lost, as after a crash, and would charge again. But a crash
-repeats a step only because each failover would otherwise need an operator. A node that stops has the time to say what
-it leaves behind.
+A run's *owner*, the node that executes it, gets ``SIGTERM`` while it charges a card. The attempt is cut off when the
+grace period ends. The next owner would see only that the run has lost its node, as after a crash, and would charge
+again. After a crash we accept that risk, because otherwise every failover would need an operator. But a node that stops
+gracefully has time to record which attempts it leaves unfinished.
 
 So a stopping owner *claims* each running attempt that is not safe to repeat: it records an `AttemptClaimed` with
 ``by_stop``. If no result follows that event, the step fails with ``Interrupted``, and `raftoral.owner.failure_table`
 *holds* it: the step stays open until an operator has looked at it. The same follows if the attempt's worker stops.
 A node that is removed from the cluster counts as stopping, since the end of its grace period cuts attempts off too.
 
-`raftoral.owner.attempts` proposes the claim, and `raftoral.owner.decisions` acts on it at the next owner.
+`raftoral.owner.attempts` proposes the claim, and `raftoral.owner.decisions` acts on it at the next owner. Below, a
+``wait`` is the record of a pending step.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ if TYPE_CHECKING:
 NODE_STOPPED: Final = "its node was stopped"
 
 RETURN_POLL_MS: Final = 2_000
-"""How often a step checks whether its former owner is back, to say if it had an attempt. No event announces that."""
+"""How often a step checks whether its former owner is back, since no event announces that.
+
+If that node was shut down, it knows which runs had attempts, and so may show that this step had none.
+"""
 
 
 def announces_call(part: str) -> bool:
@@ -45,7 +49,10 @@ def announces_call(part: str) -> bool:
 
 
 def is_held_if_cut_off(wait: ComputeWait, state: RunState) -> bool:
-    """Return whether a stop must not let a step be repeated. An ``at_most_once`` step has its own claim."""
+    """Return whether a stopping node must claim a step's attempt, because the step is not safe to repeat.
+
+    An ``at_most_once`` step (``options.once``) needs no such claim, since each of its attempts is claimed beforehand.
+    """
     # `declared` is what the activity says about repeating it, such as `idempotent=True`.
     declared, is_transactional = state.repetition(wait), state.is_transactional(wait)
     is_safe = doubt.may_repeat(wait, declared, is_transactional=is_transactional)
@@ -79,5 +86,6 @@ def failure(wait: ComputeWait, cause: str, heartbeat: Value = None) -> WorkflowF
 
 def as_attempted(wait: ComputeWait) -> ComputeWait:
     """Return a step as its former owner had it, before the attempt that was cut off counted as lost."""
-    # A new owner counts each change of the owner as a lost attempt, and moves on to the next attempt's number.
+    # If the run has lost an owner (`owners_lost`), the new one has counted an attempt as lost, and has moved on to the
+    # next number. Undo that.
     return replace(wait, attempt=wait.attempt - 1, lost=wait.lost - 1) if wait.owners_lost else wait

@@ -198,7 +198,7 @@ class _Demo:
         victim.kill()
         # This measures the time until one of the victim's runs makes progress on another node.
         takeover = Takeover(waiting.owner, orphans, killed_at)
-        # Record the length of that run's history at the kill. Its next event under a new owner ends the takeover.
+        # Record how long the waiting order's history is at the kill, so that only a later event counts as progress.
         takeover.observe(waiting, killed_at)
         watch.takeover = takeover
         events = sum(view.events for view in views)

@@ -1,4 +1,9 @@
-"""The `.rwf` operators and built-in functions (*primitives*) for lists and maps. None modifies its arguments."""
+"""The operators and built-in functions (*primitives*) for lists and maps in our workflow language, `.rwf`.
+
+The compiler has checked the types, and has chosen a primitive by name: ``sum(xs)`` becomes "sum.int" for a list of
+integers. The evaluator looks that name up in `PRIMITIVES`. No primitive modifies its arguments. A result that is too
+large raises `WorkflowFailed`, which is what the ``check_`` functions test for.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,11 @@ def _sum_int(items: list[int]) -> int:
 
 
 def _sum_by(add: Callable[[Any, Any], Any]) -> Callable[[list[Any], Any], Any]:
-    """Return a primitive that sums with ``add``. Its ``zero`` is the sum of an empty list, or None to fail."""
+    """Return a primitive that sums with ``add``.
+
+    The compiler supplies its argument ``zero``, the sum of an empty list. That is None for money whose type names no
+    currency, since such a list has no sum.
+    """
 
     def run(items: list[Any], zero: Any) -> Any:
         if not items:

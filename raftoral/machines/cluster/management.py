@@ -23,22 +23,22 @@ Keys::
     h/<id>     the first members of an added group
     R          the number of replicas, unless it is three
     K          the codec's fingerprint, if values are encrypted
-    O          whether it is closed after a restore (`raftoral.machines.cluster.reopening`)
+    O          whether it refuses changes after a restore (`raftoral.machines.cluster.reopening`)
     secret     what tokens are derived from (`raftoral.machines.cluster.token_secret`)
     S          absent nodes, which have not responded for a long time
     n/<id>     nodes
     q/<id>     nodes that are leaving
     x/<id>     nodes that have left
-    j/<nonce>  joins
+    j/<nonce>  the id that each join has got, so that a repeated request gets it again
     g/<id>     a group's target voters
-    l/<id>     its target learners: in-memory nodes and seats
+    l/<id>     its target learners: in-memory nodes and seats (see below)
     w/<id>     nodes that gave up a seat in it and may still be members
     a/<id>     the members that it last reported
     o/<id>     nodes that were moved out of it and may still have its data
-    i/<id>     the node that it is growing by, until that node votes or, on a seat, is up
+    i/<id>     the voter or seat that is being added to it, until that has caught up
     d/...      definitions
     outbox/... the application's outboxes (`raftoral.machines.cluster.outbox_claims`)
-    names/...  the classes and enum members that releases have had side by side
+    names/...  names of the application's classes and enum members (`raftoral.registry.names`)
 
 A node without a disk forgets its votes when it stops. So if it joins a cluster in which some node has a disk, it never
 votes. It becomes a *learner* in some groups, a member that gets the log but has no vote. It can execute their runs, and
@@ -144,7 +144,8 @@ def cluster(reader: Reader) -> tuple[str, int] | None:
     return None if data is None else _decode_cluster(data)
 
 
-@lru_cache(8)  # Every request reads it, and it never changes.
+# The record is read often, and never changes.
+@lru_cache(8)
 def _decode_cluster(data: bytes) -> tuple[str, int]:
     name, groups = unpack_record(data)
     return name, groups
@@ -180,7 +181,7 @@ def replicas(reader: Reader) -> int:
 def refill_size(reader: Reader, group: GroupId) -> int:
     """Return the size up to which a group's vacancies are filled immediately: the size that it already had.
 
-    Growth beyond that is left to the planner, which copies only a few groups at a time.
+    Growth beyond that is done by moves, which copy only a few groups at a time.
     """
     wanted = replicas(reader)
     # A group is always filled up to the default of three. Only a cluster with five replicas has to look further.
@@ -260,7 +261,10 @@ def absent_nodes(reader: Reader) -> list[NodeId]:
 
 
 def follows_zone_rule(reader: Reader) -> bool:
-    """Return whether voters are spread over zones. Until all nodes have a release that does so, none may."""
+    """Return whether voters are spread over zones.
+
+    All replicas of group 0 must choose the same voters, so the rule applies only once every node's release has it.
+    """
     return supports(cluster_format(reader), "zone_majorities")
 
 
@@ -353,7 +357,7 @@ def last_placement(reader: Reader, group: GroupId) -> Placement | None:
 
 def unstarted_groups(reader: Reader) -> list[GroupId]:
     """Return the added groups that have yet to report their first members. They have no runs."""
-    # No addition of groups is in progress.
+    # `is_sealed` means that the last addition of groups has finished, so all groups have started.
     if added_groups.read(reader).is_sealed:
         return []
     added = (group for group in groups(reader) if added_groups.first_members(reader, group))
@@ -446,7 +450,7 @@ def fill_vacancies(
     Prefers the zone with the fewest of the group's voters, then the fewest replicas, then a seat in the group, then
     the lowest id.
     """
-    # The number of replicas on each node.
+    # For each node, the number of groups in which it is a target voter.
     load = Counter(node_id for members in targets.values() for node_id in members)
     zone_of = zones_of(reader) if follows_zone_rule(reader) else {}
     filled = {}

@@ -1,7 +1,8 @@
-"""The counters for a node's metrics. Only the node's loop writes them, so they need no lock.
+"""The counters for a node's metrics.
 
 The code that starts runs, ends attempts and commits events adds to one `Counters` object.
-`raftoral.runtime.monitoring.metrics` turns that into the node's metrics.
+`raftoral.runtime.monitoring.metrics` turns that into the node's metrics. The counters have no lock, because that code
+runs on the node's event loop. The two fields that other threads write say so.
 """
 
 from __future__ import annotations
@@ -60,14 +61,14 @@ class Counters:
     started: Counter[str] = field(default_factory=Counter)
     ended: Counter[tuple[str, str]] = field(default_factory=Counter)
     commits: Histogram = field(default_factory=Histogram)
-    """The time from each proposal of a run's owner until this node has applied it."""
+    """The time from each proposal that this node makes as a run's owner until it has applied that proposal."""
     taken_over: int = 0
     elections: int = 0
     """How many Raft elections this node has won."""
     cache_misses: int = 0
     """How often a run that had taken steps was loaded by replaying its history."""
     refusals: int = 0
-    """HTTP connections and waits that were refused. As an exception, the thread of the HTTP servers writes this."""
+    """HTTP connections and waits that were refused. The thread of the HTTP servers writes this."""
     background: Background = field(default_factory=Background)
     """The outcomes of background tasks, which record them from their own threads."""
 

@@ -165,9 +165,9 @@ def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[by
         ]
     except RaftoralError, ArithmeticError:
         return None
-    # Look for both the plain forms and their digests (`bare`). Runs from before encryption was enabled have plain
-    # checkpoints. And one of `plain_cells`, which are exempt from encryption, is still encrypted if it was set before
-    # it became searchable.
+    # In an encrypted cluster, look for both the plain forms and their digests (`bare`), since the index may have
+    # either. Runs from before encryption was enabled have plain values. The checkpoints in `plain_cells` are exempt
+    # from encryption, but a value that was set before that exemption is still encrypted.
     digests = [] if sealer is None else map(sealer.bare, packed)
     return [search.facet(path, data) for data in (*packed, *digests)]
 
