@@ -1,6 +1,10 @@
 """Serve the operations of the HTTP API over gRPC, with reflection and health checks. Needs the ``grpc`` extra.
 
-Calls go through `raftoral.api.serving`, like HTTP requests, so scopes, redaction and the audit log are the same.
+Each gRPC method stands for one HTTP endpoint. `_Method` turns a call's message into the path, query and body of that
+endpoint's request, and passes it to `raftoral.api.serving`. So permissions, redaction and the audit log are the same.
+
+A gRPC status has only a code and a text. An error's other fields, and the warnings about a request, travel as trailing
+metadata. A proxy limits the size of that, so the constants below divide the room, and longer texts are cut.
 """
 
 from __future__ import annotations
@@ -84,6 +88,7 @@ async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterat
     config.check_trust(config.grpc)
     limits = {
         "grpc.max_receive_message_length": BODY_BYTES_MAX,
+        # `connections_max` derives from the process's limit on open files.
         "grpc.max_allowed_incoming_connections": connections_max() // 2,
         # By default, a second server could bind the same port without an error.
         "grpc.so_reuseport": 0,
@@ -139,7 +144,7 @@ class _Method:
     def __init__(self, node: Served, name: str, endpoint: Endpoint) -> None:
         self._node, self._name, self._endpoint = node, name, endpoint
         self._request_type, self._response_type = proto.message_classes(name)
-        # The name of a caller who needs no token. It is empty, so that all need one, unless the node trusts everyone.
+        # A `Peer` with a name needs no token. Only `--trust all` gives gRPC callers one.
         self._peer = access.Peer("any caller" if node.config.trust == "all" else "")
 
     def handler(self) -> Any:
@@ -171,6 +176,7 @@ class _Method:
                 async for chunk in response:
                     yield self._response_type(data=chunk)
             elif isinstance(response, AsyncIterator):
+                # The request of a stream may limit, with `wait_ms`, how long the call stays open.
                 seconds = request.wait_ms / 1000 if request.HasField("wait_ms") else math.inf
                 async for message in _read_messages(response, seconds, context):
                     yield self._response_type(
@@ -208,8 +214,8 @@ class _Method:
 
         async def read() -> Request:
             seconds = context.time_remaining()
-            # Pass the call's deadline on, in the header that an HTTP client would send. This is done only for a request
-            # that sets `policy`, which a start may do.
+            # A start with the `policy` "retry_failed" may wait for the end of an earlier run, and must stop waiting
+            # before its caller gives up. So pass the call's deadline on, in the header that an HTTP client would send.
             has_deadline = seconds is not None and "policy" in fields
             header = {"raftoral-timeout-ms": int(min(seconds, 60) * 1000)} if has_deadline else {}
             return Request([*segments.values()], query, proto.parse_json_fields(fields), header)
@@ -290,7 +296,8 @@ def _error_entries(problem: dict[str, Any], message: str) -> list[tuple[str, str
     fields = {
         name: value
         for name, value in json.loads(to_json(problem)).items()
-        # The last two are the message again, split into its own text and the run data that it quotes.
+        # The caller gets `code` and `message` separately. `explanation` and `quoted` only repeat the message, split
+        # into its own text and the run's data that it quotes.
         if name not in ("code", "message", "explanation", "quoted")
     }
     room = ERROR_BYTES_MAX - len(quote(message, safe=_LITERAL))

@@ -1,4 +1,9 @@
-"""Build the OpenAPI document from the endpoint table and the schemas of the workflows."""
+"""Build the OpenAPI document from the endpoint table and the schemas of the workflows.
+
+One endpoint starts all workflows, so its body, ``StartRequest``, allows any ``input``. A client that is generated from
+that would have no types for the application. So the document also has a *variant* of such a body for each workflow:
+``checkout.StartRequest`` has the ``name`` "checkout", and that workflow's schema as its ``input``.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,8 @@ def build_document(
     A body that depends on the workflow, such as that of a start, becomes an ``anyOf`` of one variant per workflow (or
     per signal or update) and the general schema.
     """
-    # The dataclasses of all bodies. `by_kind` gets the schema of each, usually a `$ref` into `components`.
+    # The types of all request and response bodies. `by_kind` gets the schema of each, usually a `$ref` into
+    # `components`.
     kinds = list({kind for e in endpoints for kind in (e.body, e.response) if kind is not None})
     kinds.append(responses.ErrorResponse)
     schemas, components = json_schema(kinds)
@@ -38,7 +44,8 @@ def build_document(
         components |= {name: {**each, "title": name} for name, each in workflow.components.items()}
     used_names = {_normalize_name(name) for name in components}
     types_by_name = {kind.__name__: kind for kind in kinds}
-    # For example, `StartRequest` becomes `StartRequest.any`: `checkout.StartRequest`, ..., or `StartRequest` itself.
+    # Replace each body that has variants with their union. `StartRequest.any` is any of `checkout.StartRequest`, the
+    # other variants, and the general `StartRequest`.
     for title, cases in _body_variants(workflows).items():
         if cases and (kind := types_by_name.get(title)):
             general = components[by_kind[kind]["$ref"].removeprefix(_SCHEMAS)]
@@ -97,11 +104,12 @@ def _name_schema(workflow: Schemas) -> dict[str, Any]:
 def _body_variants(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
     """Return the variants of each body type: ``{"StartRequest": [("checkout", {"input": schema, ...})], ...}``."""
     # Raftoral implements each topic and each set of alerts as a built-in workflow, whose name has a prefix. Callers do
-    # not start those. But publishing an event sends a signal to the topic's workflow, so its signals give that body.
+    # not start those. But a published event is a signal to the topic's workflow, so the schemas of that workflow's
+    # signals are the variants of `PublishEventRequest`.
     topics = [w for w in workflows if w.name.startswith(topic_ids.PREFIX)]
     workflows = [w for w in workflows if not w.name.startswith((topic_ids.PREFIX, ALERTS_PREFIX))]
     starts = [(w.name, _name_schema(w) | {"input": w.input}) for w in workflows]
-    # The result is null until the run completes, and for a caller who lacks the scope `values`.
+    # The result is null until the run completes, and for a caller whose token may not read values.
     results = [
         (w.name, _name_schema(w) | {"result": w.result and {"anyOf": [w.result, {"type": "null"}]}})
         for w in workflows

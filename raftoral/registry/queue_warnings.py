@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects.queues import Queue
 
 Queued: TypeAlias = Literal["start", "step", "child"]
+"""What waits in a queue: a run that a caller starts, a workflow's call of an activity, or a child workflow."""
 
 _WHERE_KEYS_GO = {
     "start": "pass `key` with the queue",
@@ -48,9 +49,10 @@ def in_queue(
     The queue's limits are known from up to three sources. ``stated`` are those of a `Queue` object that the call
     passes, ``registered`` is the registry's queue of that name, and ``current`` are the limits in force in the cluster.
     """
-    # A step's `Queue` always declares the limits of its queue. That of a start or a child need not.
+    # If a start or a child passes a `Queue` without limits, it only names the queue. A step's `Queue` always declares
+    # the queue's limits, even if it has none.
     if what != "step" and stated == Limits():
-        stated = None  # A `Queue` without limits only names the queue.
+        stated = None
     if stated and registered and stated != registered.limits:
         effect = "replace" if what == "step" else "are ignored in favour of"
         yield (

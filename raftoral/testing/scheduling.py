@@ -65,13 +65,14 @@ class WorldSchedules:
         ):
             return False
         next_at = Calendar(schedule.plan.when, schedule.plan.zone).after(at) or Millis(0)
-        # The runs of this schedule that have not ended.
+        # The schedule's live runs that count for its overlap rule.
         live = (
             runs.find(world.reader, runs.check_known_id(each))
             for each in schedules.occupants(world.reader, schedule)
         )
-        # A time that overlaps an earlier run may be skipped. But if that run is *parked*, blocked until its code is
-        # fixed or an operator acts, the time `is_kept`: it counts as missed, so that the schedule can catch up on it.
+        # The overlap rule may skip this time because of such a run. But if that run is *parked* (blocked until its code
+        # is fixed or an operator acts), a bug would cost every run until its repair. `is_kept` makes the time count as
+        # missed instead, so that the schedule can catch up on it.
         is_kept = any(run is not None and run.status == runs.PARKED for run in live)
         # With `recorded`, the state machine remembers the time, and starts no run for one that has fired before.
         world.propose(Fired(name, schedule.revision, at, next_at, recorded=True, is_kept=is_kept))

@@ -12,11 +12,16 @@ would debit twice. Only an operator can tell whether this is the same work, or n
 looks for rows of the lost period with its run's id, and if one has the same call, the run is *parked*: blocked with a
 reason that lists the choices. Each process reads the ids of that period once, so other runs search no table.
 
-If it is the same work, the lost rows must get this run's keys. A reason has no room for all those statements. So the
-operator gives one row an agreed key (`_same_work_key`), and the next attempt changes all keys (`take_rows`).
+If it is the same work, the lost rows must get this run's keys, so that its steps find their results. That takes one
+UPDATE for each row, too many to print in the reason. So the reason offers a single UPDATE, which gives one row a
+special key (`_same_work_key`). That key is the operator's *confirmation*: the next attempt sees it, and changes the
+keys of all the rows (`take_rows`).
 
-A key also includes a *generation*, the number of one history of the run, and a *part*. That is empty, unless an
-activity has named one of several transactions with `remember`.
+A key also includes a *generation*, the number of one history of the run, and a *part*. A step usually has one
+transaction, whose part is empty. An activity that commits several gives each a name with `remember`, and each such part
+has a row of its own.
+
+In the SQL below, `Database.execute` fills in ``{results}`` and ``{key}``, the names of the table and of its key column.
 """
 
 from __future__ import annotations
@@ -122,9 +127,9 @@ class LostRuns:
         if not row.is_committed:
             return False
         if self._lost.is_repeated_start and row.generation >= self._context.generation:
-            # This run repeats a start that the lost cluster had got too, so all rows with its id are its own. The step
-            # has no row, although the lost run has committed others. So this run may be on another path than the lost
-            # one, and any such row counts, even one with this run's key.
+            # The request that started this run had reached the lost cluster too, so the lost run was this same run. It
+            # has committed some step, but not this one, for which no row was found. So it may have taken another path
+            # through the code, and any of its rows is a conflict, even one with this run's key.
             return True
         return self._is_same_call(row) and not self._has_own_key(row, row.generation)
 
@@ -134,18 +139,21 @@ class LostRuns:
             return False
         # The column `arguments` has two digests: of the function's arguments, and of the step's call.
         found, ours = Digests.parse(row.arguments), Digests.parse(self._row.arguments)
-        # `step` digests the call that the workflow made, which all parts of a step share. So for a part, the digest of
-        # the function's own arguments must match too.
+        # All parts of a step share the step's call. So for a part, the function's arguments must match too.
         return found == ours if self._context.part else found.step == ours.step
 
     def _own_key(self, step: str, generation: int) -> str:
-        """Return this run's key for a step. No column names a part, so other steps count as having none."""
+        """Return this run's key for a step.
+
+        The table has no column for the part. So for any other step than the current one, the part is assumed to be
+        empty.
+        """
         context = self._context
         part = context.part if step == context.path else ""
         return key_from(context.run_id, self._lineage, generation, step, part)
 
     def _has_own_key(self, row: _LostRow, generation: int) -> bool:
-        """Return whether a row already has this run's key. MariaDB may have it with one bit cleared."""
+        """Return whether a row already has this run's key, or the variant of it that MariaDB's type UUID accepts."""
         key = self._own_key(row.step, generation)
         return row.key in (key, as_mariadb_uuid(key))
 
@@ -169,8 +177,9 @@ class LostRuns:
     def _read_rows(self) -> list[_LostRow]:
         """Return the lost rows with the run's id, oldest first."""
         database, context = self._database, self._context
-        # After two restores, the period starts at the first backup, and so includes time that this cluster remembers.
-        # Rows of earlier generations are therefore lost only if they are newer than the last backup.
+        # After two restores, the lost period starts at the first backup, and so includes time that this cluster
+        # remembers. So a row of one of the run's earlier generations counts as lost only if it is newer than the last
+        # backup.
         sql = (
             f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, failed_in, "
             f"arguments FROM {{results}} WHERE run_id IN (:run_id1, :run_id2) AND {_IN_PERIOD} "
@@ -185,8 +194,8 @@ class LostRuns:
                 key=hex_of(key),
                 generation=generation,
                 step=text.unescaped(step),
-                # `failed_in` is set if the step has failed. A row with neither that nor a result has committed some of
-                # its SQL.
+                # `failed_in` is set if the step has failed. A row with neither that nor a result is from a transaction
+                # that was committed midway.
                 is_committed=has_result or failed_in is None,
                 arguments=arguments or "",
             )
@@ -211,7 +220,7 @@ class LostRuns:
             others = (
                 each for each in rows if not self._has_own_key(each, self._context.generation)
             )
-            # The row that gets the agreed key: the newest committed one, if there is one.
+            # Choose the row that gets the special key: the newest committed one, if there is one.
             last = sorted(others, key=attrgetter("is_committed"))[-1]
             key = "`key`" if self._database.vendor == MYSQL else "key"
             reason += (
@@ -232,8 +241,8 @@ class LostRuns:
         has_rows = self._context.run_id in self._read_ids().runs
         rows = self._repeated_rows(self._read_rows() if has_rows else [])
         for key, row in sorted(self._key_changes(rows).items()) if self._is_confirmed(rows) else ():
-            # Only the transaction of a part can compute that part's key, so the parts take their rows one by one. Leave
-            # the row with the agreed key to its own part, or the later parts would find no confirmation.
+            # Only a part's own transaction can compute that part's key, so the parts take their rows one by one. The
+            # row with the special key must keep it until its own part comes, or that part would find no confirmation.
             if (
                 self._context.part
                 and row.key == self._same_work_key()
@@ -260,8 +269,11 @@ class LostRuns:
         return as_mariadb_uuid(key) if self._database.vendor == MYSQL else key
 
     def _repeated_rows(self, rows: list[_LostRow]) -> list[_LostRow]:
-        """Return the rows of the lost generation that this run repeats; none if that one has compensated a step."""
-        # That is the generation in which this step's call was made, or else the one with this run's number.
+        """Return the rows that this run may take over: those of the one lost generation whose work it repeats.
+
+        There are none if that generation has compensated a step, since some of its results were undone.
+        """
+        # Choose the generation that has made this step's call. If none has, choose the one with this run's number.
         same_calls = filter(self._conflicts, filter(self._is_same_call, rows))
         repeated = next((each.generation for each in same_calls), self._context.generation)
         rows = [each for each in rows if each.generation == repeated]
@@ -273,7 +285,7 @@ class LostRuns:
         path, ours = self._context.path, self._context.generation
         changes: dict[str, _LostRow] = {}
         taken = {each.step for each in rows if self._has_own_key(each, ours)}
-        # Several rows may belong to one step. That of the same call gets the key.
+        # Several rows may belong to one step, and only one can get its key. Prefer the row of the same call.
         for each in sorted(
             rows, key=lambda row: (self._is_same_call(row), row.step == path), reverse=True
         ):

@@ -6,7 +6,11 @@ results. So before such a *fork*, an in-memory copy of a history with a change a
 fetched from the cluster.
 
 A child is *unforkable* if running its code would not repeat its history, for example because an operator has cancelled
-it. Then only its result is used. `raftoral_repl.present` reads the clock and the unread messages of a live run.
+it. Then only its result is used.
+
+``session.run`` is the run that is open in the debugger. Its ``root`` is the `History` that the user is looking at: the
+recorded one, or a fork. A history's ``parent`` is the one that it was forked from, so only forks have one. Its
+``children`` are the histories of its child runs, by the paths (names) of the steps that requested them.
 """
 
 from __future__ import annotations
@@ -41,13 +45,16 @@ def complete_run(session: Session) -> Iterator[Line]:
         return
     # The user stands at the end of a live run, so a change should apply to the run as it is now.
     if session.is_live and session.stop.position == len(run.root.times):
-        with suppress(RaftoralError):  # `read_present` reports it.
+        # If the cluster cannot be read, go on with the events that were fetched before.
+        with suppress(RaftoralError):
             if (view := session.fetch_update()) is not None:
                 session.apply_update(view)
                 session.go(len(session.trace.stops) - 1)
                 yield Line(f"the run has continued; it now has {len(view.events):,} events", "note")
     yield from fetch_children(session, run.root)
+    # Read what no history has, such as the present time, the unread messages and the time limit.
     session.read_state()
+    # Give this note only once.
     if run.lacks_limit:
         run.lacks_limit = False
         yield Line(
@@ -62,7 +69,7 @@ def fetch_for_breakpoints(session: Session) -> Iterator[Line]:
 
 
 def fetch_children(session: Session, top: History) -> Iterator[Line]:
-    """Add the descendants of a cluster's run to ``top``, nearest first, and renew the live ones. Yield the progress."""
+    """Add the descendants of a cluster's run to ``top``, and fetch the live ones again. Yield the progress."""
     run = session.run
     # The run is not from a cluster, or `top` is a fork, whose children may differ from the cluster's.
     if not run.attached or top.parent:
@@ -75,10 +82,15 @@ def fetch_children(session: Session, top: History) -> Iterator[Line]:
 
 
 def _fetch_descendants(session: Session, top: History, notes: list[str]) -> Iterator[Line]:
-    """Fetch breadth first, and yield the progress. Add to ``notes`` what is left out, first any reason to give up."""
+    """Fetch breadth first, and yield the progress.
+
+    Add a note to ``notes`` for each child that is left out. A reason to stop altogether goes first, so that it is
+    shown.
+    """
     run = session.run
     count = 0
-    # The children that the user is inside are not replaced, since the current position refers to them.
+    # The user may have stepped into a child; `route` leads to it. Do not replace the histories along that route, since
+    # the debugger's position refers to them.
     entered = [top.at(run.route[: depth + 1]) for depth in range(len(run.route))]
     queue = _requests(top)
     # The queue grows during iteration.
@@ -139,6 +151,7 @@ def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
     session.run.unforkable.pop(request.id, None)
     if not reason:
         parent.children[request.path] = child
+    # Keep a live child aside, since `reload` still checks edited code against its history.
     elif not child.has_ended:
         session.run.unforkable[request.id] = child
     return reason
@@ -147,14 +160,15 @@ def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
 def _why_unforkable(child: History) -> str:
     """Return why running a child's code again would not repeat its history; empty if it would."""
     events = child.trace.events
-    # The reasons for which it was cancelled or terminated. `CLOSED` means that its parent did that, as a fork can too.
+    # The reasons for which it was cancelled or terminated. The reason `CLOSED` means that its parent has stopped it. A
+    # fork runs the parent's code, and so repeats that; it cannot repeat any other stop.
     stops = {each.reason for each in events if isinstance(each, h.CancelRequested)}
     if isinstance(end := events[-1], h.RunEnded) and end.status == "terminated":
         stops.add(as_error(end.value).message)
     if child.trace.problem:
         refusal = "" if child.has_ended else ", so a node would not continue it on this code"
         return f"its code diverges from its history{refusal}"
-    # Its earlier histories are missing.
+    # Only the child's latest history was fetched, so its code cannot be run from the parent's request on.
     if child.started.generation:
         return "it was retried, or has continued as new"
     if child.has_ended and stops - {CLOSED}:

@@ -92,6 +92,7 @@ class Deps:
             first_turn_id, _ = first_users.setdefault(key, (turn_id, shared))
             # `running_names` has the keys of the turns that are running now.
             is_in_use = key in memory.running_names
+            # A top-level turn may not take a field over even from an ended turn of another ticket.
             belongs_to_other_id = first_turn_id != turn_id and depth == 0
             if is_in_use or belongs_to_other_id:
                 raise UsageError(
@@ -129,7 +130,8 @@ class Deps:
                 if self._has_stored_deps:
                     warn_once(f"{_undeclared(path, actor)}, unless it is only a cache")
                     break
-                # `check_stored` raises for this entry, in this attempt and in each one that reuses the call.
+                # Without `stored_deps`, `check_stored` raises for this entry, also when a later attempt reuses the
+                # call.
                 found[path] = [_NOT_STORED, []]
             for path, (old_text, old) in before.items():
                 encoded, new = encode_output(read_path(self._ctx, path)), self._containers(path)
@@ -151,7 +153,8 @@ class Deps:
         self.check_stored(changes, "a stored call")
         for path, (text, replaced) in changes.items():
             if text == _NOT_STORED:
-                # `stored_deps` lists the field now, so the user relies on it, but the value from that call is lost.
+                # The call's value of this field is lost. That matters if `stored_deps` lists the field, or a part or a
+                # parent of it, since the user then relies on it.
                 if any(_overlap(path, each) for each in self._paths):
                     park(
                         f"a finished call changed `{path}` before that could be stored. List its tool in "

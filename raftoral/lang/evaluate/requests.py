@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 
 class DeclaredAsk(Ask[Any]):
-    """An `Ask` with two facts that test blocks need.
+    """An `Ask` with what a `test` block of a `.rwf` file needs to mock it.
 
-    ``subject`` is the name under which a test mocks it: ``workflow.message``, ``workflow`` or ``cancel``. ``is_void``
-    says that its declaration has no result.
+    ``subject`` is the name in the test's `mock` statement: ``counter.add`` for a message, ``counter`` for a result, or
+    ``cancel``. ``is_void`` says that the request is declared without a result.
     """
 
     __slots__ = ("is_void", "subject")
@@ -45,27 +45,29 @@ def ask(compiler: Compiler, key: str | None, request: Request) -> Callable[[Fram
     """Return the closure that builds the effect of a request. ``key`` is the step's name in the history, if any."""
     verb, name, start = request.verb, request.name, request.start
     make_id, make_payload = compiler.expr(request.run_id), compiler.expr(request.payload)
-    # `start` is set if the request starts its target where no such run exists. This builds that run's input.
+    # `start` is set if the request may also start its target, like Temporal's signal-with-start. `make_input` then
+    # builds the input of the new run.
     make_input = None if start is None else compiler.expr(["map", start.arguments])
     subject = subject_of(request)
 
     def step(frame: Frame) -> Ask[Any]:
         target, value, begin = _check_id(make_id(frame)), make_payload(frame), None
-        # This fails with `TooLarge` if the history could not store the value.
+        # Raise `TooLarge` if the payload has too many elements, or is nested too deeply, to be stored.
         check_size(value)
         if start is not None and make_input is not None:
-            # Only the id of a child has a slash.
+            # An id with a slash, such as "order-1/0/ship", is reserved for a child of the run "order-1".
             if "/" in target:
                 message = f"run {target} is a child, which only its parent starts"
                 raise WorkflowFailed("InvalidInput", message)
             begin = TargetStart(request.workflow, start.version, make_input(frame))
             check_size(begin.given)
-        # The payload of a cancellation is its reason, here none. The result has the type `Any`, because the program
-        # checks it against its own types afterwards.
+        # A cancellation's payload is its reason, which is left empty. The result's type is given as `Any`, because the
+        # program checks the result against its own types afterwards.
         effect = DeclaredAsk(key, verb, target, name, "" if verb == "cancel" else value, Any, begin)
         effect.subject, effect.is_void = subject, request.result_type == ["none"]
-        # The target may refuse the request, for example because it has ended. Declare the errors that the enclosing
-        # `catch` blocks name, which `frame[0]` keeps track of, so that the workflow gets such a refusal.
+        # If the target's code does not accept the message (`InvalidInput`), this run is normally blocked until someone
+        # corrects that. It gets the error instead if `refusals` names it. So list the errors that the enclosing `catch`
+        # blocks name, which the frame's first slot keeps track of.
         effect.refusals = tuple(name for names in frame[0].catches for name in names)
         return effect
 

@@ -5,13 +5,14 @@ old state, and must never change. `raftoral.machines.legacy.entries` applies the
 
 Most keys are copied. Those of a run change:
 
-    0.1.0                       converted
-    r/ID/h/...   its events     stored under the run's generation, each with an estimated timestamp
-    r/ID/s       its record     with the newer fields, and the hash of the converted history
-                                a mark that the run has yet to get its retention, which was a setting of the nodes
-                                an entry in the expiry index, if the run has ended and no other group needs it
+- Its events (``r/ID/h/...``) each get an estimated timestamp, and move under the run's *generation*, the number of its
+  present history.
+- Its record (``r/ID/s``) gets the newer fields, among them the hash of the converted history.
+- It gets a key under `keyspace.MIGRATED`. A run's *retention*, how long it is kept after its end, was a setting of each
+  node in 0.1.0, so the conversion must not read it. A later command sets it for the runs that have this key.
+- If it has ended, and no other group needs it, it gets an entry in the *expiry index*, the list of the runs to purge.
 
-A *generation* is the number of one history of a run. In a key, the byte 1 stands for each slash of a run's id.
+In a key, the byte 1 stands for each slash of a run's id.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _NOBODY_UP: Final = "no member of the group is up"
 def convert_management(old: Reader) -> Iterator[tuple[bytes, bytes]]:
     """Yield the converted state of group 0, which has the cluster's metadata.
 
-    It only gains the number of its data format. No member can roll back, so the upgrade counts as finished.
+    All keys are copied. One is added: the number of the data format that the cluster writes from here on.
     """
     yield from old.scan(b"")
     yield management.FORMAT, bytes([MIGRATED_TO])
@@ -73,10 +74,10 @@ def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
         elif section == keyspace.MESSAGES:
             yield key, _convert_message(value)
         elif section == keyspace.SCHEDULES:
-            # The id is in the key and is not encoded, so an empty one will do.
+            # Re-encode the record with today's fields. `encode` leaves out the schedule's id, so an empty one will do.
             schedule = schedules.Schedule("", *unpack_record(value))
             yield key, schedules.encode(schedule)
-        # The timestamp of the last log entry. The group's age, which 0.1.0 did not store, starts from it.
+        # `CLOCK` holds the timestamp of the last log entry. 0.1.0 stored no age, so derive one from it.
         elif key == group_time.CLOCK:
             yield key, value
             yield keyspace.AGE, age_at(keyspace.number_of(value))
@@ -86,9 +87,10 @@ def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
 
 
 def age_at(now: int) -> bytes:
-    """Return a migrated group's stored age (the uptime that retention counts), followed by its timestamp.
+    """Return the stored *age* of a converted group, followed by the timestamp at which it had that age.
 
-    Both are ``now``, so that retention periods keep running.
+    The age is the clock by which retention is counted; it advances only while the group is up. 0.1.0 counted by
+    timestamps. So the age starts at the timestamp ``now``, and the retention periods that have begun keep running.
     """
     return 2 * keyspace.u64(now)
 
@@ -105,22 +107,24 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
     for position, (at, data) in enumerate(zip(times, events, strict=True)):
         yield prefix + keyspace.u64(position), at.to_bytes(keyspace.STAMP_BYTES, "big") + data
     reason = NOBODY_YET if run.reason == _NOBODY_UP else run.reason
-    # Keep only the fields that 0.1.0 had. The run may come from today's handlers, which set later ones too.
-    # Then fill in the newer ones: ``chain`` is the history's hash, ``key_generation`` the generation in idempotency
-    # keys, and ``ended_age`` the time from which retention counts.
+    # `raftoral.machines.legacy.entries` also calls this, after it has applied an old log entry with today's code. That
+    # code sets fields which 0.1.0 lacked, and all members must store the same bytes. So drop those fields, and derive
+    # the newer ones from the old: ``chain`` is the history's hash, ``key_generation`` the generation in idempotency
+    # keys, and ``ended_age`` the age from which retention counts.
     run = runs.Run(*run[:_RUN_FIELDS])._replace(  # type: ignore[arg-type]
         length=Position(len(events)),
         size=sum(map(len, events)),
         chain=history.extend_chain(b"", events),
         warned_of_length=False,
-        # ``reason`` says why a run has stopped. For one with an owner (a node that executes it), that is its pause.
+        # ``reason`` says why a run is paused or blocked. If a node executes the run (``owner``), only the reason of a
+        # pause is kept.
         reason=(run.paused or "") if run.owner else reason,
         key_generation=run.generation,
         ended_age=run.ended_at,
     )
     yield keyspace.record_key(run.id), run.encode()
-    # The last two lines of the table at the top: the mark, and the entry in the expiry index.
     yield keyspace.MIGRATED + run.id.encode(), b""
+    # Add the run to the expiry index, unless it is live or another group still depends on it.
     if not run.live and not run.is_referenced:
         yield keyspace.removable_key(run.ended_age + run.retention, run.generation, run.id), b""
 

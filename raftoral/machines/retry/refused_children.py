@@ -9,9 +9,9 @@ The kept *request* holds the child's version and input. So the retry would ask f
 corrected code. `drop_requests` therefore moves the cut before the request. The other functions find the requests that
 had to stay, so that the operator can be advised to fork the run.
 
-``never_started`` holds the paths of the steps whose children were refused, as
-`raftoral.machines.children.earlier_children` has recorded them. A step's error would not show that: a child that has
-started can pass on the same error from a call of its own.
+A *path* is a step's name in its run. A `Cut` has the positions of the events that are ``kept`` and ``dropped``, and of
+the ``causes`` of the run's end. It also has the paths of the steps whose failures the code has ``handled``. A
+*detached* child is one that its parent starts without waiting for it.
 """
 
 from __future__ import annotations
@@ -37,19 +37,23 @@ START_REFUSED: Final = "StartRefused"
 def drop_requests(events: Sequence[Event], cut: Cut, never_started: Collection[str]) -> Cut:
     """Return a cut that also drops the refused requests that directly precede its first dropped event.
 
-    Only events without an effect may lie between them, so that no other work is dropped. The cut is unchanged unless a
-    refusal caused the run's end.
+    Only events without an effect, such as log lines, may lie in between, so that no other work is dropped. The cut is
+    unchanged unless a refusal caused the run's end.
+
+    ``never_started`` holds the paths of the steps whose children were refused, as
+    `raftoral.machines.children.earlier_children` has recorded them. A step's error would not show that: a child that
+    has started can pass on the same error from a call of its own.
     """
-    # The code has caught the failures of the `handled` steps, and the `pinned` ones must end as they did before.
-    # Neither kind is attempted again, so their requests stay.
+    # The retry does not attempt a `handled` step again, and a `pinned` one must end as it did before, even if its
+    # arguments change. So the requests of both stay.
     refused = {*never_started} - {*cut.handled, *cut.pinned}
-    # ``cut.causes``, ``cut.kept`` and ``cut.dropped`` are positions in ``events``. The causes are what ended the run.
     if refused.isdisjoint(path_of(events[at]) for at in cut.causes):
         return cut
     first_dropped = min(cut.dropped)
     # The cut also keeps some events after that position: the results of children and callbacks, which would not be sent
-    # again. Their requests must stay with them.
+    # a second time. A kept result needs its request, so those requests stay.
     refused -= {path_of(events[at]) for at in cut.kept if at > first_dropped}
+    # Walk back from the cut, over refused requests and harmless events, to the earliest such request.
     first_request = first_dropped
     for at in reversed([at for at in cut.kept if at < first_dropped]):
         if isinstance(events[at], ChildRequested) and path_of(events[at]) in refused:

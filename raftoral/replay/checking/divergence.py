@@ -128,7 +128,8 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
     except NonDeterminismError as error:
         # Keep the error's advice. Comparing the steps below usually explains the divergence better than its message.
         hints = getattr(error, "__notes__", ())
-        # That may find nothing, as when each branch takes the same steps, and only a race has another winner.
+        # Report the error itself if the comparison finds nothing, as when each branch takes the same steps and only a
+        # race has another winner.
         unexplained = _without_table("other", str(error), error.where)
     yielded, ended, bugs, *_ = yielded_steps(run_id, begin, history)
     found = compare(recorded_steps(events), yielded, ended=ended, bugs=bugs)
@@ -174,6 +175,7 @@ def compare(
         if index < len(yielded_by_branch[branch]) or ended
     ] or mismatches
     old, branch, index = min(reached, key=lambda mismatch: mismatch[0].position)
+    # The code's step in that place, as a list of one; empty if the branch has no further step.
     now = yielded_by_branch[branch][index : index + 1]
     cause, message, differences = _diagnose(
         recorded_by_branch[branch][index:], yielded_by_branch[branch][index:], yielded_names, ended
@@ -234,7 +236,10 @@ def _tag_with_types(value: Any) -> Any:
 def _diagnose(
     old: Sequence[Step], new: Sequence[Step], yielded_names: set[tuple[str, int]], ended: bool
 ) -> tuple[str, str, list[str]]:
-    """Return the cause, explanation and differing values, given one branch's steps from the divergence on."""
+    """Return the cause, explanation and differing values, given one branch's steps from the divergence on.
+
+    ``yielded_names`` has the names of all steps that the code yields, in any branch.
+    """
     was = old[0]
     if not new:
         return "removed", f"the code no longer has {_label(was)} here", []
@@ -270,7 +275,10 @@ def _diagnose(
 
 
 def _describe_gone(skipped: Sequence[Step], first: Step, *, ended: bool) -> str:
-    """Say that the ``skipped`` steps, or else the ``first``, are gone. Code that has not ended may reach them yet."""
+    """Say that the ``skipped`` steps are gone, or the step ``first`` if that list is empty.
+
+    If the code has not ``ended``, it may still reach them, and the text says so.
+    """
     names = ", ".join(_label(step) for step in skipped[:NAMES_MAX]) or _label(first)
     if len(skipped) > NAMES_MAX:
         names += f" and {len(skipped) - NAMES_MAX} more"
@@ -303,7 +311,7 @@ def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
         return "arguments", f"{_label(was)} {changes}", differences
     # An activity, or a step on another run.
     if was.kind in ("compute", "ask"):
-        # A recorded call is a list that starts with the name of its activity.
+        # A recorded call is a list that starts with the name of its activity, or only a digest if it is long.
         before, after = unpack(was.arguments), unpack(now.arguments)
         if isinstance(before, list) and isinstance(after, list) and before[0] != after[0]:
             message = f"{_label(was)} called {before[0]!s}, and calls {after[0]!s} now"
@@ -338,7 +346,8 @@ def _child_changes(was: ChildCall, now: ChildCall) -> Iterator[str]:
 
 def _end_change(was: Step, now: Step) -> str:
     """Explain how two ends of a run differ."""
-    # They are `(status, value)`, or `("restart", input, on the newest version)` for a run that continues as new.
+    # The arguments of an end are `(status, value)`. For a run that continues as new, they are `("restart", input,
+    # whether on the newest version)`.
     match was.arguments, now.arguments:
         case ("completed", _), ("completed", _):
             return "the code ends with a different result"
@@ -393,7 +402,7 @@ def _differences(was: Step, now: Step) -> list[str]:
         case "child":
             return _truncate(_diff("", was.arguments.input, now.arguments.input))
         case "end":
-            # It holds the action first, and then its value.
+            # The arguments start with the status or "restart", and then the result or the next input.
             (action, old, *_), (new_action, new, *_) = was.arguments, now.arguments
             return _truncate(_diff("", old, new)) if action == new_action else []
         case _:

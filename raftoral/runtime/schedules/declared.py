@@ -3,11 +3,11 @@
 A release moves the `Schedule` ``nightly`` from 03:00 to 04:00. During the rollout, nodes start with either release. If
 each stored its own schedule, the time would change back and forth. So:
 
-1. A starting node only records its declarations as *votes* in group 0, which is on every node. A majority makes a
-   *decision* (`raftoral.machines.cluster.schedule_votes`).
-2. A vote has only a digest of the settings. So each node whose own declaration has won stores the settings in the
-   schedule's Raft group: only such a node has them, and can check and encrypt the input. If the decision is to remove
-   the schedule, every node proposes that.
+1. A starting node only records its declarations as *votes* in group 0, the Raft group that every node has a replica
+   of. A majority makes a *decision* (`raftoral.machines.cluster.schedule_votes`).
+2. A vote holds only a digest of the settings, so only the nodes that voted for the winner have the settings themselves.
+   Each of those nodes stores them in the schedule's own Raft group. If the decision is to remove the schedule, every
+   node that has an application proposes that.
 
 Several nodes thus carry out each decision, so it survives the crash of the node that caused it. The schedule's group
 ignores the duplicates.
@@ -47,7 +47,10 @@ WAIT_S: Final = 10.0
 """The longest that a start, or a caller's change of a schedule, waits for a decision to be stored."""
 
 WARN_AT_FAILURES: Final = 10
-"""Fewer failures are routine: a service deploys its `.rwf` workflows after its node has started."""
+"""After this many failures to store a schedule, the node logs a warning.
+
+A few are routine: a service may deploy the schedule's workflow only after its node has started.
+"""
 
 
 class _Storing:
@@ -85,9 +88,9 @@ class DeclaredSchedules:
         own = {key: Vote(each.name, each.digest) for key, each in registry.schedules.items()}
         if own != schedule_votes.votes(routing.topology).get(routing.node, {}):
             if not has_application:
-                # Group 0 records which workflows each node has. A node that has a schedule's workflow, but no vote for
-                # the schedule, counts as voting for its removal. This node has no application any more and must not
-                # count, so first empty that record with `SetOffers`.
+                # This node was restarted without an application, so it should abstain. But group 0 still lists its
+                # former workflows, and a node that has a schedule's workflow but no vote counts as voting for the
+                # schedule's removal. So empty that list with `SetOffers` before withdrawing the votes.
                 await self._propose(SetOffers(routing.node, offers=[], workflows=[]))
             names = [each.workflow for each in own.values()]
             digests = [each.digest for each in own.values()]

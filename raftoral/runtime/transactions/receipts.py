@@ -4,13 +4,17 @@ The *outbox* is a table in which the application commits starts and signals. A *
 delivers its rows, and calls the methods here: directly if it runs in a node's process, and through
 `Receipts.serve_worker` if it runs in a worker.
 
-The main one is for restores. A relay delivers a start at 09:30, and the cluster is later restored from the backup of
+Most of them serve restores. A relay delivers a start at 09:30, and the cluster is later restored from the backup of
 09:00. That row must be delivered again, and one from 08:30 must not. So after each delivery, the relay stores a
 *receipt* in the row: the time of the run's Raft group. After a restore, it compares the receipts with
 `Receipts.restores` (`raftoral.runtime.transactions.lost_rows`).
 
-A run's *lineage* distinguishes it from other runs that had or will have its id. A *founding* group is one that the
-cluster was formed with; others were added later.
+The other methods let a relay report its progress, so that no timer fires ahead of a signal that is still in the outbox
+(`record_pass`, `report_watermark`); keep it away from another cluster's outbox (`claim_outbox`); and encrypt or decrypt
+payloads for it (`seal`, `open`).
+
+A run's *lineage* distinguishes it from other runs that had or will have its id. Each Raft group has its own clock. A
+*founding* group is one that the cluster was formed with; others were added later.
 """
 
 from __future__ import annotations
@@ -60,7 +64,7 @@ class Receipt(NamedTuple):
     at: int
     lineage: str
     receiver: str
-    """Whose clock that is; see `raftoral.runtime.transactions.lost_rows`."""
+    """Whose clock ``at`` is from: the cluster's id for the run's founding group, or else ``CLUSTER/GROUP``."""
     version: int = 0
     """The run's version; 0 if there is no such run."""
 
@@ -81,7 +85,8 @@ class Receipts:
         self._routing = routing
         self.notes = database_notes.DatabaseNotes()
         self.task_counters: list[Callable[[], Future[int]]] = []
-        """For each outbox with tasks, a function that counts its undelivered ones on the application's loop."""
+        """For each outbox that also carries Django's background tasks, a function that counts the undelivered ones."""
+        # Each of these registers a handler for peers. The returned object calls it on a member of a given group.
         self._receipt_method = routing.serve_plain("run.receipt", self._serve_receipt)
         self._restores_method = routing.serve_plain("group.restores", self._serve_restores)
         # A *lost period* is the time from a group's backup (`since`) to its restore (`until`).
@@ -105,8 +110,9 @@ class Receipts:
     async def receipt(self, run_id: str) -> Receipt:
         """Return a receipt whose time is no earlier than that of any acknowledged request to the run."""
         group = await self._routing.find_group(run_id)
-        # Read the receipt here, or else on a member of the group. `locator.run` repeats the local read if the run turns
-        # out to be in another group.
+        # Read the receipt here, or else on a member of the group. `locator.run` passes on the group that was just
+        # found, so that `_serve_receipt` does not look it up again. `rerouted` repeats this method if the local replica
+        # is closed meanwhile.
         response: Any = await (
             self._routing.locator.run(lambda: self._serve_receipt(run_id), {run_id: group})
             if self._routing.is_here(group)
@@ -139,8 +145,8 @@ class Receipts:
         started = routing.started_groups()
         for group in groups[founding:]:
             sources.append(await self._sources(group) if group in started else {})
-        # Those times are from the groups' logs, and stay ahead of the wall clocks if an operator has set a group's time
-        # back. So add the backups' times by the wall clock, and take the earliest.
+        # Find the time of the oldest backup. `times` has log timestamps, which never go back, so they are too late if
+        # an operator has set a group's clock back. A lost period's `since` has that correction, so include those too.
         times += [(await self._lost_periods.read(group)).since for group in groups[:founding]]
         return Restores(sources, founding, min(filter(None, times), default=0))
 
@@ -153,17 +159,18 @@ class Receipts:
         return dict(response)
 
     async def record_pass(self, label: str, cluster: str, *, by_worker: bool = False) -> None:
-        """Record that a relay has been through the whole outbox ``label`` once for ``cluster``.
+        """Record that a relay has made a *pass*: it has been through the whole outbox ``label`` once for ``cluster``.
 
-        After a restore, timers wait for that (`raftoral.runtime.transactions.redelivery`). It is stored in group 0, the
-        group that has the cluster's own state, and only for outboxes that a worker has ever delivered.
+        After a restore, overdue timers wait for a pass, since it may deliver a signal again that came before them
+        (`raftoral.runtime.transactions.redelivery`). A node sees the passes of its own relays. So only an outbox that a
+        worker has ever delivered needs this record in group 0.
         """
         routing, digest = self._routing, sha256(label.encode()).digest()
         # The cluster for which this outbox last had a pass; None if no worker has ever delivered it.
         last = worker_outboxes.clusters(routing.topology).get(digest)
         is_only_on_nodes = last is None and not by_worker
-        # Record nothing if this pass is known, or needs no record, or is a late report for the cluster before a
-        # restore.
+        # There is nothing to record if this pass is already on record, or no worker has ever delivered the outbox, or
+        # the pass was for the cluster as it was before a restore, which had another id.
         if last == cluster or is_only_on_nodes or cluster != await self.cluster():
             return
         await routing.propose(MANAGEMENT, MarkOutboxes([digest], cluster).encode())
@@ -171,7 +178,8 @@ class Receipts:
     async def report_watermark(self, name: str, watermark: int, how: str) -> bool:
         """Report that an outbox of this node has delivered all signals up to the time ``watermark``.
 
-        See `RemoteOutboxes.report`.
+        Return whether group 0 has that outbox on record afterwards. ``how`` says what to do if it has not; see
+        `RemoteOutboxes.report`.
         """
         return await self.remote_outboxes.report(name, watermark, how, by_worker=False)
 
@@ -253,7 +261,7 @@ class Receipts:
         return pack_message(result, 3 * EVENT_BYTES_MAX)
 
     async def _serve_receipt(self, run_id: str) -> Value:
-        """Return the fields of a `_ReceiptRow`, without the trailing ones that have their defaults."""
+        """Return the fields of a `_ReceiptRow`. If there is no such run, trailing defaults are left out."""
         group = await self._routing.find_group(run_id)
         state = await self._latest_state(group)
         run = runs.find(state, RunId(run_id))

@@ -102,7 +102,7 @@ class KeptEventReader:
         try:
             group = await self._routing.find_group(runs.check_known_id(run_id))
             fates = await self._fates_method.on_any_member(group, run_id, event_ids)
-        except RaftoralError:  # The run has expired, or its group is down.
+        except RaftoralError:  # For example, the run has expired, or its group is down.
             return {}
         return dict(zip(event_ids, fates, strict=True))
 
@@ -111,7 +111,7 @@ class KeptEventReader:
         checked_id = runs.check_known_id(run_id)
         group = await self._routing.find_group(checked_id)
         self._routing.check_here([group])
-        # This waits until the replica is up to date. The node may lose the replica meanwhile, so check again.
+        # This may wait for the replica to catch up, and the node may lose the replica meanwhile. So check again.
         await self._lookup.find_latest(group, checked_id)
         self._routing.check_here([group])
         return self._routing.state(group), checked_id
@@ -132,7 +132,8 @@ class KeptEventReader:
         state, _ = await self._state_with(hub_id)
         hub = hubs.find(state, hub_id)
         examples = hubs.first_subscribers(state, hub_id, SUBSCRIBERS_SHOWN_MAX)
-        # An event from an earlier release has no record of its runs. The present subscribers may have got it.
+        # An event from before release 3.0 has no record of its addressees. Show the present subscribers, which may have
+        # got it.
         unrecorded = addressees.Addressees(examples[: addressees.NAMED_MAX], has_more=True)
         rows: list[Any] = []
         # The hub numbers its events, and keeps those from `first` to just before `end`.

@@ -1,21 +1,25 @@
-"""Generates a test from a history: a `test` block for `.rwf`, a pytest function for Python.
+"""Generates a test from a history: a `test` block for a `.rwf` workflow, a pytest function for a Python one.
 
 After an incident, the user types `record-test "a declined card"`. Each activity becomes a mock that returns the
 recorded outcomes, and each signal is sent at its recorded time. That alone may not repeat the run. A mock returns its
 outcomes in call order: if two branches called `charge`, and the cluster's first call was declined, a test in which the
 other branch calls first declines the wrong card.
 
-The generated test is therefore run repeatedly, and its mocks are reordered to match the calls that it made, until every
-step ends as it did in the history and every message reaches the same run. If that fails, a more specific `_Variant` is
-tried, for example with the durations of the calls. The test then asserts the calls that it made, except for arguments
-that differ from the history's, such as a callback's token. As a last resort, it also omits the checkpoints that differ,
-such as a deadline.
+So `generate_test` searches for a test that works:
 
-A test stops where its history does: at the run's end, at continue-as-new, at a pending step, or at a bug.
+- It writes the test in the simplest way, a `_Variant`, and runs it.
+- It compares the `_outcomes` of that run with the history's: how each step ended, and which run got each message.
+- If they differ, it reorders the mocks to match the calls that the test made, and runs it again (`_try_variant`).
+- If a few such rounds do not help, it tries a more specific variant, such as one with the durations of the calls.
 
-`tree` reads the calls and messages from the history, `retiming` fits them to a test's clock, and `stand_ins` chooses
-the errors of mocks. `rwf_writer` and `python_writer` write and run the test. ``settled`` are the recorded events of all
-runs. An *outage* is a series of failed attempts that only time ends. A *held* step waits for an operator.
+A test stops where its history does: at the run's end, at continue-as-new, at a pending step, or at a bug, which *parks*
+(blocks) a run.
+
+A `Tree` holds the calls and messages of the run and of its descendants, and ``settled`` is a list of such runs' events,
+each with its run's id. A *writer* turns a tree into source, and runs it. A *held* step waits for an operator. An
+*outage* is a series of failed attempts that only time ends, as when a step is retried until its deadline.
+
+The REPL command also uses three helpers from here: `with_testable_children`, `edited_values` and `untested_branches`.
 """
 
 from __future__ import annotations
@@ -102,13 +106,14 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
     writer = (
         RwfWriter(tree, code, file) if isinstance(code, RwfCode) else PythonWriter(tree, code, file)
     )
-    # For each failed round: in how many outcomes it differed, and the first. The closest round is reported.
+    # For each failed round: the number of outcomes that differed, and a description of the first. If no variant works,
+    # the user is shown the round with the fewest.
     differences: list[tuple[int, str]] = []
     for variant in _variants(tree, writer, is_rwf=isinstance(code, RwfCode)):
         if _try_variant(variant, tree, writer, title, differences):
             return writer.finish()
     advice = "Save it with `export FILE.rhx`, and test that file with `raftoral replay` or `raftoral.testing.replay`"
-    # A bug has stopped the run. A test that only replays it would pass on the faulty code.
+    # That advice is useless if a bug has stopped the run: a test that only replays it would pass on the faulty code.
     if tree.is_parked:
         advice = "Correct the code, `reload`, and complete the run in the fork; then record that"
     raise UsageError(
@@ -119,10 +124,11 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
 
 def _variants(tree: Tree, writer: RwfWriter | PythonWriter, *, is_rwf: bool) -> Iterator[_Variant]:
     """Yield the ways to write a test, from the simplest to the most specific one."""
-    # Only a failed attempt that was retried or held has a `kind`.
+    # `replaces_errors` matters only if an attempt was retried or held. Only such a call has a `kind`, the sort of error
+    # that leads to the same decision in a test.
     has_kinds = any(call.kind for call in tree.calls(tree.settled))
     for omits, stop, outages, replaces_errors, (timed, by_arguments), selects, spread in product(
-        # `PythonWriter` has no use for `omits`.
+        # Only `RwfWriter` supports `omits`.
         (False, True) if is_rwf else (False,),
         tree.stop_times(),
         (tree.outages, {}) if tree.outages else ({},),
@@ -172,7 +178,8 @@ def _try_variant(
             return True
         differences.append(_first_difference(expected, actual, problem))
 
-        # Fit the mocks to the calls that the test made. Once that changes nothing, move its messages.
+        # Put the mocks' outcomes in the order of the calls that the test made, and give each outage as many attempts as
+        # the test had time for. If that changes nothing, try sending the messages earlier.
         before = calls, in_test
         made = tree.calls(settled)
         order = {(call.step, call.attempt): at for at, call in enumerate(made)}
@@ -205,8 +212,8 @@ def _before_early_timeout(
     times = [each.after for each in sent]
     if stop is not None:
         times.append(stop)
-    # A test has no pauses, and its mocks' durations are approximate. So a message may come just after a timeout that it
-    # beat in the history.
+    # A message that came just before a timeout in the history may come just after it in the test. That can happen if
+    # the mocks take time, which is only approximate, or if the run was paused, which a test is not.
     due = tree.early_timeout(settled) if timed or tree.has_pause else None
     if due is None or (moved := moved_before(times, due)) == times:
         return None
@@ -215,7 +222,11 @@ def _before_early_timeout(
 
 
 def with_testable_children(top: History) -> History:
-    """Return a tree without the children that a test must mock. It mocks all children of a workflow, or none."""
+    """Return a copy of a run's tree of descendants with only the children whose code a test can run.
+
+    The test mocks the others. A mock stands for a workflow by its name, so if one child needs a mock, all children of
+    the same workflow get it.
+    """
     steps = () if top.is_local else Tree(top).mocked_steps.values()
     mocked = {each.name for each in steps if isinstance(each.wait, ChildWait)}
 
@@ -231,8 +242,9 @@ def with_testable_children(top: History) -> History:
     runs = [each for _, each in kept.tree()]
     all_ids = {each.trace.run_id for _, each in top.tree()}
     if mocked_ids := all_ids - {each.trace.run_id for each in runs}:
-        # An event is `derived` if another run of the tree has caused it, so the test does not supply it. If that run is
-        # now mocked, the test must.
+        # `derived` has the positions of the events that one run of the tree has caused in another, such as a signal
+        # between siblings. A test does not supply those. But a mocked run causes nothing, so unmark the events that
+        # came from it.
         asks = (
             e for _, run in top.tree() if run.trace.run_id in mocked_ids for e in run.trace.events
         )
@@ -243,7 +255,10 @@ def with_testable_children(top: History) -> History:
 
 
 def _exchanged_with(run: History, others: set[RunId], sent: set[str]) -> Iterator[int]:
-    """Yield the positions of a run's steps on ``others``, and of the messages that those have ``sent`` to it."""
+    """Yield the positions of the ``derived`` events in ``run`` that depend on the runs ``others``.
+
+    Those belong to its requests to these runs, or to the messages from them, whose ids are in ``sent``.
+    """
     for position in run.derived:
         event = run.trace.events[position]
         _, wait = run.trace.steps.get(path_of(event), (0, None))
@@ -323,17 +338,19 @@ def _ending(
 
 
 def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, tuple[Any, ...]]:
-    """Return what a test must reproduce: mocked steps' attempts, holds and outcomes, children's messages, the end.
+    """Return the facts about some runs' events that must be the same in the history and in the test.
 
-    The result maps a subject to a description and any result, as in ``{"the run": ("returns", 5)}``. The errors of
-    activities are not named, since a test may use others with the same effect. A test that ``stops`` must also have
-    received the same messages, and still wait for the same steps.
+    They are how each mocked step ends, which attempts are held, which messages reach the children, and how the run
+    ends. The result maps a subject to a description and any value, as in ``{"the run": ("returns", 5)}``. The errors of
+    activities are not named, since a test may use others with the same effect. A test that ``stops`` at a given time
+    must also have received the same messages, and still wait for the same steps.
     """
     is_python = isinstance(tree.top.trace.code, PythonCode)
     facts = _call_outcomes(settled, tree, is_python=is_python)
     # The id of the top-level run, whose event comes first.
     top = settled[0][0] if settled else ""
-    # The id of a child starts with its parent's generation, which is 0 in a test.
+    # Count the messages that each child has received, and with ``stops`` those of the top-level run too. A child's id
+    # is "TOP/GENERATION/PATH". Compare only the path, since a test always starts in generation 0.
     messages = Counter(
         (re.sub(r"^/\d+/", "", run_id.removeprefix(top)), event.path)
         for run_id, event in settled
@@ -353,7 +370,10 @@ def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, t
 def _first_difference(
     expected: Mapping[str, tuple[Any, ...]], actual: Mapping[str, tuple[Any, ...]], problem: str
 ) -> tuple[int, str]:
-    """Return in how many `_outcomes` a test differs, and the first one, or the ``problem`` that stopped it before."""
+    """Return the number of `_outcomes` in which a test differs from the history, and a description of the first.
+
+    If the test has stopped with a ``problem`` before it got to that outcome, the problem is the description.
+    """
     subjects = [each for each in {**expected, **actual} if expected.get(each) != actual.get(each)]
     if problem and not (subjects and subjects[0] in actual):
         return len(subjects), problem
