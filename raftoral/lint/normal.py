@@ -129,7 +129,8 @@ class _Writer:
 
     def _function(self, node: FunctionNode | ast.Lambda) -> None:
         args = node.args
-        # "" means that the name is to be numbered. That stays so only for the parameters of a lambda.
+        # A name that maps to "" gets a number when it is first written. The parameters of a lambda are numbered, while
+        # those of a `def` keep their names.
         bound = {argument.arg: "" for argument in arguments_of(node)}
         self.words.append(f"({type(node).__name__}")
         if isinstance(node, ast.Lambda):
@@ -186,7 +187,8 @@ def _bound_names(nodes: Iterable[ast.AST]) -> dict[str, str]:
             case ast.Import(names) | ast.ImportFrom(_, names):
                 imported = [alias.asname or alias.name.partition(".")[0] for alias in names]
                 bindings.update(zip(imported, imported, strict=True))
-            # A global keeps its name. A `nonlocal` is left out, so that it gets the number from its own scope.
+            # A global keeps its name. A `nonlocal` is left out of the result, so that it gets its number from the
+            # enclosing function that binds it.
             case ast.Global(names):
                 bindings.update(zip(names, names, strict=True))
             case ast.Nonlocal(names):

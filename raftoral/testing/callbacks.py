@@ -77,7 +77,8 @@ def schedule_callback(world: World, opened: CallbackOpened, outcome: Any) -> Non
 
 
 def _beat(world: World, token: str) -> None:
-    with suppress(UsageError):  # Nothing waits for the callback; `_complete` reports a test error.
+    # A heartbeat is refused if the callback is over. Ignore that, since `_complete` decides whether it is a test error.
+    with suppress(UsageError):
         world.beat(token)
 
 

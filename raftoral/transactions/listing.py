@@ -92,20 +92,21 @@ def to_page(
         row_run, step = text.unescaped(stored_run), text.unescaped(stored_step)
         # The key that this step has in our lineage. A `part` is a name from `remember`, which no column has.
         expected = key_from(row_run, info.lineage, generation, step, part="")
-        # MariaDB may have the key with one bit cleared.
+        # MariaDB's UUID type refuses some values, so such a key is stored with one bit cleared.
         if key not in (expected, as_mariadb_uuid(expected)):
             continue
         stop = ""
-        # `failed_in` is the run's generation at the failure. It can be compared only for the run's own rows.
+        # `failed_in` is the generation of the row's run when the step failed, so a lower one means that the run was
+        # retried since. Only the restored run's own generation is known here, and not those of its descendants.
         is_bar = failed_in is not None and not has_result
         if is_bar and row_run == run_id and failed_in < info.generation:
             continue
         if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
             # The failure may be encrypted. `results.open` has the node decrypt it, and `wait` awaits that.
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
-            # `stop` says whether the step was cancelled or terminated from outside. `ended` is [name, message,
-            # details], and `STOPS` has the names and messages of such ends. A cancelled step may have ended with an
-            # error of its own, so the row has the flag `cancelling` too.
+            # Set `stop` to "Cancelled" or "Terminated" if the step was stopped from outside. `ended` is [name, message,
+            # details], and `STOPS` has the (name, message) of each such failure. A cancelled step may also have raised
+            # an error of its own, and then only `cancelling` shows the cancellation.
             if tuple(ended[:2]) in STOPS:
                 stop = str(ended[0])
             else:

@@ -66,7 +66,7 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     if report.damaged:
         rows = [(each.id, loss_line(each)) for each in report.damaged]
         render.table(("damaged run", "loss"), rows)
-    # The versions that the cluster has rolled back, because too many of their runs failed.
+    # The new versions that the cluster has rolled back, because their runs exceeded the limit on failures.
     for view in report.rollbacks:
         print(f"{rollback_line(view)}. See `raftoral versions compare {shlex.quote(view.name)}`")
     for warning in report.warnings:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def response_of(op: History, view: HistoryView) -> HistoryBytes:
-    """Return the response for a history. It has the values of all events."""
+    """Return the response for a history: the ordinary one without its events, and beside it the events as bytes."""
     without_events = op.response_of(replace(view, events=[], times=[]))
     joined = b64encode(b"".join(view.events)).decode()
     return HistoryBytes(without_events, [*view.times], [*map(len, view.events)], joined)
@@ -35,7 +35,8 @@ def result_of(op: History, response: HistoryBytes) -> HistoryView:
         raise CorruptionError(
             f"the history of run {outline.run_id} arrived incomplete or damaged; fetch it again"
         )
-    # The outline has no events, so it is converted with the digest of no bytes.
+    # `outline` is an ordinary response without events. `op.result_of` checks the digest too, so give it the digest of
+    # no bytes.
     view = op.result_of(replace(outline, sha256=sha256().hexdigest()))
     events = [joined[start:end] for start, end in pairwise(accumulate(response.sizes, initial=0))]
     return replace(view, events=events, times=response.times, sha256=outline.sha256)

@@ -44,13 +44,13 @@ def opening(compiler: Compiler, node: nodes.Approval, block: nodes.Block) -> Flo
     timeout, request = compiler.maybe(node.timeout), compiler.expr(node.request)
     kind = DecisionType(compiler.unit, node.result_type)
     arms = _rival_waits(node.slot, block)
-    # Of each other arm, only the waits after which that arm can end, and so win, count.
+    # An arm of a race wins when it ends. So of each other arm, only the waits after which it can end are rivals.
     rival_waits = [wait for arm in arms for wait in branch_ends.last_waits(arm)]
 
     def run(frame: Frame) -> Steps:
         approval = Approval(node.name, request(frame), kind)
         approval.within = require_positive(timeout(frame)) if timeout else None
-        # `frame[0]` has the budget of pure operations, which each effect refills.
+        # `frame[0]` limits how much the code may compute between two effects. An effect follows, so refill that budget.
         frame[0].left = frame[0].limit
         # The signals, updates and callbacks from which those waits get their messages.
         rivals = branch_ends.inlets(rival_waits, frame)
@@ -74,7 +74,11 @@ def _awaited(node: object) -> set[int]:
 
 
 def _rival_waits(slot: int, block: nodes.Block) -> Iterator[nodes.Block]:
-    """Yield what each other arm does until it wins, in the races that wait for an approval."""
+    """Yield the other arms of each race in ``block`` that waits for the approval in ``slot``.
+
+    An arm is given as the statements that it runs until it wins: the body of a branch, or the one wait of an `on` arm.
+    Timers are left out.
+    """
     for race in (each for each in parts(block) if isinstance(each, nodes.Race)):
         arms: list[nodes.Block] = [
             arm.body if isinstance(arm, nodes.Branch) else [nodes.Await(arm.source)]
@@ -89,7 +93,8 @@ def _rival_waits(slot: int, block: nodes.Block) -> Iterator[nodes.Block]:
 def runs_one_block(statement: nodes.Statement) -> bool:
     """Return whether at most one of a statement's blocks runs, once, and after the statement's own wait.
 
-    Inside such a block, a wait in the statement's other blocks cannot follow, so it keeps no approval open.
+    Take ``if c { compute x() } else { await decision }``. In the first block, the `await` can no longer come, so the
+    approval is withdrawn before `x`. In the body of a loop, it could still come in the next iteration.
     """
     if isinstance(statement, nodes.Race):
         return not any(isinstance(arm, nodes.Branch) for arm in statement.arms)

@@ -5,8 +5,11 @@ tested by applying it and checking the source again. Renaming the declaration re
 diagnostic is reported, which points at that declaration.
 
 An error is recognized in the fixed text by its *key*: its line number and its message. A `Habit` is a pattern for
-syntax from another language, with its rewrite. ``masked`` is the source with comments and string contents blanked out,
-the latter with ``_``.
+syntax from another language, with its rewrite. A fix is ``safe`` if it is the only plausible correction. ``masked`` is
+the source with spaces in place of its comments, and ``_`` in place of each character inside a string.
+
+`improve_diagnostics` goes through the errors. For each, `_candidate_fixes` proposes fixes, and `_FixTester` tests them.
+The other functions each propose one kind of fix: a rename, a conversion, a rewritten literal, or a new step.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ def improve_diagnostics(
         # In "${HOME}", the braces interpolate, although the author probably meant a shell's variable.
         if diagnostic.code in _UNKNOWN and source.text.endswith("${", 0, diagnostic.span.start):
             best = replace(best, help=(*best.help, "for a literal `${...}`, write `$\\{...\\}`"))
-        # One declaration fixes all uses of an undefined name, but each `self` needs its own fix.
+        # Errors about the same undefined name are merged, since one declaration fixes them all. `self` is the
+        # exception: each use of it needs its own fix.
         is_undeclared = source.text[diagnostic.span.start : diagnostic.span.end] != "self"
         # The other errors with the same cause. They are dropped, and up to three are shown as labels.
         same = []
@@ -110,7 +114,8 @@ class _FixTester:
             if (after := self._errors_after(fix)) is None or _key(self.source, diagnostic) in after:
                 continue
             if not after.keys() <= self.known:
-                # Otherwise the fix only serves to find the cause, and would not be suggested.
+                # The fix causes new errors. Keep it for chaining, unless its diagnostic does not offer it to the user:
+                # some renames from `_declaration_fixes` are tested only to find the cause.
                 if fix in improved.fixes:
                     partial.append((improved, fix))
             elif len(self.known - after.keys()) > len(resolved):
@@ -202,7 +207,7 @@ def _conversions(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
 
 
 def _step_before(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
-    """Yield the fix that moves a `now()` out of an expression into its own step."""
+    """Yield the fix that moves a `now()` out of an expression into its own step, whose result the history records."""
     number = source.place(diagnostic.span.start)[0]
     line, start = source.line(number), diagnostic.span.start
     indent = line[: len(line) - len(line.lstrip())]
@@ -295,7 +300,7 @@ def _candidate_fixes(
     yield from ((replace(diagnostic, labels=labels), fix) for fix in diagnostic.fixes)
     yield from ((improved, fix) for improved, fix in habits if not fix.safe)
 
-    # An error about an assignment points at the declaration. If that is a `let`, try `var`.
+    # For an assignment to an immutable variable, a label points at the declaration. If that is a `let`, try `var`.
     for label in diagnostic.labels:
         at = label.span.start
         if source.text.endswith("let ", 0, at):
@@ -327,7 +332,8 @@ def _habit_fixes(
     """Yield the candidates for the habits of other languages at a diagnostic."""
     at = diagnostic.span.start
     if masked[at : at + 1] == "_":
-        # Unmask a string interpolation, which is code.
+        # The error is inside a string. An interpolation such as "{a.b}" is code, so unmask it for the patterns. RWF0007
+        # says that the string itself is malformed, and it then stays masked.
         start, end = source.text.rfind("{", 0, at), source.text.find("}", at) + 1
         if 0 <= start < end and diagnostic.code != "RWF0007":
             masked = masked[:start] + source.text[start:end] + masked[end:]
@@ -352,8 +358,8 @@ def _declaration_fixes(
         for each in symbols
         if _is_unused(each) and each.name[0].isupper() == name[:1].isupper()
     ]
-    # Similar names (above 0.7) come first. Workflows and queries come later, since it is normal that nothing uses
-    # them. Then nearer declarations come first.
+    # The first key is -1 for a similarity above 0.7, and otherwise 0, so similar names come first. Workflows and
+    # queries come later, since it is normal that nothing uses them. Then nearer declarations come first.
     unused.sort(
         key=lambda each: (
             -round(similarity(name, each.name) - 0.2),

@@ -33,7 +33,11 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import ComputeWait
 
 _WITHHELD: Final = AttemptOutcome.PARTIAL.value
-"""The outcome of a withheld step. If it were `UNKNOWN`, a saga would attempt the step under the new key to find out."""
+"""The outcome that is recorded for a withheld step.
+
+It is not `AttemptOutcome.UNKNOWN`, because a *saga*, which undoes a failed run's steps, repeats such a step to learn
+whether it took effect. That would send the new key after all.
+"""
 
 
 def must_withhold(reader: Reader, run: Run, wait: ComputeWait, call: bytes, key: bytes) -> bool:

@@ -62,7 +62,7 @@ def escape_record(record: logging.LogRecord) -> bool:
         record.args = tuple(map(_escape, record.args))
     # ``exc_info`` is (type, exception, traceback).
     if record.exc_info and (error := record.exc_info[1]) is not None:
-        # Formatters print this text in place of their own rendering of `exc_info`.
+        # If `exc_text` is set, `logging.Formatter` prints it instead of formatting `exc_info`.
         trace = "".join(format_exception(error)).rstrip("\n")
         if (escaped := visible(trace, keep="\n\t")) != trace:
             record.exc_text = escaped

@@ -96,7 +96,8 @@ class JointStop:
         groups = {group for group in host.groups if self._lacks_majority(group, stopping)}
         needy = []
         for node in stopping if groups else ():
-            # The peer has exited, or its release lacks the call.
+            # The call fails if the peer has exited, hangs, or runs a release without this method. This node does not
+            # stay for such a peer.
             with suppress(RaftoralError, TimeoutError):
                 async with asyncio.timeout(STALLED_S):
                     if groups.intersection(await self._needed_groups.send(node)):

@@ -51,7 +51,8 @@ async def watch_seeds(seeds: Seeds, host: Host, local: Local, warnings: list[War
     clock = asyncio.get_running_loop().time
     due, polls_in_conflict = clock(), 0
     while True:
-        # Without a leader, the peers may all have new addresses, which the query finds out as a side effect.
+        # Query early if this node knows no leader. Its peers may all have new addresses, and `seeds.query` records the
+        # address that each seed of this cluster reports.
         if clock() >= due or not host.groups[MANAGEMENT].leader or _is_restored_and_alone(host):
             # The seeds that are in another cluster, each with that cluster's id. An empty id means no cluster yet.
             foreign = {

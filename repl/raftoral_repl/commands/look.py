@@ -3,7 +3,17 @@
 A *stop* is a point where the debugger can pause: ``session.at`` indexes the current one, and ``session.focus`` that
 of the selected frame. A *position* is a count of events. A *route* is the sequence of step paths from the top-level
 run to a child run; `NEXT` in a route leads to the run's next history, after a continue-as-new. A *fork* is an in-memory
-copy of a history with a change applied. Each command's docstring is its help text.
+copy of a history with a change applied.
+
+The commands show values (`vars` to `undisplay`), the location (`list`, `where`, `children`), and the history (`history`
+to `retries`). `diff` comes last. Each gets the text after its name, and yields lines. Its docstring is its help text,
+and ``@command`` has its name, its aliases and its usage. They read these members of the session:
+
+    run.current        the selected history; `run.root` is the top-level one, and `newest` a run's last history
+    trace              the recorded replay of that history, with its `events` and its `stops`
+    code               the workflow's code, which evaluates expressions and formats values in its language
+    with_scope(f)      replays to the selected frame, and returns what `f` returns for that frame's scope
+    names              the values that the user has kept with `let`
 """
 
 from __future__ import annotations
@@ -190,11 +200,13 @@ def _children(session: Session, _: str) -> Output:
             if path in history.children:
                 yield from subtree((*route, path), history.children[path], path, f"{indent}  ")
                 continue
+            # The debugger lacks this child's history, so describe the child from the parent's events.
             request: Any = history.trace.events[history.trace.stops[at].position]
             ends = (
                 e for e in history.trace.events if isinstance(e, h.ChildEnded) and e.path == path
             )
             state = next(("completed" if each.ok else "failed" for each in ends), "unfinished")
+            # A run is `attached` if it was read from a cluster, which may still have the child's history.
             note = "not fetched" if run.attached else "history unavailable"
             yield f"  {indent}  {path}  {request.name}  {state} ({note})"
         if NEXT in history.children:

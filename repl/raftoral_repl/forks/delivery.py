@@ -47,7 +47,8 @@ def decide(sender: ForkRun, wait: AskWait, target: ForkRun) -> Deliver | Later:
     request = sender.mail.requests.get(wait.path)
     if request is None:
         return Deliver(_first_event(sender, wait, target.newest))
-    # `partial` marks an ask as stopped by its cancellation. A *detached* ask no longer blocks its cancelled branch.
+    # An ask is *detached* once its cancelled branch has gone on without the reply. If the reply is then a failure,
+    # `partial` marks the ask as stopped by that cancellation.
     if (reply := _reply(wait, request, target)) is not None:
         return Deliver(reply._replace(partial=wait.is_detached and not reply.ok))
     if not wait.cancelling:

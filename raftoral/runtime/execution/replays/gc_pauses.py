@@ -1,7 +1,7 @@
 """Times the garbage collections of this process, so that the code which they interrupt is not taken for slow.
 
-A collection of 200 ms may start in any workflow's step. `guard` would blame that workflow and delay its runs, so it
-subtracts `seconds_since` the step's start.
+A node times each call into workflow code, and delays the runs of a workflow that is slow (the module `guard`). A
+collection of 200 ms may start during any such call. So the node subtracts `seconds_since` the start of the call.
 
 The obvious way is a small Python function in `gc.callbacks`. But Python may run a signal handler inside that function,
 and the collector discards what its callbacks raise. So the application's Ctrl-C could get lost. The callback therefore
