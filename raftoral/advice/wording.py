@@ -19,7 +19,7 @@ def similar_names(
     word: str, known: Iterable[str], cutoff: float = 0.6, limit: int = 1
 ) -> list[str]:
     """Return the known names that are nearest to ``word``. ``cutoff`` is the least similarity, from 0 to 1."""
-    from difflib import get_close_matches  # Lazy: every process imports this module.
+    from difflib import get_close_matches  # Lazy: importing this module need not load difflib.
 
     return get_close_matches(word, known, limit, cutoff)
 

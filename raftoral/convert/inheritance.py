@@ -32,6 +32,7 @@ def annotations_of(kind: Any) -> dict[str, Any]:
 
 
 def _bound(kind: Any) -> dict[str, Any]:
+    """Bind each annotation of a class with its own arguments, then take each inherited one as its base binds it."""
     outer, arguments = typing.get_origin(kind) or kind, arguments_of(kind)
     hints = {
         name: with_arguments(each, arguments) for name, each in WITH_METADATA.of(outer).items()
@@ -45,19 +46,25 @@ def _bound(kind: Any) -> dict[str, Any]:
 
 
 def _bases(kind: Any) -> list[Any]:
-    """Return the bases of a class as they were written. The last one wins, if two have a field."""
+    """Return the bases of a class with their arguments, such as ``Keyed[SecretStr]``, lowest precedence first.
+
+    If two bases have a field, the first that was written wins in a class, and the last in a `TypedDict`.
+    """
     bases = []
     for base in get_original_bases(kind) if isinstance(kind, type) else ():
         outer = typing.get_origin(base) or base
         if isinstance(outer, type) and outer not in (object, typing.Generic):
             with suppress(NameError):
-                base = evaluate(base, kind, True, {})  # As in `Page["Order"]`.
+                # Resolve a quoted argument, as in `Page["Order"]`. `True` keeps the metadata of `Annotated`.
+                base = evaluate(base, kind, True, {})
             bases.append(base)
-    # In a diamond, a path that gives arguments wins over one that gives none.
+    # A field may be inherited through both `Keyed[int]` and a bare `Keyed`. Sort the base with arguments last, so that
+    # it wins.
     return sorted(bases if is_typed_dict(kind) else bases[::-1], key=_has_arguments)
 
 
 def _has_arguments(base: Any) -> bool:
+    """Return whether a base has type arguments, or needs none."""
     return bool(typing.get_args(base)) or not getattr(base, "__parameters__", ())
 
 
@@ -65,13 +72,15 @@ def _inherits(kind: Any, base: Any, name: str) -> bool:
     """Return whether a class has a field from this base."""
     if not is_typed_dict(kind):
         return _declarer(kind, name) is _declarer(base, name)
-    # A `TypedDict` copies the annotations of its bases. Only this closure still tells which are its own.
+    # A `TypedDict` copies the annotations of its bases. Only the closure of its `__annotate__` still tells which ones
+    # it has declared itself. Without that, take an annotation that equals the base's for inherited.
     with suppress(TypeError, KeyError):  # A library may have replaced the annotations.
         return name not in inspect.getclosurevars(kind.__annotate__).nonlocals["own_annotations"]
     return bool(raw_annotations(kind)[name] == raw_annotations(base)[name])
 
 
 def _declarer(kind: Any, name: str) -> Any:
+    """Return the first class in the MRO of ``kind`` that annotates ``name``, or None."""
     return next((each for each in kind.__mro__ if name in raw_annotations(each)), None)
 
 
@@ -84,6 +93,7 @@ def required_keys(kind: Any) -> set[str]:
     required, texts = {*outer.__required_keys__}, raw_annotations(outer)
     for name, hint in annotations_of(kind).items():
         qualifiers = set()
+        # Unwrap `Annotated[...]` and the qualifiers, such as `Required[...]`, and note their names.
         while is_wrapper(hint):
             qualifiers.add(getattr(typing.get_origin(hint), "_name", ""))
             hint = typing.get_args(hint)[0]

@@ -11,8 +11,9 @@ unreadable, and the error says how to declare the rename.
 After a field was left out, the values that the run passes on differ from those in its history. `has_same_fields`
 compares them on their common fields. The reader itself is in `raftoral.convert.tagged_decode`.
 
-A *record* is an object that is stored as its fields, with a *tag* that names its class. A field is *filled* if it does
-not hold its default; otherwise it has the mark `IMPLIED`, and may always be dropped.
+A *record* is an object that is stored as its fields, with a *tag* that names its class. A field that holds its default
+is stored with the mark `IMPLIED`, and may always be dropped. Any other field is *filled*. A class can list the fields
+that it has dropped on purpose in ``__removed_fields__``, and those are left out without a second try.
 """
 
 from __future__ import annotations
@@ -48,12 +49,13 @@ class LeftOut:
 
     def __init__(self, *, may_leave_out: bool = False) -> None:
         self.has_any = False
+        """Whether any filled field was left out, even one in ``__removed_fields__``."""
         self.undeclared: tuple[str, ...] = ()
-        """The fields that are not in ``__removed_fields__``."""
+        """The fields that were left out although they are not in ``__removed_fields__``."""
         self.may_leave_out = may_leave_out
         """Whether a reader may leave out an undeclared field. Only the second attempt of `read` may."""
         self.defaulted = ""
-        """A field that a class has, and the value lacks."""
+        """The last field that got its default, because the stored value lacks it; empty if there is none."""
 
     def add(self, field: str) -> None:
         """Note that an undeclared field was left out."""
@@ -73,6 +75,7 @@ class LeftOut:
             value = read(*arguments)
         finally:
             current.reset(token)
+        # One field was left out, and another got its default. That may be a rename.
         if second.undeclared and second.defaulted:
             raise refusal(_maybe_renamed(second.undeclared[0], second.defaulted))
         for field in second.undeclared:
@@ -83,13 +86,14 @@ class LeftOut:
 current: Final = ContextVar[LeftOut | None]("left_out", default=None)
 """Set during `LeftOut.read`, for the reader of records."""
 collected: Final = ContextVar[list[StoredObject] | None]("collected", default=None)
-"""Set while edited code is checked against live runs; see `raftoral.convert.initializers`.
+"""A list to which the reader adds stored objects during `LeftOut.read`; None unless edited code is being checked.
 
-During `LeftOut.read`, the reader then adds the objects that may lack a computed attribute.
+`raftoral.convert.initializers` searches them for attributes that a new ``__post_init__`` computes, and that they lack.
 """
 
 
 def _maybe_renamed(old: str, new: str) -> str:
+    """Return the error message for a value that has the field ``old`` and lacks ``new``, each like ``Order.qty``."""
     was, now = old.partition(".")[2], new.partition(".")[2]
     return (
         f"the value has `{old}`, which the class lacks, and lacks `{new}`. If the field was renamed, write "
@@ -131,8 +135,9 @@ def _agree(one: Any, other: Any, larger: set[FurtherField]) -> bool:
         for side, (own, rest) in enumerate([(one, other), (other, one)]):
             # A field at its default is equivalent to an absent one.
             if further := dict(omit_marked(own, IMPLIED)).keys() - rest.keys():
-                # An absent key is a lost field only if its class cannot omit it. A map can omit any key, and an object
-                # its undeclared attributes.
+                # A key that only one side has is tolerated only if it is a declared field of the same class. For a key
+                # of a plain map, or an attribute that the class does not declare (the mark `UNDECLARED`), the values
+                # really differ.
                 if not (is_one_class and further <= dict(omit_marked(own, UNDECLARED)).keys()):
                     return False
                 larger.update(FurtherField(side, tag, name) for name in further)

@@ -15,8 +15,9 @@ The record consists of *groups*, which here are sets of names and not Raft group
     {"Plan.FREE", "Plan.PRO", "@enum Plan", "@module shop:Plan"}     the members of one enum
 
 The names with ``@`` are *labels*. They say which enum it is, or at which *places*, such as a workflow's input, the
-union is declared. So an unrelated union or an enum of the same name does not forbid a rename. A group counts unless the
-record shows that it belongs elsewhere. Those of release 0.8 have no labels.
+union is declared. Without them, ``Card | Invoice`` in the workflow `pay` would forbid renaming `Card` to `Invoice` in
+any other workflow. So a group forbids a rename unless its labels show that it belongs to another place or enum. The
+groups that release 0.8 has recorded have no labels, and so always forbid it.
 """
 
 from __future__ import annotations
@@ -37,11 +38,12 @@ Members: TypeAlias = "Mapping[str, str]"
 """The name of each member of an enum, by the ``repr`` of its value."""
 
 UNION: Final = "@union"
+"""The label of a group that has the classes of a union, and the places that declare it."""
 PLACES: Final = "@places"
-"""The label of a group that lists places whose unions are recorded."""
+"""The label of a group that lists all places of a release, so that a place without a union is known to have none."""
 WORKFLOW: Final = "@workflow "
 ACTIVITY: Final = "@activity "
-"""With a name, the places of a workflow's input and messages, and of an activity's result."""
+"""Followed by a name, these are the place of a workflow's input and messages, and that of an activity's result."""
 CHILDREN: Final = "@children"
 """The place of the results of all workflows."""
 
@@ -53,6 +55,7 @@ class KnownNames:
 
     def __init__(self) -> None:
         self.groups_of: dict[str, set[frozenset[str]]] = {}
+        """For each name or label, the groups that contain it."""
         self.enums: Mapping[str, Members] = {}
         """The enums of the previous release, while edited code is checked against live runs.
 
@@ -95,6 +98,7 @@ def enum_labels(kind: type) -> dict[str, str]:
 
 
 def _groups_with(one: str, other: str) -> list[frozenset[str]]:
+    """Return the recorded groups that contain both names."""
     known = current.get()
     return [each for each in known.groups_of.get(one, ()) if other in each] if known else []
 
@@ -102,14 +106,17 @@ def _groups_with(one: str, other: str) -> list[frozenset[str]]:
 def are_distinct(one: str, other: str) -> bool:
     """Return whether two classes have been in one union, at the place that is being read if that is recorded."""
     groups, place = _groups_with(one, other), _place.get()
-    # The unions of this place are recorded, so only they count, and those without labels.
+    # If the record knows this place, ignore the unions that are labelled with other places only.
     if groups and _groups_with(PLACES, place):
         return any(place in group or UNION not in group for group in groups)
     return bool(groups)
 
 
 def _is_of_namesake(group: frozenset[str], kind: type) -> bool:
-    """Return whether a group belongs to another enum, which a release has had beside ``kind``."""
+    """Return whether a group belongs to another enum of the same name, such as `Status` in another module.
+
+    Its label differs from that of ``kind``. A move would explain that too, so a release must have had both labels.
+    """
     return any(
         label.startswith(prefix) and label != own and _groups_with(label, own)
         for prefix, own in enum_labels(kind).items()
@@ -152,18 +159,25 @@ def earlier_name(enum: str, member: Enum) -> str:
 
 
 def is_other_member(enum: str, name: str, member: Enum) -> bool:
-    """Return whether the value of the stored member ``name`` of the class ``enum`` now means another ``member``."""
+    """Return whether a stored value would be misread as ``member``.
+
+    The value was stored for the member ``name`` of the class ``enum``, and the current class gives it to ``member``.
+    That is fine after a rename, but not if another member has taken the value.
+    """
     kind = type(member)
     stored, found = {*name.split("|")}, {*_name_in(members_of(kind), member).split("|")}
     known = current.get()
+    # Only `auto()` integers move by themselves. So for any other value, a name that the previous release did not have
+    # is a rename.
     if (
         type(member.value) is not int
         and known
         and found.isdisjoint(known.enums.get(enum, {}).values())
     ):
-        return False  # Only `auto()` integers move by themselves, so a new name for this value is a rename.
-    # A flag has several names. A stored name that the enum still has must mean this member. One that it has lost was
-    # renamed, unless a release has had it beside the new name.
+        return False
+    # Check each stored name that the member lacks; a `Flag` has several, as in "READ|WRITE". If the enum has lost that
+    # name, it was renamed, unless a release has had it beside the new name. If the enum still has it, it must be an
+    # alias or a part of this member.
     for each in stored - found:
         if (same := kind.__members__.get(each)) is None:
             for other in found - stored:

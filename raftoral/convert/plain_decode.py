@@ -8,6 +8,9 @@ msgspec does most of the work. Classes that it does not support go to `_read_uns
 and similar classes, and those from `register_type`. Types that it rejects, such as unions of classes, go to
 `_read_parts`.
 
+The file starts with the readers of Pydantic models, and the entry point `from_plain`. `read_as` calls msgspec, and the
+helpers after it complete the path in msgspec's error. The readers for what msgspec cannot do come last.
+
 A *plain* value consists of maps, lists and scalars. ``kind`` is the declared type. ``steps`` is a path into a value
 as a list of keys and indexes, and ``place`` is such a path as text.
 """
@@ -45,6 +48,8 @@ ReadModel: TypeAlias = Callable[[Any, Any], Any]
 
 def read_model_as_is(kind: Any, value: Any) -> Any:
     """Convert a plain value to a Pydantic model, or to any class with ``model_validate``."""
+    # Accept each field under its name or its alias (`by_name`, `by_alias`), if this Pydantic has those options. If the
+    # value is refused, and validation can be made less strict, try again that way.
     known = validate_options(kind) if isinstance(kind, type) else ()
     try:
         return kind.model_validate(value, **{name: True for name in known if name[:3] == "by_"})
@@ -55,10 +60,13 @@ def read_model_as_is(kind: Any, value: Any) -> Any:
 
 
 def read_model_leniently(kind: Any, value: Any, spellings: Mapping[str, bool], given: Any) -> Any:
-    """Validate leniently, but accept only what the model itself would dump. ``given`` is ``value`` as plain data.
+    """Read a model's own dump, which its normal validation may refuse.
 
     A strict model rejects the string form of its own UUID, and a model that forbids extra fields rejects its own
-    computed fields. ``spellings`` holds the options ``by_alias`` and ``by_name``.
+    computed fields. So validate without those two checks. That alone would accept too much, such as "3" for an integer.
+    So dump the result again, and accept it only if the dump contains ``given``, which is ``value`` as plain data.
+
+    ``spellings`` holds the options ``by_alias`` and ``by_name``.
     """
     options = {"strict": False, "extra": "ignore", **spellings}
     try:
@@ -75,7 +83,8 @@ def read_model_leniently(kind: Any, value: Any, spellings: Mapping[str, bool], g
             errors.append(mismatch)
         else:
             return model
-    # Prefer the error about a value. An unknown field may only be due to the wrong one of the two spellings.
+    # The dump was tried with field names and with aliases. An unknown field may only mean that the wrong one of the two
+    # was tried, so prefer the error about a value.
     raise min(errors, key=lambda mismatch: str(mismatch) == _NO_FIELD)
 
 
@@ -84,7 +93,7 @@ def from_plain(
 ) -> Any:
     """Convert a stored ``value`` to ``kind``. Raises `InvalidInput` with the path of the invalid part.
 
-    If ``kind`` is `typing.Any`, None, `inspect.Parameter.empty` or a bare container, the value is not converted.
+    If ``kind`` is `typing.Any`, None, `inspect.Parameter.empty` or `object`, the value is returned as it is.
     ``at`` is the value's name in error messages.
     """
     if kind is Any or kind is None or kind is inspect.Parameter.empty or kind is object:
@@ -141,8 +150,10 @@ class PlainMismatch(ValueError):
 
 
 _MSGSPEC_ERROR: Final = re.compile(r"(.*?)(?: - at (`key` in )?`\$(.*)`)?", re.DOTALL)
+"""Matches a message of msgspec, such as "Expected `str`, got `int` - at `$.items[0]`"."""
 _NO_FIELD: Final = "There is no such field"
 _SEGMENT: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
+"""Matches one step of such a path: ``.name``, ``[0]``, or ``[...]``, which msgspec writes for any key of a map."""
 
 
 def read_as(kind: Any, value: object, read_model: ReadModel = read_model_as_is) -> Any:
@@ -160,6 +171,7 @@ def read_as(kind: Any, value: object, read_model: ReadModel = read_model_as_is) 
             steps.append("...")
         if "..." in steps:
             _find_keys(kind, value, steps, str(error), read_model)
+        # If `_read_unsupported` has raised the error, its own path continues the one that msgspec reports.
         inner = error.__cause__
         place = "".join(f"[{step}]" if step.isdecimal() else f".{step}" for step in steps)
         raise PlainMismatch(
@@ -234,7 +246,7 @@ def _read_parts(kind: Any, value: Any, type_error: Exception, read_model: ReadMo
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     classes = [typing.get_origin(each) or each for each in (kind, *parts)]
     if has_fields(type(value)) and type(value) in classes:
-        return value  # An object inside raw data is not validated again.
+        return value  # It is an object of a declared class already, and is not validated again.
     if outer in (typing.Union, types.UnionType):
         return _read_union(kind, value, type_error, read_model)
     if isinstance(value, list) and parts and outer in (list, set, frozenset, tuple, Sequence):
@@ -309,7 +321,8 @@ def _read_one_of(kinds: Sequence[Any], value: dict[str, Any], read_model: ReadMo
             matches.append(read_as(kind, value, read_model))
         except PlainMismatch as mismatch:
             reasons.append(f"{type_text(kind)}{mismatch.place}: {mismatch}")
-    # A stored object has exactly the fields of its class.
+    # A map may fit several classes, since unknown fields are ignored and missing ones get defaults. Prefer a class that
+    # would be stored as exactly this map.
     exact = [one for one in matches if to_plain(one) == value] or matches
     if len(exact) == 1:
         return exact[0]

@@ -1,4 +1,4 @@
-"""The law of doubt: what may happen while it is unknown whether an attempt has done its work.
+"""Decides what a run may do while it is unknown whether an attempt has done its work.
 
 A *saga* undoes (*compensates*) its finished steps if it fails or is cancelled. An order's saga has charged a card, and
 calls ``ship``. The customer cancels while the carrier takes 12 s to respond. If the step simply ended, the saga would
@@ -8,18 +8,21 @@ would be shipped twice.
 Such a step is *in doubt*. It may be *held*: it stays open without a new attempt, until an operator gives a *verdict*
 (done, failed, or attempt it again).
 
-An attempt that may have worked stays on record until a result, a declared error or a verdict shows its outcome.
-Meanwhile nothing happens that is right only if it had not worked:
+The doubt lasts until the step returns a result, raises an error that it has declared, or gets a verdict. Until then,
+the run must not act as if the work had not been done. That gives three rules:
 
-- No repeat that its author has not allowed (`may_repeat`, `may_resume`). The one exception is a crash, which repeats
-  the attempt under its idempotency key: otherwise each failover would need an operator.
-- No compensation of its saga. A cancellation lets the attempt end (`halt`), and holds the step if its outcome
-  stays unknown (`stays_held`).
-- No fallback. Where there is nothing to undo, the step ends in doubt, and clean-up and the run's end go on. But the
-  branch's next work waits for a verdict (`relies_on`).
+- The step is repeated only if its author has allowed that (`may_repeat`, `may_resume`). The exception is a crash, after
+  which the attempt is repeated under its idempotency key: otherwise each failover would need an operator.
+- Its saga does not compensate. A cancellation lets the attempt end (`halt`), and holds the step if its outcome stays
+  unknown (`stays_held`).
+- The code takes no *fallback*, such as sending an invoice after a charge has timed out. If there is nothing to undo,
+  the step may end in doubt, and the code may clean up and end the run. But other work that follows in the same branch
+  waits for a verdict (`relies_on`).
 
 A ``best_effort`` step is exempt, since its author has said that its work may be repeated or lost. So is the step that
 notifies a person of an approval (`NOTIFY`), once it has ended: the approval is then withdrawn.
+
+The last section (`is_cut_off`) finds the steps that a termination has left in doubt.
 
 Most functions here take ``wait``, the record of a pending step. They use these of its fields:
 
@@ -85,8 +88,8 @@ def may_resume(wait: ComputeWait, declared: Repetition) -> bool:
     if options.once or wait.cancelling:
         return False
     policy = options.policy
-    # A policy with `only` retries just the errors listed there. `UNTIL_DONE` is the default policy of compensations,
-    # and so no statement of the author.
+    # Does the author retry every error? A policy with `only` retries just the errors listed there. `UNTIL_DONE` does
+    # not count either: a compensation gets that policy by default, so the author has not chosen it.
     has_retry = policy.attempts > 1 and not policy.only and policy is not UNTIL_DONE
     return declared is not Repetition.NEVER or options.best_effort or has_retry
 
@@ -128,8 +131,8 @@ def is_final_work(wait: ComputeWait) -> bool:
 
 def has_work_to_undo(saga: Undo | None) -> bool:
     """Return whether a cancellation inside this saga would lead to a compensation."""
-    # `open_steps`: a step with a compensation is still running, and may yet add that to its saga's `entries`, the
-    # compensations of its finished steps. Sagas nest, and `outer` is the one around this one.
+    # A saga's `entries` are the compensations of its finished steps. `open_steps` counts the running steps that may yet
+    # add one. Sagas nest, and `outer` is the saga around this one.
     if saga is not None and saga.outermost.open_steps:
         return True
     while saga is not None and not saga.entries:
@@ -140,10 +143,12 @@ def has_work_to_undo(saga: Undo | None) -> bool:
 def halt(wait: ComputeWait, *, is_transactional: bool) -> Halt:
     """Return how to stop the running attempt of a cancelled step."""
     options = wait.effect.options
-    # With a compensation at stake, its own or that of an earlier step, an interruption would leave the outcome unknown.
+    # An interruption would leave the outcome unknown. So let the attempt end if a compensation depends on that outcome:
+    # the step's own, or that of an earlier step. An `uninterruptible` activity asks for the same in every case.
     if wait.in_saga or options.undo is not None or wait.effect.call.uninterruptible:
         return Halt.LET_END
-    # A thread with an open transaction may be left running: a later check in the database keeps it from committing.
+    # The thread of a transactional step may be left running. Before the step fails, its node writes a row to the
+    # database that keeps the attempt from committing (`raftoral.owner.fences`).
     return Halt.ABANDON if options.best_effort or is_transactional else Halt.INTERRUPT
 
 
@@ -151,9 +156,11 @@ def stays_held(wait: ComputeWait, *, is_transactional: bool = False) -> bool:
     """Return whether a cancelled step waits for a verdict, instead of ending in doubt."""
     if not (wait.is_held and wait.outcome is AttemptOutcome.UNKNOWN):
         return False
-    # A transactional step's row in the database shows the outcome, unless that database has not responded (`UNPROBED`).
+    # A transactional step needs no operator, since its row in the database shows whether it has committed. The
+    # exception is a failure with the mark `UNPROBED`: the database was asked for that row, and has not responded.
     can_find_out = is_transactional and UNPROBED not in failure_details(wait.failure)
-    # `is_rival`: the step is in a race, whose winner must not continue while this work may be done too.
+    # A *rival* is a step in a race that has neither a compensation nor `best_effort`. It stays held, so that the race's
+    # winner does not continue while the loser's work may be done too.
     return wait.is_rival or (wait.in_saga and not can_find_out)
 
 
@@ -171,7 +178,10 @@ _WORK: Final = (Compute, CallWorkflow, StartWorkflow, Ask, Group, ContinueAsNew)
 
 
 def relies_on(effect: object, doubts: Iterable[Doubt], *, is_cleanup: bool) -> list[Doubt]:
-    """Return those of a branch's doubts that must end before it takes this effect."""
+    """Return the steps in doubt whose verdicts a branch must await before it takes the step ``effect``.
+
+    ``is_cleanup`` says that clean-up code, such as a ``finally`` block, takes that step. It is then no fallback.
+    """
     if isinstance(effect, Compensate):
         # `Compensate` undoes an earlier step. A step in doubt that has a compensation of its own does not block that,
         # since it will be undone too if it has worked.
@@ -181,7 +191,7 @@ def relies_on(effect: object, doubts: Iterable[Doubt], *, is_cleanup: bool) -> l
 
 # ------------------------------------------------------------------ terminating
 class Termination(NamedTuple):
-    """The end of a run by `terminate`, at the time ``at`` and after ``length`` events.
+    """The end of a run by `terminate` at the time ``at``. A retry keeps the first ``length`` events from before it.
 
     ``spared`` has the paths of the steps whose outcome is known from elsewhere, and which so do not count as cut off.
     """

@@ -134,7 +134,8 @@ def _rebuild_run(view: RunView) -> RunView:
     # An `unassigned` run waits for a node to execute it, and `NOBODY_YET` is the fixed text for that. Otherwise the
     # reason names the queue in which the run waits, or is empty.
     reason = NOBODY_YET if view.unassigned else view.queue and f"{queued_runs.REASON}{view.queue}"
-    # With `turn`, an operator has let the run continue, but its parent, schedule or queue has no room for it yet.
+    # With `turn`, the run has waited for an operator and could continue, but its parent, schedule or queue has no room
+    # for it yet.
     if view.turn and not reason:
         reason = held_runs.TURN_REASON
     # `standing` lists the run's pending steps.
@@ -154,7 +155,7 @@ def _waiting_for(steps: list[StandingView]) -> str:
         first = f"{step.kind} {step.path} = {step.name}"
     else:
         first = f"{step.kind} {step.path}"
-    # The list is cut off at that length.
+    # A view lists at most `PENDING_STEPS_MAX` steps, so a full list may omit some.
     if len(steps) >= PENDING_STEPS_MAX:
         return f"{first}, and at least {more} more"
     return f"{first}, and {more} more" if more else first

@@ -1,4 +1,9 @@
-"""The debugger commands `repl`, `debug` and `dap`, and the `demo` command."""
+"""The debugger commands `repl`, `debug` and `dap`, and the `demo` command.
+
+All three debugger commands create the same kind of `Session`, from the package `raftoral_repl`. They differ in where
+its commands come from: a prompt (`repl`), a script (`debug`), or an editor that speaks the Debug Adapter Protocol
+(`dap`).
+"""
 
 from __future__ import annotations
 
@@ -116,6 +121,7 @@ def repl(
             # Start the prompt anyway, which shows the problem.
             problem = str(error)
         is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
+        # Choose the front end: plain streams, a line editor, or the full screen.
         if not is_terminal or os.environ.get("TERM", "dumb") == "dumb":
             interact(session, Pipe(session, sys.stdin, echo=not sys.stdin.isatty()), problem)
         elif lines:

@@ -1,6 +1,7 @@
 """Checks the control flow of `.rwf`: `if`, `match`, `try`, `return`, `give`, `break` and `continue`.
 
-`give` ends a concurrent branch with a result, as `return` ends a function.
+`.rwf` is Raftoral's own workflow language. Its compiler reports, for example, a `break` outside a loop, or a `match`
+that misses a case. `give` ends a concurrent branch with a result, as `return` ends a function.
 
 The checks return IR, the compiled program as nested lists, in which a *slot* is the index of a variable. A `Checked` is
 the IR, and whether the statement always exits its block.
@@ -10,7 +11,7 @@ the IR, and whether the statement always exits its block.
     value(node, type, subject)     returns the IR of an expression, and reports it unless it has that type
     block(node)                    returns the IR of a block, and whether it always exits before its end
     branch(block, before, after)   is `block` for one of several alternatives, which may share step names
-    declare(name, type, role)      adds a variable; the role "compute" is that of a step's result
+    declare(name, type, role)      adds a variable; its role, such as "loop" or "catch", says what has bound it
     non_none_paths(condition)      returns what is not none if a condition is true, and if it is false
     narrowing(keys)                treats these variables and fields as not none inside a `with`
     narrowed_at_end                holds what was not none at the end of the block that was checked last

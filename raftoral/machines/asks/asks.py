@@ -13,6 +13,10 @@ The reply waits in the record, so the owner can delay the step's end, as during 
 recovery of the cluster from old disks, the same step may be sent again. A reply names the number of its message, so one
 to the earlier message is dropped.
 
+A sender that no longer wants an update *withdraws* it (`withdraw`), and the target drops it if it is still unread. If
+the target's code cannot read a message, the sender may *park*: it is blocked until a deploy or an operator resumes it,
+and the message is then sent again (`resend_refused`).
+
 The steps of *topics*, which deliver events to runs by a business key, are asks too. Each key has a built-in run, its
 *hub*, which keeps the events (`raftoral.machines.topics.hubs`). To subscribe is to ask that run. Two of these asks need
 no message, and the sender's own group replies at once: a repeated `Subscribe`, and the step in which a hub's code asks
@@ -52,15 +56,17 @@ REPLY: Final = "/"
 FITS_LATER: Final = pack(
     ["InvalidInput", "the message fits only a later version of its target", {}]
 )
-"""The reply at which a sender *parks*: it is blocked until the message is sent again (`resend_refused`).
+"""The reply to a message that only a later version of the target's workflow could read.
 
-The step does not fail, since the target may yet move to that version. No workflow sees this, and it is never encrypted.
+The sender parks instead of failing, since the target may yet be moved to that version. So no workflow code sees this
+reply, and it is never encrypted.
 """
 
 LAST_DATE_MS: Final = 253_370_764_800_000
 """The start of the year 9999. A hub sleeps no longer, since Python has no date after that year."""
 
 PARK_REASON: Final = "the target of a message is on a version that refuses it: "
+"""The start of the text that tells an operator why a sender has parked."""
 
 
 class OpenAsk(NamedTuple):
@@ -147,9 +153,9 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
     """Handle an ask whose target belongs to a topic: a hub's own step, a `Subscribe`, an `Unsubscribe` or any other."""
     txn, step = context.txn, subscriptions.step_name(event)
     unsent = OpenAsk(event.verb, event.target, event.id, number=0)
-    # The step of a hub's own code, whose target is the bare prefix. Its name, such as "expire 604800000 must_read", has
-    # the topic's settings: for how many milliseconds to `keep` events, and whether a run must read each. They are in
-    # the name because the group can read that even if the run is encrypted.
+    # The step of a hub's own code, whose target is the bare prefix of the hubs' ids. Its name, such as "expire
+    # 604800000 must_read", has the topic's settings: for how many milliseconds to `keep` events, and whether a run must
+    # read each. They are in the name because the group can read that even if the run is encrypted.
     if event.target == topic_ids.PREFIX and (keep := topic_ids.keep_in(event.name)):
         hubs.set_must_read(txn, run.id, must_read=event.name.endswith(topic_ids.MUST_READ))
         hubs.drop_expired(context, run.id, keep)
@@ -215,7 +221,8 @@ def request_again(context: CommandContext, run_id: RunId) -> None:
 
 def resend_refused(context: CommandContext, run: Run) -> None:
     """Post the asks again for which a run has parked."""
-    # A sender parks at `FITS_LATER`. From the feature "parked_starts" on, it does so at any `OpenAsk.refusal`.
+    # Log entries from before the feature "parked_starts" resend only the asks that got `FITS_LATER`. Later ones resend
+    # every ask that the target's code has refused.
     refused = {
         path: ask
         for path, ask in open_asks(context.txn, run.id).items()
@@ -256,12 +263,14 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
     ):
         return ok_result("dropped")
     replied = ask._replace(ok=command.ok, value=command.value, outcome=command.outcome)
-    # A sender that an early release has started keeps that release's lower limit for values. Large values came with the
-    # command `Piece`. The outcome is `PARTIAL` because the target has done its work, and only the response is missing.
+    # The reply may be too large for a sender that an early release has started, which keeps that release's lower limit
+    # for values. (Large values exist since the command `Piece` does.) The step then fails with the outcome `PARTIAL`:
+    # the target has done its work, and only the response is missing.
     if context.supports(commands.Piece.tag) and is_too_large_for(context.txn, run, command.value):
         failure = ["LimitExceeded", waiters.too_large_text(command.value, VALUE_BYTES_MAX), {}]
         replied = ask._replace(ok=False, value=pack(failure), outcome=AttemptOutcome.PARTIAL.value)
     _put(context.txn, run, command.path, replied)
+    # If this is a hub's reply to a `Subscribe`, the subscription is in force.
     if run.subscribes and command.ok:
         subscriptions.confirm(context.txn, run.id, ask.target, ask.number)
     idle_runs.wake(context.txn, run)
@@ -270,7 +279,7 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
 
 
 def withdraw(context: CommandContext, run: Run, path: str) -> None:
-    """Have an update withdrawn if it is unread. The step stays open for the reply, which says whether it was."""
+    """Tell the target to drop an update if it is unread. The step stays open, since only the reply shows if it was."""
     ask = find(context.txn, run.id, path)
     if ask is not None and not ask.is_withdrawn:
         _put(context.txn, run, path, ask._replace(is_withdrawn=True))
@@ -294,7 +303,8 @@ def _post_withdrawal(
     context: CommandContext, run: Run, path: str, ask: OpenAsk, *, awaits: bool
 ) -> None:
     """Tell the target to forget an ask that has no reply yet. With ``awaits``, the sender still wants a reply."""
-    # Only these leave anything at the target that waits: an unread update, or the request for a reply.
+    # A signal or a cancellation leaves nothing to take back. An update may still be unread in the target's mailbox, and
+    # a "result" ask is registered there until the target ends.
     if ask.verb in ("update", "result") and not ask.value:
         command = replace(_command(run, path, ask), withdraws=ask.number, awaits=awaits)
         send_queue.post(context, send_queue.Say(ask.target, command.encode()))

@@ -3,10 +3,10 @@
 An operator who investigates order-7 wants to know which node made its charge, and who cancelled it:
 
     owners    [[0, 1, 09:00], [12, 3, 09:05]]    node 1 from the first event on, node 3 from event 12 on
-    actions   [[09:07, "ana", ...]]
+    actions   [[09:07, "ana", "cancel"]]
 
 Both lists are stored outside the history, so they do not affect its bytes. Release 0.2 stores neither. To keep the
-states of mixed releases equal, a group records owners only after `KeepOwners`.
+states of mixed releases equal, a Raft group records owners only after it has applied the command `KeepOwners`.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ def keep_owners(context: CommandContext, _command: object) -> Result:
 
 def owner_history(reader: Reader, run: Run) -> list[Any]:
     """Return ``[history position, node, time]`` for each owner of a run, the current owner last."""
+    # Among the keys of a run, "o" has its owners, and "b" its actions.
     data = reader.get(keyspace.run_prefix(run.id) + b"o")
     return [[0, run.owner, run.started_at]] if data is None else unpack_record(data)
 
@@ -51,8 +52,8 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
     """
     if txn.get(KEEPS_OWNERS) is None:
         return
-    # Continue-as-new starts an empty history, and changes `key_generation`. A retry only shortens the history, so the
-    # owners of the positions that remain are kept.
+    # Continue-as-new starts an empty history, which shows in a new `key_generation`. A retry keeps that number and only
+    # shortens the history, so the owners of the positions that remain are kept.
     is_new_history = new.key_generation != old.key_generation
     entries = (
         []

@@ -66,11 +66,12 @@ _FIELDS: Final = {
 
 def spec_of(op: PutSchedule) -> SpecView:
     """Return the settings of a put, with defaults for those that it omits. Raises `InvalidInput` for its calendar."""
-    # Building a `Calendar` checks both arguments. Check each beside a valid other one, so that the error names it.
+    # `Calendar(when, zone)` checks both arguments. Check each beside a valid other one, so that the error names it.
     check_argument("zone", partial(Calendar, "@daily"), op.zone)
     check_argument("when", Calendar, op.when or "@daily")  # An edit may leave it empty.
     catch_up_ms = CATCH_UP_MS if op.catch_up is None else millis_of(as_span(op.catch_up))
-    # A start's options have the same time limit for a run, so let them check it and convert it to milliseconds.
+    # `cancel_after` is the time limit of each run. A plain start has the same option, so let its `StartTimes` check the
+    # limit and convert it to milliseconds.
     times = StartTimes.of(delay=None, start_at=None, cancel_after=op.cancel_after)
     return SpecView(
         name=op.workflow,

@@ -67,10 +67,11 @@ class MailboxReader:
         checked_id = runs.check_known_id(run_id)
         group = await self._routing.find_group(checked_id)
         self._routing.check_here([group])
-        # This first waits until the replica is up to date.
+        # Unless the run has completed for good, this first waits until the replica is up to date.
         run = await self._find_latest(group, checked_id)
         rows = [*unread_rows(self._routing.state(group), run.id)]
-        # `clock_offset` is the difference between the group's log time and the times in the run's history.
+        # The group's clock may differ from the times in the run's history. Subtracting `clock_offset` converts to the
+        # latter.
         return [self._executors[group].now() - run.clock_offset, run.generation, run.length, rows]
 
 

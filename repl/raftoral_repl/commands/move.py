@@ -1,9 +1,14 @@
-"""Commands that move through a run and between its frames.
+"""The debugger's commands that move through a run and between its frames: `step`, `next`, `goto`, `up` and so on.
 
-A *stop* is a point where the debugger can pause: ``session.at`` indexes the current one, and ``session.focus`` that
-of the selected frame. A *route* is the sequence of step paths from the top-level run to a child run; `NEXT` in a
-route leads to the run's next history, after a continue-as-new. Stop 0 is the event that starts a run, so its code
-begins at stop 1.
+The debugger has already replayed the whole history into a *trace*, a list of *stops*: the statements, events and errors
+at which it can pause. So a move, forwards or backwards, only changes an index. ``session.at`` is the current stop, and
+``session.focus`` that of the selected frame. Stop 0 is the event that starts a run, so its code begins at stop 1.
+
+A run and its children form a tree of histories, from ``session.run.root`` down to ``session.run.current``. A *route* is
+the sequence of step paths that leads there, such as ``("ship", "label")``. `NEXT` in a route leads to the same run's
+next history, after a continue-as-new, and ``newest`` is the last of those.
+
+A command yields its output. Its docstring is its help text, and `command` takes its name and aliases, and its usage.
 """
 
 from __future__ import annotations
@@ -68,10 +73,11 @@ def _move_handler(move: Move, direction: int) -> Handler:
         for _ in range(1 if move == "until" else argument or 1):
             start = session.run.route, session.at
             session.move(move, direction, argument)
-            # A count ends early at the end of the run, or at a breakpoint. Only `continue N` counts breakpoints.
+            # `step 5` ends early if it gets no further, or hits a breakpoint. `continue 5` goes on to the fifth
+            # breakpoint.
             if (session.run.route, session.at) == start or (session.hit and move != "continue"):
                 break
-        # The changes of variables are shown only within one run.
+        # Show which variables have changed, unless the move has led into another history.
         yield from output.describe_stop(
             session, before if session.run.current is history_before else None
         )
@@ -125,10 +131,11 @@ def _goto(session: Session, target: str) -> Output:
 def _to_cause(session: Session) -> Output:
     """Go to what failed, parked, held or cancelled the run, descending into the children that it came from.
 
-    A bug *parks* a run, and a *held* step waits for an operator. If the user is already at the error of a failed child,
-    only the descent is left.
+    A bug *parks* a run, and a *held* step waits for an operator. A trace's ``cause`` is the stop that has raised the
+    error which ended or parked its run.
     """
     run = session.run
+    # First go to the cause in this run, unless the user already stands at an error that a child has caused.
     if not session.failed_child():
         newest = run.root.newest_route(run.route)
         # The run is live and has no error of its own, so the cause may be in a child.
@@ -144,6 +151,7 @@ def _to_cause(session: Session) -> Output:
             session.at,
         )
         session.go(resolve_target(session, "cause"))
+    # Then follow the error down, for as long as it has come from a child.
     while path := session.failed_child():
         try:
             child = session.child(run.route, path).newest
@@ -157,7 +165,8 @@ def _to_cause(session: Session) -> Output:
 def resolve_target(session: Session, target: str) -> int:
     """Resolve a `goto` target to a stop of the current history. If several stops match, return the next."""
     history, trace = session.run.current, session.trace
-    # The stop for each position: the start of the code, each later event, and the end.
+    # The stop for each event number. Number 0 leads to the start of the code, and the number after the last event to
+    # the end.
     by_event = [1, *trace.event_stops[1:], len(trace.stops) - 1]
     if target == "cause":
         if (cause := trace.cause or trace.interruption()) is None:
@@ -168,6 +177,7 @@ def resolve_target(session: Session, target: str) -> int:
         return cause
     if target in ("start", "end"):
         return by_event[0 if target == "start" else -1]
+    # A name that the command `mark` has set.
     if target.startswith("'"):
         marked, route, at = session.run.marks.get(target[1:], (None, (), 0))
         if marked is not session.run.root or route != session.run.route:
@@ -218,12 +228,13 @@ def _frame(session: Session, selector: str) -> Output:
 def _up(session: Session, _: str) -> Output:
     """Select the enclosing frame, or go to the statement that called this child."""
     route = session.run.route
-    # Only the run's first history was called by its parent.
+    # The parent has called only the run's first history, so go back over each continue-as-new.
     while route[-1:] == (NEXT,):
         route = route[:-1]
     if (caller := session.trace.stops[session.focus].caller) >= 0:
         session.focus = caller
     elif route:
+        # `child_stops` has the stop at which the parent has requested each child, by the path of that step.
         parent = session.run.root.at(route[:-1]).trace
         session.enter(route[:-1], parent.stops[parent.child_stops[route[-1]]].statement)
     else:

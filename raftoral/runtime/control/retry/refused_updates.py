@@ -1,4 +1,7 @@
-"""Stops a retry that could do the work of an update whose sender has got a refusal. A pure function of events.
+"""Stops a retry that could do the work of an update whose sender has got a refusal.
+
+An *update* is a message whose sender waits for a response. A *retry* is an operator's command that continues a failed
+run: it drops the end of the history, and attempts the failed steps again.
 
 A customer sends the update `withdraw`. The workflow accepts it, its step `pay_out` fails, the customer gets a refusal,
 and the run fails. The customer then withdraws the money by another way. A retry attempts `pay_out` again, and this time
@@ -49,7 +52,8 @@ def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
             if is_failure(end := events[at]) and end.path not in cut.handled
         ),
     }
-    # The positions that follow such a failure, and are not in a branch that ran beside it.
+    # `after_repeated` has the positions that follow such a failure, except those in a branch that ran concurrently with
+    # it. `last_repeated` is the latest such failure that the loop has passed.
     after_repeated, last_repeated = following(lanes_of(events), repeated), 0
     for at in cut.dropped:
         if at in repeated:
@@ -57,10 +61,11 @@ def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
             continue
         if not (refusal := refusals.get(at)):
             continue
-        # The reason for a refusal is gone in two cases. In the first, clean-up code refused the update only because the
-        # run was ending. `cut.ordinary` has the events that would have happened without that end.
+        # The retry removes the reason for a refusal in two cases. In the first, clean-up code has refused the update
+        # only because the run was ending. `cut.ordinary` has the events that would have happened without that end.
         is_due_to_end = refusal.cleanup and at not in cut.ordinary
-        # In the second, the refusal follows a repeated failure, and a step has failed since the update was accepted.
+        # The second is the module's example: the update was accepted, then a step failed that the retry repeats, and
+        # the refusal followed.
         if is_due_to_end or (at in after_repeated and accepted[refusal.accepted] < last_repeated):
             return (
                 f"it has refused the update of step `{refusal.accepted}` ({refusal.update_id}), and a retry could do "

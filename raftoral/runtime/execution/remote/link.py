@@ -1,10 +1,12 @@
 """A worker's side of its session with one node.
 
-A *taker*, which is a worker or a node that acts as one, fetches attempts (*jobs*) from the node that owns their runs,
-the *owner*. `protocol` shows a sample session. Three tasks serve it:
+The run order-1 calls `render`, which only a worker has. The node that executes the run is its *owner*, and the worker
+fetches the attempt, a *job*, from there. A node can play the worker's part too, and *taker* means either. The owner
+sends *orders*, such as to start or stop a job, and the taker sends *reports*, such as a heartbeat or a result.
+`protocol` shows a sample session. Three tasks serve it:
 
     `_listen`   repeats a long poll, the *wait*, whose response says that there are jobs or orders
-    `_run`      does one *exchange* at a time: it sends reports on the jobs, and gets orders, such as new jobs
+    `_run`      does one *exchange* at a time: a request that carries reports, and whose response has orders
     `_watch`    ends the session when its lease is over
 
 Suppose that the network fails while a job runs. The owner will give the step to another taker, and this one must have
@@ -15,8 +17,10 @@ A broken connection ends nothing: a request is repeated for as long as the lease
 every large exchange, while the small waits keep renewing the lease. The result would never arrive. So a request that
 keeps failing for the length of a lease ends the session too.
 
-A taker has *slots* for a fixed number of jobs. Pairs of counts are indexed by *pool*: False for jobs outside activity
-processes, and True for those inside. A *permit* is a job's share of its queue's limit, and has a lease of its own.
+A taker has *slots* for a fixed number of jobs, which all its sessions share. A session *reserves* free slots before it
+asks for jobs, so that two owners cannot fill the same one. Pairs of counts are indexed by *pool*: True for activities
+that run in a subprocess, and False for the others. A job in a queue with limits needs a *permit* from that queue, which
+has a lease of its own. A taker that is stopping is *draining*: it finishes its jobs, and takes no more.
 """
 
 from __future__ import annotations
@@ -59,12 +63,14 @@ REFUSALS: Final = (Forbidden, InvalidInput, LimitExceeded, Unauthenticated)
 OPEN_S: Final = 10.0
 """How long the first request may fail, before there is a lease."""
 RETRY_S: Final = 0.2
+"""The pause before a failed request of an open session is repeated."""
 TICK_S: Final = 1.0
+"""The longest pause between two checks of the leases, and the pause between two attempts to open the session."""
 POLL_S: Final = 0.5
-"""The least time between waits without news. A node that has too many waits responds at once."""
+"""The pause between long polls that return at once without news, as they do if the owner has too many open."""
 
 UNREACHABLE_AFTER: Final = 3
-"""After this many failed requests in a row, a stop does not wait for the owner."""
+"""After this many failed requests in a row, a stopping taker does not wait for the owner to acknowledge outcomes."""
 
 STALLED_S: Final = 0.5
 """After an exchange has taken this long, the free slots are no longer kept for that owner's jobs."""
@@ -91,7 +97,7 @@ class Link:
         """The owner's latest response, without its orders."""
         self._send_buffer = protocol.SendBuffer()
         self._unacknowledged: deque[tuple[str, str] | None] = deque()
-        """An entry for each report that is queued or in flight: the run and the step if it is finished work."""
+        """An entry for each report that is queued or in flight: (run, step) if it has finished work, else None."""
         self._known: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
         """By job, the results that earlier attempts have saved (its *parts*). They arrive before the job itself."""
         self._with_items: dict[TakenJob, None] = {}
@@ -102,7 +108,7 @@ class Link:
         """Set when `_run` should check whether an exchange is needed."""
         self._lease_s = 0.0
         self._used_at = self.loop.time()
-        """When a job last exited. A node ends a session that has been unused for long."""
+        """When a job last exited. The taker ends a session that has had no job for its ``idle_s``."""
         self._until = clock() + OPEN_S
         """When the lease ends."""
         self._exchanging_since = math.inf
@@ -123,8 +129,8 @@ class Link:
         """End the session when any of its tasks ends, and log the error, if any."""
         error = None if task.cancelled() else task.exception()
         if error is not None and not self.is_closed:
-            # A session that expires without jobs is routine, as when its node restarts. But warn if its requests have
-            # kept failing with a `UsageError`: that points to a proxy which rejects them.
+            # A session that expires without jobs is routine, as when the owner restarts. But warn if its last request
+            # has failed with a `UsageError`, as when a proxy demands credentials.
             is_refused = isinstance(self._last_error, UsageError)
             is_routine = isinstance(error, SessionEnded) and not (self.jobs or is_refused)
             log.log(
@@ -183,8 +189,9 @@ class Link:
     def send(self, report: protocol.Report | protocol.Checked, delay_s: float = 0.0) -> None:
         """Queue a report, and start an exchange within ``delay_s``."""
         self._send_buffer.add(report)
-        # A stop waits until finished work is acknowledged: an outcome, or a part. But not for the parts of a cancelled
-        # attempt, which could prolong the stop forever.
+        # A stopping taker waits until the owner has acknowledged its finished work: an attempt's outcome (`Done`), or
+        # an intermediate result (`Part`). It does not wait for the parts of a cancelled attempt, which could go on
+        # saving new ones forever.
         step: tuple[str, str] | None = None
         if isinstance(report, protocol.Done | protocol.Part):
             context = self.jobs[report.job].attempt.context
@@ -199,7 +206,7 @@ class Link:
             self.wake()
 
     def on_items(self, job: TakenJob, delay_s: float) -> None:
-        """Send a job's items soon. They stay in its bounded buffer while the send buffer is full."""
+        """Send a job's stream items within ``delay_s``. While the send buffer is full, the job keeps them."""
         self._with_items[job] = None
         self.loop.call_later(delay_s, self.wake)
 
@@ -207,7 +214,7 @@ class Link:
         """Release the slot of a job whose code has stopped."""
         del self.jobs[job.number]
         self._used_at = self.loop.time()
-        # A probe, which only consults the database row of a transactional step, takes no slot.
+        # A *probe* only asks the application's database whether a transactional step has committed, and takes no slot.
         if not job.attempt.is_probe:
             self.taker.running[job.pool] -= 1
             self._just_freed[job.pool] += 1
@@ -273,7 +280,8 @@ class Link:
         """Renew the leases and execute the orders. Return whether more orders are ready."""
         news = protocol.read(protocol.News, response)
         self._until = max(self._until, sent_at + self._lease_s)
-        # The responses to a wait and an exchange may cross. Keep the later one: `serial` is the first field.
+        # The responses to a wait and an exchange may arrive out of order. The owner numbers them in `serial`, the first
+        # field of the tuple, so `max` keeps the later one.
         self._news = max(self._news, news._replace(orders=[]))
         permits = {number: sent_at + ms / 1000 for number, ms in news.permits}
         for number, until in permits.items():
@@ -288,7 +296,7 @@ class Link:
             elif (job := self.jobs.get(order.job)) is not None:
                 job.handle(order)
             # This taker has no such job. `Known` brings a part for one that is about to start, and `Run` starts it. Any
-            # other order is about a job that has exited, and is ignored.
+            # other order is about a job that has exited or was returned unstarted, and is ignored.
             elif isinstance(order, protocol.Known):
                 self._known[order.job][order.part] = order.event
             elif isinstance(order, protocol.Run):
@@ -319,6 +327,7 @@ class Link:
         self.session, lease_ms, is_encrypted = protocol.read(protocol.Opened, response)
         self._lease_s = lease_ms / 1000
         self._until = sent_at + self._lease_s
+        # In an encrypted cluster, the taker must keep values out of its log.
         if is_encrypted:
             self.taker.on_encrypted()
         await self._declare()
@@ -352,13 +361,15 @@ class Link:
             del self._with_items[job := next(iter(self._with_items))]
             job.flush_items()
         reports, take = self._send_buffer.take(), (0, 0)
-        # A job that is given but did not fit into the last response still has its reservation.
+        # Slots that are still reserved mean that the last response was full, and that the owner has more orders to
+        # send.
         has_orders = self._news.has_orders or any(self.reserved)
         # Ask for new jobs only when all reports have fitted, and no earlier request is still being filled.
         if not (self._send_buffer.size or any(self.reserved)):
             # The taker divides its free slots among its sessions. This gets our share, for each pool.
             take = self.reserved = self.taker.share_for(self, self._just_freed)
-        # After the last job has ended, its run's next step is likely to follow, so the owner may wait for that.
+        # After the last job has ended, its run's next step is likely to follow. `lingers` asks the owner to delay its
+        # response a moment, so that the response can bring that step.
         lingers, self._just_freed = any(self._just_freed) and not self.jobs, [0, 0]
         state: Literal["open", "draining", "closed"] = (
             "draining" if self.taker.is_draining else "open"
@@ -380,7 +391,7 @@ class Link:
             response, sent_at = await self._call("wait", protocol.Wait(self.session), wait_s)
             self._receive(response, sent_at)
             self.taker.wake()
-            # The owner numbers its responses. If one was skipped, an exchange has had a response meanwhile.
+            # If `serial` has grown by more than one, the owner has sent another response meanwhile, as to an exchange.
             has_news = self._news.has_orders or self._news.serial > before.serial + 1
             is_early = self.clock() - sent_at < POLL_S
             is_unchanged = not has_news and self._news.backlog == before.backlog
