@@ -4,7 +4,8 @@ With ``type Few[T] = Annotated[list[T], Len(1, 2)]``, ``Few[Order]`` means a lis
 dropped the argument would return a `dict` for an order, and a check that dropped the metadata would accept three.
 So every reader and check asks this module, and `layouts.field_types` for the fields of a class.
 
-Runs of release 2.0 or earlier must replay with the meanings of that release (`reads_as_in_2_0`, `earlier_generics`).
+Release 2.0 and earlier ones read some of these types differently, and their runs must replay as they ran. So while the
+context variable `reads_as_in_2_0` is set, `unwrap_alias` leaves aliases to `earlier_generics`.
 
 *Metadata* is what `Annotated` adds to a type, and a *qualifier* is a wrapper such as `Final` or `NotRequired`.
 """
@@ -43,6 +44,7 @@ def is_unpacked(kind: Any) -> bool:
 def unwrap_alias(kind: Any) -> Any:
     """Unwrap one level of an alias, `NewType`, `TypeVar`, `Annotated` or qualifier. Other types are unchanged."""
     outer = typing.get_origin(kind) or kind
+    # A type variable without an argument stands for all that it allows.
     if isinstance(kind, TypeVar):
         if kind.__constraints__:
             return typing.Union[kind.__constraints__]  # noqa: UP007 - the number of members varies
@@ -53,10 +55,13 @@ def unwrap_alias(kind: Any) -> Any:
         return kind
     if reads_as_in_2_0.get():
         return earlier_generics.unwrap_alias(kind)
+    # An alias from a `type` statement: `Few[Order]` gives its definition, with `Order` in place of `T`.
     if hasattr(outer, "__value__"):
         return with_arguments(outer.__value__, arguments_of(kind))
+    # `Literal[Sizes, "xl"]`, where `Sizes` is an alias of another `Literal`.
     if outer is Literal and any(map(_is_alias, typing.get_args(kind))):
         return Literal[tuple(each.__value__ if _is_alias(each) else each for each in kind.__args__)]
+    # Only a `NewType` has a `__supertype__`.
     return str if kind is typing.LiteralString else getattr(kind, "__supertype__", kind)
 
 
@@ -93,6 +98,7 @@ def with_arguments(kind: Any, arguments: Mapping[Any, Any]) -> Any:
         model: Any = kind
         return model[tuple(arguments.get(each, each) for each in variables)]
     if is_unpacked(kind):
+        # `*Ts` gives the tuple of its arguments, which `_map_arguments` splices into the enclosing type.
         given = arguments.get(typing.get_args(kind)[0]) if _is_variadic(kind) else None
         return kind if given is None else given
     return _map_arguments(kind, lambda part: with_arguments(part, arguments))
@@ -103,9 +109,10 @@ def _is_variadic(kind: Any) -> bool:
 
 
 def without_metadata(kind: Any, change: Callable[[Any], Any] = lambda leaf: leaf) -> Any:
-    """Return the type of what a value holds, with ``change`` applied to each of its leaves.
+    """Return a type without its metadata and qualifiers, and with ``change`` applied to each of its leaves.
 
-    A class with fields and an alias count as leaves: the metadata in ``Page[PositiveInt]`` is that of a field.
+    So ``list[Annotated[int, Gt(0)]]`` gives ``list[int]``. But the arguments of a generic class or an alias keep their
+    metadata: in ``Page[PositiveInt]``, it belongs to a field of ``Page``.
     """
     if is_wrapper(kind):
         return without_metadata(typing.get_args(kind)[0], change)
@@ -128,7 +135,7 @@ def _map_leaves(kind: Any, change: Callable[[Any], Any]) -> Any:
 
 
 def _map_arguments(kind: Any, change: Callable[[Any], Any]) -> Any:
-    """Return a type with ``change`` applied to its arguments. That may give a tuple of several."""
+    """Return a type with ``change`` applied to each argument. ``change`` may return a tuple of several for one."""
     origin, parts = typing.get_origin(kind), typing.get_args(kind)
     if origin is Literal or not parts:
         return kind
@@ -137,5 +144,5 @@ def _map_arguments(kind: Any, change: Callable[[Any], Any]) -> Any:
         return kind if inner is parts[0] else Annotated[inner, *parts[1:]]
     changed = map(change, parts)
     flat = tuple(one for each in changed for one in (each if type(each) is tuple else (each,)))
-    # A qualifier rejects a tuple.
+    # Pass a single argument bare, since a qualifier such as `Final` rejects a tuple.
     return kind if flat == parts else origin[flat[0] if len(flat) == 1 else flat]

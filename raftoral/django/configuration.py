@@ -44,10 +44,11 @@ def task_backends() -> list[TaskBackend]:
     # Before Django 6, a project may have a setting of its own with this name.
     for alias, params in configured.items() if isinstance(configured, Mapping) else ():
         kind = None
-        with suppress(Exception):  # Django reports it when the alias is used.
+        # Skip an entry that is malformed or cannot be imported. Django reports that when the alias is used.
+        with suppress(Exception):
             if not params["BACKEND"].startswith("django."):
                 kind = import_string(params["BACKEND"])
-        # If the alias names our backend or a subclass, the import above has loaded this module.
+        # If the alias names our backend or a subclass, the import above has loaded the backend's module.
         ours = sys.modules.get("raftoral.django.task_backend")
         if ours is not None and isinstance(kind, type) and issubclass(kind, ours.Backend):
             found.append(kind(alias, params))

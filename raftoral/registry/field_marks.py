@@ -56,7 +56,7 @@ def check_marks(function: Callable[..., Any], seen: dict[int, object]) -> set[st
         )
     kinds = walk_types(pending, ChainMap(visited, seen))
     marks = {_describe_marks(kind) for kind in kinds if has_marks(kind)}
-    # Only now, so that a class with an invalid mark is refused again the next time.
+    # Update `seen` only after all classes have passed, so that one with an invalid mark is refused again the next time.
     seen |= visited
     return marks
 

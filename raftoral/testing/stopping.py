@@ -46,8 +46,8 @@ class Stop:
     def run(self, duration: Span | None) -> None:
         """Run the world. All that happens at the end of the ``duration`` is included."""
         if duration is not None:
-            # Stop at the next millisecond, when all of the last one has happened. `clock` takes that millisecond off
-            # again.
+            # Stop one millisecond late, so that everything that is due at the end of `duration` has happened. `clock`
+            # subtracts that millisecond again.
             after = as_span(duration) + timedelta(milliseconds=1)
             self._world.at(after, lambda: self._is_due.append(True))
         self._world.run(

@@ -102,7 +102,7 @@ def user_of(client: tuple[str, int], server: tuple[str, int]) -> int | None:
     family = socket.AF_INET6 if ":" in client_host else socket.AF_INET
     try:
         addresses = [socket.inet_pton(family, host) for host in (client_host, server_host)]
-    except OSError:  # Not an IP address: some servers report their name.
+    except OSError:  # A host is not an IP address.
         return None
     request = _QUERY.pack(family, socket.IPPROTO_TCP, 0, _ANY_STATE)
     request += _ENDPOINTS.pack(client_port, server_port, *addresses)

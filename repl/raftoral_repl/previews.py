@@ -27,9 +27,9 @@ def comparable(code: Code) -> Workflow[..., Any] | Definition:
 
 
 def changed_limit(view: HistoryView, trace: Trace) -> tuple[int, str] | None:
-    """Return the stop and the text of a finished run's first difference, if a replay passes it.
+    """Return the stop and a description of a finished run's first difference, if that is a changed time limit.
 
-    That is a changed sleep, timeout or deadline. At any other difference, the replay diverges by itself.
+    A replay does not notice a changed sleep, timeout or deadline. At any other difference, it diverges by itself.
     """
     from raftoral.testing.preview import Comparer, FinishedRun, describe_change
 

@@ -9,10 +9,13 @@ event. Its result is stored as a *part*, an intermediate result of the activity 
 nest, and forgetting one makes the next attempt repeat its work. A *request* goes to the model, a *call* goes to a
 tool, and the *turn* is the whole agent run.
 
-The part of an operation is ``~operation.NAME.ARGUMENTS.NUMBER``. It lies in the operation's *scope*: the call that
-made it, or else the latest request. So a forgotten response takes its operations with it. Before the first request,
-the scope is ``AGENT~start.DIGEST``. The operation's code does not run inside its part: its idempotency key and the
-parts that it remembers are the same with and without ``stored_capabilities``.
+The part of an operation is named ``~operation.NAME.ARGUMENTS.NUMBER``. It is nested in another part, its *scope*: the
+tool call that made the operation, or else the latest request. So if the model's response to a request is forgotten, the
+operations that followed it are too. Before the first request, the scope is ``AGENT~start.DIGEST``.
+
+Only the result is stored under that name; the operation's code does not run inside the part. So its idempotency key,
+and the names of the parts that it stores itself, do not depend on whether the agent stores operations (the option
+``stored_capabilities``).
 
 A stored operation is in one of three states:
 
@@ -114,7 +117,11 @@ class Operations:
         self._has_handled.set()
 
     async def wait_for_listeners(self, event: object) -> None:
-        """Wait until the listeners have handled an event, unless the reader of the run's stream holds them up."""
+        """Wait until the capabilities that listen to events have handled ``event``.
+
+        A tool call waits for that before it stores their state. The wait is limited, since the reader of the agent
+        run's stream can hold the listeners up.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(LISTENER_WAIT_S):
                 while id(event) not in self._handled:
@@ -132,10 +139,10 @@ class Operations:
         ]
 
     def note_tool_result(self) -> None:
-        """Record that the current call's tool has returned. Its later operations are stored only with its result.
+        """Record that the current call's tool has returned. Later operations of that call get no parts of their own.
 
-        They get no parts of their own: a node that stops would end the attempt at such a part, before the tool's
-        result is stored, and so repeat the tool.
+        A node that stops may end an attempt after a part. If it did so between the tool's return and the storing of its
+        result, the next attempt would run the tool again.
         """
         self._returned.add(current().part)
 
@@ -185,13 +192,16 @@ class Operations:
         if isinstance(raiser, AbstractCapability):
             own = [each for each in self._pending if each.capability == raiser.id]
         kind = kind_of_error(error)
-        # `LOST` is the kind of an error after which the work may be done, as when no response came. An error with a
-        # `retry_after` that has passed through a library gets that kind too. But if the capability has raised it
-        # without an outage as its cause, it is the capability's own refusal, such as "the budget is used up".
+        # `LOST` is the kind of an error after which the work may be done, as when no response came. That normally means
+        # an outage. But a capability's own error gets that kind too if it is raised while a library reads a response.
+        # If that error has a `retry_after`, and no outage among its causes, it is the capability's refusal, such as
+        # "the budget is used up".
         asks_for_retry = outcomes.asks_for_retry(error, "") and not outcomes.declared_outcome(error)
         is_refusal = own and asks_for_retry and not any(map(_is_outage, causes_of(error)[1:]))
         if isinstance(error, _OUTAGES) or (kind == ErrorKind.LOST and not is_refusal):
             return
+        # A `TEMPORARY` kind says that a service was busy or was not reached. That is an outage too, unless a capability
+        # with pending operations has raised the error.
         if own or kind not in TEMPORARY:
             # Forgetting may reach a limit, so start with the latest operations, which are the likeliest causes.
             with suppress(LimitExceeded):

@@ -1,13 +1,14 @@
 """`replay-check --fetch --verdict`: checks a release against the live runs, and lets none of their values out.
 
 A CI pipeline should learn whether new code still replays the live runs, but should not see their customers' data. A
-replay needs the values, so no permission of a token can keep them from the process that checks. But that process can
-run beside the cluster, as the Helm chart's job does. The pipeline then gets only its output: the ids of runs, and an
-exit code.
+replay needs the values, so the process that checks must be allowed to read them. But that process can run beside the
+cluster, as the Helm chart's job does. The pipeline then gets only its output: the ids of runs, and an exit code.
 
-The reason for a divergence may quote values, and workflow code may print them, so both are discarded here. A Python
-function may be edited under its live runs, and any other version is *fixed*. A *shape* is a group of runs with the same
-sequence of steps.
+The reason for a divergence may quote values, and workflow code may print them, so both are discarded here.
+
+There are two checks. A Python workflow may be edited under its live runs, so it gets the same check as at a release,
+which gives a `Report`. Any other version is *fixed*. For it, the runs are grouped by their sequence of steps, and each
+such `Shape` gets one result.
 
 A `Candidate` is one workflow version in the files to check: its stored form (``definition``), its (name, version) as
 ``key``, and the ``code`` that can replay it. A *bundle* is a file of such stored forms.

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 def note_backlog(http: Client, consequence: str) -> None:
     """Print how many tasks wait in the outbox, if any. ``consequence`` says what that means for this command."""
-    with suppress(RaftoralError):  # `doctor` reports a failing database.
+    # This is only a note, so a failure to count the tasks must not fail the command.
+    with suppress(RaftoralError):
         if count := http.undelivered_tasks():
             tasks = "1 task is" if count == 1 else f"{count:,} tasks are"
             typer.echo(f"note: {tasks} still in the outbox; {consequence}", err=True)

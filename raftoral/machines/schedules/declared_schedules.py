@@ -1,11 +1,18 @@
 """Decides whose settings a schedule has, when code and operators both write it.
 
-Three parties *put* (store) a schedule: a `raftoral.Schedule` in the application's registry, a call of ``put_schedule``,
-and an operator. Code repeats its put at every start. Suppose that an operator moves `nightly` from 03:00 to 05:00. A
-restart of the same code must not move it back, but a release that declares 04:00 must take effect. So each schedule has
-a `Record` of the settings that code has put (``known``), and of whether an operator's edit is in force
-(``is_overridden``). `raftoral.machines.declarations` keeps it, as for a queue. The registry wins over calls, since a
-node of the previous release may still make its call at each start.
+Three parties *put* (store) a schedule. Each is a ``source``:
+
+    REGISTRY   a `raftoral.Schedule` in the application's registry, the list of its workflows and schedules
+    CALLER     a call of ``put_schedule`` in the application's code
+    OPERATOR   a person who edits the schedule
+
+Code repeats its put at every start. Suppose that an operator moves `nightly` from 03:00 to 05:00. A restart of the same
+code must not move it back, but a release that declares 04:00 must take effect. So each schedule has a `Record` of the
+settings that code has put (``known``), and of whether an operator's edit is in force (``is_overridden``).
+`declarations.accept` updates it, and lets only changed settings end the edit.
+
+A release may move a schedule from a call into the registry, while nodes of the previous release still make the call. So
+the registry wins over calls.
 
 During a rollout, the registries of the nodes differ. Group 0, the Raft group that manages the cluster, decides which
 `raftoral.Schedule` is in force (`raftoral.machines.cluster.schedule_votes`), and the schedule's own group then gets a
@@ -89,7 +96,8 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> boo
     ``new`` is the `digest` of those settings. ``current`` is that of the stored schedule, or empty if there is none.
     """
     key, old = _DECLARATIONS + command.schedule.encode(), standing(txn, command.schedule)
-    # Puts were not recorded before release 3.0. Most schedules from then were put by code, so assume that.
+    # A schedule without a record may be from before release 3.0, which recorded no puts. Assume that code has put its
+    # current settings, so that a repetition of that put counts as no change.
     record = declarations.find(txn, key) or Record(
         source="", is_overridden=False, known=[current] if current else []
     )
@@ -107,9 +115,10 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> boo
         return declarations.accept(txn, key, record, REGISTRY, new)
     if command.source != CALLER:
         raise UsageError(f"{command.source!r:.60} is not a source of schedules")
-    # A special case for a schedule from before release 3.0. The code's call omits a setting that the stored schedule
-    # has, which an operator may have added. So the caller's node has copied that setting into this put. `stated` is
-    # then the digest of only those settings that the code has passed; otherwise it is empty.
+    # A special case for a schedule with no recorded put, as from before release 3.0. Suppose that the stored schedule
+    # has a time zone, and the code's call passes none. An operator may have added the zone, so the caller's node has
+    # copied it into this put. `new` is then the digest with the zone, and `stated` the one without. In any other put,
+    # `stated` is empty.
     if command.stated and not record.source:
         # Record `stated` as what the code declares, and the omitted settings as an operator's edit.
         edited = Record(CALLER, is_overridden=True, known=[*record.known, command.stated])

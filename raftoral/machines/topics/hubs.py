@@ -19,6 +19,12 @@ commands, `subscriptions` is the subscriber's side, and `receipts` and `addresse
 A subscriber may want only the events ``since`` some time. So an event that comes late carries the time of its first
 publication. That happens if it is relayed from an *outbox*, a table in the application's database, or if an operator
 repeats it after a restore from a backup.
+
+A repeated event may also come without that time, and is then *undated*. Suppose that the backup is from 09:00, the
+restore from 11:00, and a run subscribes ``since`` 10:00. Nobody can tell whether it should get an undated event. So
+whichever of the two comes second is refused, until the event is published with its time (`date_event`).
+
+The functions for events come first, and then those for subscribers.
 """
 
 from __future__ import annotations
@@ -49,9 +55,13 @@ SUBSCRIBERS_MAX: Final = 10_000
 BACKLOG_MAX: Final = 1_000
 BACKLOG_PER_MS: Final = 4
 FEW_EVENTS: Final = 10
-"""While its group has a backlog of messages, a subscription with more than a few kept events waits for its turn: a
-millisecond after the last one for every `BACKLOG_PER_MS` messages. Otherwise 150 subscribers of a full key would post
-150,000 messages within a few entries, and the node would miss its heartbeats."""
+"""The limits of `_throttle_subscription`.
+
+A new subscriber is posted all kept events. So 150 subscribers of a full hub would post 150,000 messages within a few
+log entries, and the node would miss its heartbeats. Subscriptions to hubs with more than `FEW_EVENTS` are therefore
+spaced out while the group has `BACKLOG_MAX` or more pending messages: by a millisecond for every `BACKLOG_PER_MS` of
+those.
+"""
 
 IDS_EXPIRED_AT_ONCE: Final = 500
 """The most ids of events that one log entry forgets."""
@@ -60,8 +70,12 @@ STATE, EVENTS, SUBSCRIBERS = b"E", b"E/", b"S/"
 ID_TIMES, SHARED, HAS_UNDATED = b"Ei/", b"Ep/", b"Eu"
 """The keys and prefixes below a hub's own prefix.
 
-They have its `Hub`, its events by number, and its subscribers by id; then the ids of its events by time, the numbers of
-payloads that the send queue shares, and a flag that some event lacks its time of publication.
+    STATE         the `Hub`
+    EVENTS        each `_Event`, by number
+    SUBSCRIBERS   each `Subscriber`, by its run's id
+    ID_TIMES      the ids of events, by time of arrival; duplicates are recognized until the id expires
+    SHARED        for a kept event, the number under which the send queue has a copy of its payload
+    HAS_UNDATED   present once the hub has had an undated event
 """
 
 
@@ -112,8 +126,8 @@ class Subscriber(NamedTuple):
     """A hub's record of a subscribed run.
 
     ``token`` is sent with each event, and tells this subscription from others of runs with the same id. ``encrypted``
-    says whether the run is. ``last`` is the number of the last message that was posted to it. It wants only the events
-    that were published at the time ``since`` or later.
+    says whether the run's values are encrypted. ``last`` is the number of the last message that was posted to it. It
+    wants only the events that were published at the time ``since`` or later.
     """
 
     token: int
@@ -166,7 +180,8 @@ def add_event(
         _check_needs_no_date(context, hub_id, lost)
         event = event._replace(is_undated=True)
         txn.put(keyspace.run_prefix(hub_id) + HAS_UNDATED, b"")
-    # An outbox that lags brings events from before a subscriber's `since`.
+    # Skip the subscribers for which the event is too old, as when an outbox delivers it late. `written_at` is 0 for an
+    # event that is not late.
     receivers = [
         (run_id, each)
         for run_id, each in (subscribers(txn, hub_id) if hub.subscribers else ())
@@ -181,7 +196,8 @@ def add_event(
     # Record to which runs the event has gone, so that an operator can find one that reached none.
     if context.supports("traced_events"):
         addressees.start(txn, hub_id, hub.end, [run_id for run_id, _ in receivers])
-    # The topic wants an operator to hear of any event that expires before a run has read it.
+    # If the topic is declared with `must_read`, the event stays marked until a run reports that it has read it. An
+    # operator is told of an event that leaves the hub while it is marked.
     if receipts.must_read(txn, hub_id):
         receipts.mark(txn, hub_id, delivered_id)
     hub = hub._replace(end=hub.end + 1, size=hub.size + len(payload))
@@ -306,8 +322,8 @@ def set_must_read(txn: Transaction, hub_id: str, *, must_read: bool) -> None:
         receipts.stop(txn, hub_id)
         return
     hub = find(txn, hub_id)
-    # Only the events from before the code's first step were sent with a request for a receipt (see `_forward`). For any
-    # others, no receipt would come.
+    # Of the kept events, expect receipts only for those from before the code's first step, which `_forward` has sent
+    # with a request for one. For later ones, no receipt would come.
     asked = () if hub.keep else range(hub.first, hub.end)
     receipts.start(txn, hub_id, [_event(txn, hub_id, each).delivered_id for each in asked])
 
@@ -333,8 +349,9 @@ def note_id(context: CommandContext, hub_id: str, event_id: str) -> None:
 def take_expired_ids(context: CommandContext, hub: Run) -> list[str]:
     """Return some ids of events that the hub need no longer recognize as duplicates, and forget their times.
 
-    A hub that falls out of use is purged with its ids, after ``keep``, the delay of `next_expiry`, and its retention.
-    One that stays in use remembers an id for just as long.
+    An unused hub is deleted with all its ids, once its last event has expired (see `next_expiry`) and the retention
+    time of its ended run has passed. A hub that stays in use never ends, so here it forgets each id after that same
+    time.
     """
     keep, prefix = find(context.txn, hub.id).keep, keyspace.run_prefix(hub.id) + ID_TIMES
     until = context.log_time - keep - keep // 8 - hub.retention
@@ -394,7 +411,8 @@ def add_subscriber(
     txn, hub_id, run_id = context.txn, command.run_id, command.subscriber
     hub = find(txn, hub_id)
     if _subscriber(txn, hub_id, run_id) is None:
-        # A renewal repeats a subscription after a recovery. No step waits for it, so nobody would learn of a refusal.
+        # After a recovery from old disks, a hub may lack its subscribers, so they *renew* their subscriptions. No step
+        # waits for a renewal, so nobody would learn of a refusal.
         if not command.is_renewal:
             _check_room(hub, hub_id, command.since)
         _put(txn, hub_id, hub._replace(subscribers=hub.subscribers + 1))

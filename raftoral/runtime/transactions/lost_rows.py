@@ -13,6 +13,8 @@ later.
     CLUSTER/GROUP   a group that was added later
 
 ``CLUSTER`` is the cluster's id, which a restore changes. Stored rows depend on this form.
+
+`Restores.lacks` makes the decision. A lacking signal is then delivered again under a `resent_id`.
 """
 
 from __future__ import annotations
@@ -83,10 +85,11 @@ class Restores(NamedTuple):
         """Return the time from which this cluster lacks what a group of ``cluster`` has received."""
         sources = self.sources[group - 1] if group <= len(self.sources) else {}
         if any(cluster in each for each in self.sources):
-            # We were restored from `cluster`. If this group has no record of that, the backup lacked the group, and so
-            # all its rows. A group that has the same number now was added since.
+            # This cluster was restored from `cluster`, so it lacks what came after the backup of this group. If the
+            # group has no time for `cluster`, the backup did not include the group. Then all its rows are lacking,
+            # which 0 says.
             return sources.get(cluster, 0)
-        # We were not restored from `cluster`. It is a sibling, restored from one of our sources, or it is older than
-        # all of those. Its founding groups continue the clocks of ours, so use the time of our newest backup of that
-        # group. A group that it has added has a clock that we do not know, so use the earliest time of any backup.
+        # This cluster was not restored from `cluster`. For example, B and C were both restored from A, and this is C,
+        # but B has delivered the row. B's founding groups continue the clocks of A's, so compare with the newest backup
+        # of that group. The clock of a group that B has added is unknown here, so use the earliest time of any backup.
         return max(sources.values(), default=0) if group <= self.founding_groups else self.since

@@ -53,9 +53,9 @@ def for_attempt(reader: Reader, cached: CachedRun, path: str) -> list[list[Any]]
         rows.by_table.setdefault(each.table, deque(maxlen=ROWS_PER_TABLE)).append(each)
     rows.position = run.length
     skipped = replay.compensations.skipped
-    # An operator gives a lost step up by skipping its compensation, and its row then need not be found. That holds at
-    # once for the other compensations, whose paths start with `UNDO`. For ordinary steps it holds once the lost step's
-    # saga has compensated (`unwound`).
+    # An operator can give up on the lost debit by skipping its compensation, the step that would undo it. The debit's
+    # row then need not be found. The other compensations, whose paths start with `UNDO`, may go ahead at once. Ordinary
+    # steps may do so only after the debit's saga has run its compensations, which puts the debit into `unwound`.
     excused = skipped if path.startswith(UNDO) else skipped & replay.compensations.unwound
     return [
         [*each] for steps in rows.by_table.values() for each in steps if each.path not in excused

@@ -3,7 +3,14 @@
 It is an ordinary `Terminal` whose keys submit commands. It draws in a separate thread, so that commands run in
 the main thread, where Ctrl-C interrupts them and an activity can run its own event loop.
 
-A *stop* is a point in a run where the debugger can pause. The *draft* is the source file that the user is editing.
+`Pane` is one scrollable list, and `FullScreen` arranges four of them and handles the keys. The functions at the end
+build the rows of the panes from the debugger's state, the ``session``:
+
+    trace.stops   the *stops*, the points in the run where the debugger can pause
+    at, stop      the index of the current stop, and that stop
+    focus         the index of the stop that is displayed; it differs from ``at`` if the user selects a caller's frame
+    run           the open run. It has several histories if the user has forked it, and each may have children
+    draft         the source file that the user is editing
 """
 
 from __future__ import annotations
@@ -135,11 +142,9 @@ class Pane(UIControl):
         """Move the cursor to the next row that contains ``text``."""
         size, row, current = self.rows
         order = (*range(current + 1, size), *range(current))
+        # A row is a list of (style, text).
         matches = (
-            # A row is a list of (style, text).
-            at
-            for at in order
-            if text.lower() in "".join(part[1] for part in row(at)).lower()
+            at for at in order if text.lower() in "".join(part[1] for part in row(at)).lower()
         )
         self.scroll(next(matches, current) - current)
 
@@ -172,12 +177,13 @@ class FullScreen:
     def __init__(self, session: Session, capture: Capture | None = None) -> None:
         self._session, self._capture = session, capture
         self._output_lock = threading.Lock()
-        # Input from the drawing thread: a command line, or an action to run in the main thread.
+        # Work for the main thread: a command line, or an action to call.
         self._submitted: SimpleQueue[str | Callable[[], None]] = SimpleQueue()
         self._output: list[Line] = []
         # The index in `_output` of the latest command.
         self._latest = 0
-        # The positions for Alt-Left and Alt-Right; `_visit` is the index of the current one.
+        # The positions for Alt-Left and Alt-Right. Each has a top-level history, the index of a stop, and the route to
+        # the child run that the stop is in, if any. `_visit` is the index of the current position.
         self._visited: list[tuple[History, int, Route]] = []
         self._visit = -1
         # The status bar, the prompt, and the error of the last poll of a live run.
@@ -377,6 +383,7 @@ class FullScreen:
             if self._visited[self._visit : self._visit + 1] != [place]:
                 self._visit += 1
                 self._visited[self._visit :] = [place]
+            # `times` has one timestamp for each event. The progress bar has ten cells, of which `done` are filled.
             total, done = len(history.times), 10 * here // len(history.times)
             self._bar = visible(
                 f" {'■' * done}{'□' * (10 - done)} {here}/{total}  "
@@ -395,7 +402,8 @@ class FullScreen:
 
             self._events.rows = Rows(total, event, min(here, total - 1))
             source, shown = _source_rows(session), session.trace.stops[session.focus]
-            if shown is self._shown:  # Keep the cursor where the user set a breakpoint.
+            # If the same stop is still displayed, as after setting a breakpoint, do not move the cursor.
+            if shown is self._shown:
                 source = source._replace(current=self._source.rows.current)
             self._source.rows, self._state.rows, self._shown = source, _state_rows(session), shown
         elif (draft := session.sources.draft) is not None:
@@ -560,6 +568,7 @@ def _state_rows(session: Session) -> Rows:
     """Return the state pane's rows: the frame and its variables, with changed values starred."""
     stops = session.trace.stops
     stop = stops[session.focus]
+    # The variables are those of the stop with the index `stop.statement`, so compare with the stop before that one.
     before = stops[max(0, stop.statement - 1)].variables
     lines = [Line(f" in {stop.frame.name}", "place")]
     if stop.error:

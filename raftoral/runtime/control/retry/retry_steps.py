@@ -42,8 +42,8 @@ def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetrySt
     """Return the steps of a history that run again if the code reaches them, in the order of their first events."""
     # A step that was compensated is in no doubt any more.
     unknown = unknown_steps(events) - {*cut.undone}
-    # This kind of retry keeps every event, and only repeats the compensations that have failed. `cut.handled` has the
-    # steps whose failures the code has caught, which do not run again.
+    # A *compensation* undoes a step after the run has failed. If one has failed too, the retry may keep all steps and
+    # only repeat such compensations. `cut.handled` then has those that must not run again.
     if cut.retries_compensations:
         # Whether each step's compensation has succeeded. `UNDO` is the prefix of a compensation's path.
         results = truncation.compensation_results(events)
@@ -56,6 +56,7 @@ def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetrySt
     steps = []
     for path, at in last_of_step.items():
         is_kept = at in kept
+        # A step runs again if it has not ended. It may also do so if the retry drops the event that has ended it.
         reason = _why_open(events[at]) or (None if is_kept else _why_repeated(events[at], at, cut))
         # A dropped compensation is not listed, since the retried run may never need it.
         if reason and (is_kept or not path.startswith(UNDO)):
@@ -72,8 +73,8 @@ def _why_open(last: Event) -> RetryReason | None:
         if last.detached and last.cleanup:
             return None
         return None if last.detached and last.close == "abandon" else "interrupted"
-    # Each of these events leaves its step open: a failed attempt that was to be retried, the start of an attempt, an
-    # activity's intermediate result, and a message to another run that has no reply.
+    # Each of these events leaves its step open. In order, they are a failed attempt that did not end the step, the
+    # start of an attempt, an activity's intermediate result, and a message to another run.
     return (
         "interrupted"
         if isinstance(last, AttemptFailed | AttemptClaimed | Remembered | RunAsked)
@@ -92,6 +93,7 @@ def _why_repeated(last: Event, at: int, cut: truncation.Cut) -> RetryReason | No
         # Any other timer has fired in the normal course of the run.
         return "timeout" if at in cut.causes else None
     if is_failure(last):
+        # A failure that the workflow's code has handled stands, and its step does not run again.
         return None if path in cut.handled else "failed"
     # The activity returned after it had seen its cancellation, so its work may be incomplete.
     is_partial = (
