@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import Final, NewType
 
 NodeId = NewType("NodeId", int)
-"""Identifies one process of the cluster. Assigned by group 0 and never reused; 0 means no node."""
+"""Identifies one process of the cluster. The cluster assigns it and never reuses it; 0 means no node."""
 
 GroupId = NewType("GroupId", int)
 """Identifies one Raft log. Group 0 manages the cluster, and groups 1..n execute runs."""
@@ -21,6 +21,7 @@ Index = NewType("Index", int)
 """The index of an entry in a group's log, from 1."""
 
 RunId = NewType("RunId", str)
+"""Identifies a *run*, one execution of a workflow."""
 Position = NewType("Position", int)
 """The position of an event in a run's history, from 0."""
 
@@ -55,7 +56,7 @@ def fit_id(text: str) -> str:
 
 
 SCRATCH_CLUSTER: Final = "tmp"
-"""Starts the id of a cluster that was founded in memory, for development or in a `TEST_FOLDER`."""
+"""The prefix of the id of a throwaway cluster: one without a data folder, in development mode, or in a test folder."""
 
 TEST_FOLDER: Final = "raftoral-test-"
-"""Starts the name of the temporary data folder that a node gets in Django's tests."""
+"""The prefix of the name of the temporary data folder that a node gets in Django's tests."""

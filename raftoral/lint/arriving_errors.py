@@ -1,4 +1,4 @@
-"""Follow the errors of one class from each step to a handler for that class (RPY28).
+"""Follow the errors of one class from each step to a handler for that class, for the lint rule RPY28.
 
 A step's error matches ``except Declined`` only if the step *declares* that class, by listing it in ``raises``. A child
 workflow must declare it too:
@@ -14,8 +14,9 @@ only what the source shows for certain. `Arrivals` does that; the functions abov
 
 Code *handles* an error if it has an `except` or a `suppress` for it that does more than raise it again.
 
-A step counts where it is yielded. In `yield from guarded(Compute(...))`, the helper may handle its error, so the step
-is only *possible* there. No diagnostic is reported for a possible step. It can still set `Arrivals.is_declared`.
+A step raises its error where it is yielded, which need not be where it is written. In `yield from
+guarded(Compute(...))`, the helper `guarded` yields the step, and may handle the error itself. So the walk carries a
+`_Use` with each syntax node, which is `POSSIBLE` for this `Compute`. Such a step is never reported.
 
 `Names` resolves a name in the source to a `Target`: a `Class`, `Function` or `Variable` of the project, a `Builtin`, or
 something `External`.
@@ -69,6 +70,7 @@ class Missed(NamedTuple):
 
 def classes_in(names: Names, expression: ast.expr | None, depth: int = 0) -> Iterator[Target]:
     """Yield the classes that an `except` or an `isinstance` names, also through tuples and constants."""
+    # Match both the syntax and what it resolves to.
     match expression, None if expression is None else names.target(expression):
         case None, _:
             # A bare `except:`.
@@ -201,12 +203,12 @@ class Arrivals:
         caught: Target,
         parents: frozenset[Function] = frozenset(),
     ) -> None:
-        """If the statements are a child's, ``parents`` are the workflows being read already. That ends recursion."""
+        """``parents`` are the functions whose reading has led here. A child among them is not read again."""
         self._caught, self._parents = caught, parents
         self._shares_helpers = not parents
-        """Whether the result for a helper comes from the project's cache, since many workflows may use it."""
+        """Whether to get a helper's result from `_arrivals_of_helper`, which caches it for all that use the helper."""
         self._seen = {(names.function, use) for use in _Use}
-        """The functions that need no further reading for a use."""
+        """Each (function, use) that has been read. It starts with the current function, in case that calls itself."""
         self.is_declared = False
         """Whether a step or a child declares the class, so that the handler gets its error."""
         self.is_certain = False
@@ -272,6 +274,7 @@ class Arrivals:
         self.subclasses += found.subclasses
 
     def _read_body(self, names: Names, target: Function, use: _Use) -> None:
+        """Read the statements of the helper ``target``, whose call has the use ``use``."""
         is_generator = any(isinstance(each, ast.YieldFrom) for each in own_nodes(target.node))
         # A decorator may handle the error. And a generator that is created without being yielded runs elsewhere.
         if target.node.decorator_list or (is_generator and use is _Use.EVALUATED):
@@ -291,7 +294,7 @@ class Arrivals:
         chain = [call]
         while isinstance(inner := getattr(chain[-1].func, "value", None), ast.Call):
             chain.append(inner)
-        # A group with `tolerate` collects the errors of its branches as results.
+        # A group of branches with `tolerate` may return their errors as results, so none is certain to leave it.
         if any(getattr(each.func, "attr", "") == "tolerate" for each in chain):
             return []
         # Other effects declare nothing, but their arguments may be steps, such as the branches of a `Parallel`.
@@ -310,11 +313,13 @@ class Arrivals:
             and not declared.may_declare(names, self._caught)
             and innermost_call(call) is chain[-1]
         ):
-            # The step certainly does not declare the class. See whether the handler was meant for it all the same.
+            # The step certainly does not declare the class. Its author may still expect the handler to run, if the step
+            # declares a subclass, or calls a child that fails with the class.
             below = (each for each in declared.errors if isinstance(each, Class))
             self.subclasses += [it for it in below if self._caught in project_classes(names, it)]
             if effect == "CallWorkflow" and len(chain[-1].args) > 1:
                 self._read_child(names, chain[-1].args[1])
+        # If the chain starts with a helper of the project, as in `payment().retry(3)`, that helper is read next.
         return [each.func for each in chain[-1:] if isinstance(names.target(each.func), Function)]
 
     def _read_child(self, names: Names, given: ast.expr) -> None:
@@ -339,7 +344,8 @@ class Arrivals:
         has_subclass = any(each not in declared.errors for each in inner.subclasses)
         is_bare = len(child.node.decorator_list) == 1  # Another decorator may handle the error.
         passes_error_on = inner.is_certain or inner.children or has_subclass
-        # If the child does declare the class, the call hides that by giving the child's name instead of its function.
+        # The handler misses the child's error in two cases. Either the child declares the class, but the call gives
+        # only its name, which carries no declarations. Or the child lets the error escape without declaring it.
         if is_declared or (is_bare and passes_error_on):
             function = child.node.name
             remedies = [f"pass the function `{function}` instead of its name"] if is_named else []
@@ -350,7 +356,11 @@ class Arrivals:
 
 @per_project
 def _arrivals_of_helper(project: Project, helper: Function, use: _Use, caught: Target) -> Arrivals:
-    """Read a helper with all that it uses. Those are not cached, so that a cycle gives one result from any start."""
+    """Return the errors that leave a helper, and cache them for the project.
+
+    The helpers that it calls in turn are read afresh, and not taken from the cache. Otherwise the result for two
+    helpers that call each other would depend on which was read first.
+    """
     names = Names.of(project, helper)
     arrivals = Arrivals(names, (), caught, parents=frozenset({helper}))
     arrivals._read_body(names, helper, use)  # noqa: SLF001

@@ -90,6 +90,8 @@ class Progress:
     - ``commit_known``: the commit index that its heartbeat responses have confirmed.
     - ``active``: the follower has responded since the leader's last quorum check.
     - ``pending_snapshot``: in SNAPSHOT, the index of the snapshot being sent.
+    - ``inflights``: the window, in REPLICATE.
+    - ``is_learner``: the follower receives entries, but has no vote.
     - ``paused``: appends are suspended until an append response or a heartbeat response arrives.
     """
 
@@ -202,7 +204,7 @@ class Progress:
                 return False
             self.next = Index(self.match + 1)
         else:
-            # A probe is the only message in flight, so a rejection of any other index is stale.
+            # Only the rejection of the current probe counts. One of another index is the response to an earlier append.
             if self.next - 1 != rejected:
                 return False
             # Go back at least one entry, and to the hint if that is earlier, but not into what is known to match.

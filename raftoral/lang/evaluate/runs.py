@@ -1,11 +1,16 @@
-"""Compile the `.rwf` steps on another run: `send`, `cancel`, `await workflow(id)`, `subscribe` and `unsubscribe`.
+"""Compile the statements of `.rwf`, Raftoral's own language, that act on another run.
+
+They are `send`, `cancel`, `await workflow(id)`, `subscribe` and `unsubscribe`.
 
 For ``await invoice(id) timeout 1h else { ... }``, `raftoral.lang.evaluate.requests` builds the *effect*, the request to
 the engine. With a timeout, that effect races against a sleep. If the sleep wins, the statement's `else` block runs, or
 without one, it fails with ``Timeout``.
 
-A statement becomes a *flow*: a generator function that yields effects. It takes the *frame*, the list of a run's
-variables, whose indexes are *slots*. ``frame[0]`` has the budget of pure operations, which each effect refills.
+A statement is compiled to a *flow*: a generator function that yields effects. It returns None, or the code of a jump
+such as `break`. Its argument is the *frame*, the list of a run's variables, whose indexes are *slots*.
+
+``frame[0]`` counts the operations since the last effect, so that an endless loop can be stopped. Before a flow yields
+an effect, it resets that budget with ``frame[0].left = frame[0].limit``.
 """
 
 from __future__ import annotations
@@ -61,7 +66,7 @@ def statement(compiler: Compiler, node: nodes.Ask) -> Flow:
         if otherwise is None:
             raise WorkflowFailed("Timeout", f"{subject} did not end in time")
         if slot is not None:
-            # If the `else` does not exit, the code after it reads none.
+            # The step has no result. If the `else` block falls through, the code after it finds none in the variable.
             frame[slot] = None
         jump: int | None = yield from otherwise(frame)
         return jump
@@ -96,8 +101,8 @@ def subscription(compiler: Compiler, node: nodes.Subscribe | nodes.Unsubscribe) 
 def _outcome(effect: Effect[Any]) -> Generator[Effect[Any], Any, Any]:
     """Yield a step and return its result.
 
-    If the other run was cancelled, raise ``RunCancelled``. The name ``Cancelled`` is for the cancellation of this run,
-    and a `catch` of that must end the run.
+    If the other run was cancelled, its error is renamed from ``Cancelled`` to ``RunCancelled``. Otherwise a `catch`
+    could not tell it from the cancellation of this run.
     """
     try:
         return (yield effect)

@@ -1,11 +1,17 @@
-"""The diagram model of a workflow: its statements as steps, choices, loops, lanes and ends.
+"""Turns a workflow in Raftoral's own language (`.rwf`) into the nodes from which its diagram is drawn.
 
 The model is built from the syntax tree, so a program with type errors can still be drawn. Every statement type is
 matched explicitly, so a new one cannot be overlooked. Labels are taken from the source, with line breaks replaced
 by spaces.
 
-A `Flow` is a sequence of nodes. A *lane* is one branch of a `parallel` or `race`; `give` ends a lane with a value. A
-*fan* is a parallel `for`, whose iterations end with `give` too.
+A `Flow` is a sequence of nodes. For an `if paid` around a call of the activity `ship`, it is in outline:
+
+    (Choice("paid", (Branch("yes", (Step("compute", "ship(order)"),)), Branch("no", ()))),)
+
+A *lane* is one branch of a `parallel` or `race`, and the statement `give` ends a lane with a value. A *fan* is a
+parallel `for`, whose iterations end with `give` too.
+
+The node types come first, then the functions that examine and simplify a flow, and last `_Reader`, which builds one.
 """
 
 from __future__ import annotations
@@ -39,9 +45,12 @@ ExitKind: TypeAlias = Literal["return", "fail", "restart", "give", "break", "con
 class Placed:
     """A node with a ``place``: the condition under which a run has reached it.
 
-    A web page evaluates these to highlight the path of a run.
-    The condition is a space-separated list of terms that must all hold. ``line:column`` means that the run
-    reached that statement, and a trailing ``!`` that it raised an error there. A leading ``-`` negates a term.
+    A web page evaluates these conditions to highlight the path that a run has taken. A condition is a list of terms
+    that must all hold, separated by spaces:
+
+        12:3         the run has reached the statement at line 12, column 3
+        12:3!        that statement has raised an error
+        12:3 -13:5   it has reached the first statement, but not the second
     """
 
     place: str = field(default="", kw_only=True, compare=False)
@@ -122,7 +131,7 @@ def always_exits(flow: Flow) -> bool:
 
 
 def may_give(flow: Flow) -> bool:
-    """Return whether a branch may end with `give`."""
+    """Return whether the lane or the iteration with this ``flow`` may end with `give`."""
     return any(_may_give(node) for node in flow)
 
 
@@ -151,7 +160,7 @@ def _always_exits(node: Node) -> bool:
         case Choice(_, branches):
             return all(always_exits(branch.flow) for branch in branches)
         case Frame(kind, _, flow):
-            # A loop may have no iteration, and an exit in a fan or a helper ends only that.
+            # A loop or a fan may have no iteration, and a helper's `return` ends only the helper.
             return kind in ("saga", "finally") and always_exits(flow)
         case Lanes():
             return False
@@ -219,8 +228,8 @@ class _Reader:
 
     def __init__(self, source: Source) -> None:
         self._source, self._text = source, source.text
-        # The names of the checkpoints so far. An assignment to one is recorded in the history, and so is drawn as a
-        # step.
+        # The checkpoints (variables that are recorded in the history) declared so far. An assignment to one is drawn as
+        # a "checkpoint", and not as a "let".
         self._checkpoints: set[str] = set()
         self._depth = 0
 
@@ -337,8 +346,8 @@ class _Reader:
                     return [Choice("first true condition", (*alternatives, Branch("else", rest)))]
                 for arm in reversed(arms):
                     then = self.block(arm.block)
-                    # A later arm has no statement of its own. A run has reached it if it has reached the `if`, but not
-                    # this arm's block.
+                    # `rest` is the choice for the `else if`, which is no statement and so has no place yet. A run has
+                    # reached it if it has reached the `if`, but has not entered this arm's block.
                     if arm is not arms[-1]:
                         place = f"{self._place(stmt)} -{_first_place(then)}"
                         rest = (replace(rest[0], place=place),)

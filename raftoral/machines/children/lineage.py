@@ -14,10 +14,12 @@ So the key contains a lineage, which comes from whatever causes the start and su
     1767225600000@1767312000000    restarted by a signal after it had completed, at the second time
     schedule 0                     started by a schedule; see `of_scheduled` for the number
 
-A *generation* is the number of one history of a run, and each retry starts the next. A run that a row in the
-application's database (its *outbox*) has started gets the id of that row; docs/design/transactions.md has all cases. A
-lineage that is given to a run is stored in `Run.request`, as in ``~lineage:schedule 0``. That field otherwise has the
-id of a caller's request, which such runs lack.
+A *generation* is the number of one history of a run, and each retry starts the next. A run can also be started by a row
+in the application's *outbox* table, and its lineage is then the id of that row. docs/design/transactions.md lists all
+cases.
+
+A run that is given its lineage by a parent, a schedule or an outbox stores it in `Run.request`, as in
+``~lineage:schedule 0``. That field normally has the id of the caller's request, but these runs have no such caller.
 """
 
 from __future__ import annotations
@@ -44,11 +46,11 @@ _RESTORED: Final = "~restored"
 _SCHEDULED: Final = re.compile("schedule ([0-9]{1,19})")
 
 PERIOD_MAX_MS: Final = 30 * 86_400_000
-"""The longest period of `of_scheduled`. It is the default id retention, which therefore needs no record."""
+"""The longest period of `of_scheduled`. An id is reserved for this long by default, so this period is not stored."""
 
 
 def as_request(lineage: str, *, restored: bool = False) -> str:
-    """Return the `Run.request` that gives a new run this lineage. With ``restored``, a lost cluster has started it."""
+    """Return the `Run.request` that gives a new run this lineage. Set ``restored`` if a lost cluster started it too."""
     return _PREFIX + lineage + _RESTORED * restored
 
 
@@ -68,8 +70,8 @@ def of_run(run: Run) -> str:
     # The field holds the request's id, possibly followed by a digest of the start's options and input.
     request, _digest = runs.split_start(run.request)
     first = request.removeprefix(_PREFIX) if request.startswith(_PREFIX) else str(run.started_at)
-    # A restart adds its time, and not the generation's number: after a restore, another signal may restart the run
-    # under the same number as in the lost cluster, and that is other work.
+    # A restart adds its time, and not its generation. Suppose that signal A restarted the run as generation 2 in the
+    # lost cluster, and that signal B does so after the restore. B is other work, and must not find A's rows.
     return f"{first}@{run.restarted_at}" if run.restarted_at else first
 
 
@@ -125,13 +127,14 @@ def of_start(reader: Reader, start: StartRun) -> str:
     run = runs.find(reader, RunId(parent.id))
     if run is None:
         return ""
-    # `JOIN` is the ordinary policy for an id that is in use. A parent that has been retried sends another.
+    # A start's policy says what to do if the child's id is in use. It is `JOIN` unless the parent has been retried.
     if start.policy == JOIN:
         return of_run(run)
-    # The step's first child may have been purged, and its steps undone. The child that the retry starts must not find
-    # those steps' rows, so its lineage ends with the generation of the retry. That is usually the parent's current one.
-    # `key_generation` is the generation at which the parent last continued as new. If it has done so since it made this
-    # request, take the generation just before.
+    # The parent has been retried. The child that it started before may have been compensated and purged, and the new
+    # child must not find the rows of those undone steps. So the lineage ends with the generation of the retry, which is
+    # normally the parent's current one.
+    # But the parent may have continued as new since it requested this child. That begins another generation and, unlike
+    # a retry, sets `key_generation` to it. The generation before that one is then used.
     retried_as = (
         run.generation if run.key_generation == parent.generation else run.key_generation - 1
     )
@@ -154,11 +157,12 @@ def _since_scheduled_time(reader: Reader, schedule: str, start: StartRun) -> int
 def of_scheduled(txn: Transaction, start: StartRun) -> str:
     """Return the lineage to store for a new run, in its own group. Only that of a schedule's run changes here.
 
-    The id of a scheduled run contains its time. A backfill can use that id again once it is free, and then needs
-    another lineage. So `of_start` has sent the milliseconds since the scheduled time, and they are counted here in
-    *periods*. A period is no longer than any earlier run has reserved the id for. With a period of 30 days, the run of
-    1 March is ``schedule 0``. Its id is free 30 days after its end at the earliest, so a backfill of that time is at
-    least ``schedule 1``.
+    The id of a scheduled run contains its time, as in ``nightly@2026-03-01T00:00:00Z``. Once that run is purged and its
+    id is free, an operator can *backfill* the same time. The second run has the same id, so it needs another lineage.
+
+    `of_start` has therefore sent the milliseconds since the scheduled time. This function divides them by a *period*,
+    which is no longer than any earlier run has reserved its id for. Suppose that the period is 30 days. The first run
+    is ``schedule 0``. Its id is free 30 days later at the earliest, so the backfilled run is at least ``schedule 1``.
     """
     scheduled = _SCHEDULED.fullmatch(start.lineage)
     # The children of a scheduled run, whose ids have a slash, inherit a lineage that is already counted in periods.

@@ -5,6 +5,9 @@ Both of these lines run without an error, and neither does what it seems to::
     Compute("mail", send_mail, order)       # Without `yield from`, no mail is sent.
     items.value.append(item)                # Without `items.set(...)`, queries still see the old list.
 
+An *effect* is an object such as that `Compute`, which does something only when the workflow yields it. A *checkpoint*
+(a `Cell`) is a variable such as `items`, whose value is recorded in the history.
+
 In tests, each replay has a `Leftovers`. It notes every effect that the application creates, and crosses it off when it
 is yielded or given to another effect. An effect that is freed before that, or that remains at the run's end, is
 reported. It also keeps a fingerprint of each checkpoint's recorded value, and compares that later.
@@ -49,7 +52,7 @@ class Leftovers:
 
     def __init__(self) -> None:
         self._unused: dict[int, tuple[weakref.ref[Any], str, slips.Location]] = {}
-        """The effects that still exist, by id, with their class's name and where they were created."""
+        """The effects that are alive and unused, by id: (weak reference, name of the class, where it was created)."""
         # The class's name and the location of each effect that was freed unused, and is not reported yet.
         self._dropped: list[tuple[str, slips.Location]] = []
         # By path: a checkpoint's handle, the fingerprint of its recorded value, and where it was created.
@@ -58,8 +61,9 @@ class Leftovers:
     def on_created(self, effect: object, frame: FrameType | None) -> None:
         """Track an effect that ``frame`` creates.
 
-        An option such as ``step.retry(3)`` returns a copy, and only that has to be yielded. So the effects among the
-        variables of Raftoral's frames, up to the application's line, count as used.
+        An option such as ``step.retry(3)`` returns a copy of ``step``, and only the copy has to be yielded. When that
+        copy is created, the original is a local variable of ``retry``. So every effect among the local variables of the
+        library's frames, from ``frame`` out to the application's line, is crossed off.
         """
         inputs: list[object] = []
         at = None
@@ -130,7 +134,7 @@ class Leftovers:
 
 
 def _fingerprint(value: object) -> int | None:
-    """Return a number that changes with a value. It calls no `repr` or validator, which could change the value."""
+    """Return a number that changes with a value. It calls no `repr` or validator of the application."""
     try:
         return hash(_state_of(value))
     except Exception:  # The code has since put a cycle or a foreign object into it.
@@ -151,6 +155,7 @@ def _state_of(value: Any) -> object:
     if isinstance(value, str | int | float | bytes):
         # In Python, -1 and -2 have the same hash.
         return value, value == -1
+    # A value of the standard library, such as a date or a decimal, is compared by its `repr`.
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return repr(value)
     # An object of the application. Add its slots, and leave out cached properties, which appear when they are read.
@@ -165,14 +170,17 @@ def _state_of(value: Any) -> object:
 
 
 def note_used(effect: object) -> None:
-    """Note the use of an effect that the scheduler never sees."""
-    # `current` is the workflow and its `Leftovers`, which is None outside tests.
+    """Cross off an effect that yields other effects in its place, such as a saga, and so is never yielded itself."""
+    # `current` is the pair (workflow, `Leftovers`). The second is None outside tests.
     if (current := current_workflow.get()) is not None and current[1] is not None:
         current[1].on_used([effect])
 
 
 def warn_unless_started(generator: Any, workflow: str) -> None:
-    """Warn if a generator that was created outside a run is dropped unstarted, as Python does for a coroutine."""
+    """Warn if the application calls a workflow like a plain function, and drops the resulting generator unstarted.
+
+    Python warns in the same way about a coroutine that is never awaited. Calls in workflow code are not checked.
+    """
     caller = sys._getframe(1).f_back  # noqa: SLF001
     if caller is None or current_workflow.get() is not None or (at := location_of(caller)) is None:
         return
@@ -184,7 +192,7 @@ def warn_unless_started(generator: Any, workflow: str) -> None:
         else "`node.start(workflow, ...)` or `node.run`"
     )
 
-    # `f_lasti` moves as soon as the generator runs.
+    # This runs when the generator is freed. `f_lasti`, its last instruction, has changed if it was ever started.
     def check() -> None:
         if frame.f_lasti == start:
             slips.warn(f"calling a workflow starts no run; use {fix}", at, workflow=workflow)

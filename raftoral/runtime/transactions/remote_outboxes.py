@@ -5,10 +5,12 @@ only the workers can reach that database. A customer's `withdraw` is committed t
 are being deployed. At 12:00 the timer of that wait is due. The run's *owner*, the node that executes it, cannot query
 the outbox, and without this code the timer would win.
 
-So after each pass, a relay reports a *watermark* to its node: the date until which it has delivered every signal. The
-first report also records the outbox in group 0, the Raft group with the cluster's own state, so that nodes still wait
-for it when no relay is running. An owner that lacks a recorded outbox polls all nodes for its watermark, and so answers
-the questions of `raftoral.runtime.transactions.outbox_questions`.
+So after each pass over its table, a relay reports a *watermark* to its node: the date until which it has delivered
+every signal. The outbox is also recorded in group 0, the Raft group with the cluster's own state, so that nodes still
+know of it when no relay is running.
+
+A node *lacks* a recorded outbox if it has no relay of its own for it. Before such a node fires the timer of 12:00, it
+polls all nodes until that outbox's watermark has reached 12:00.
 """
 
 from __future__ import annotations
@@ -40,9 +42,10 @@ its address. The last is for a database server that has restarted or failed over
 
 
 class RemoteOutboxes(Questions):
-    """The questions of one node to all the outboxes that it lacks. Call all methods on the node's loop.
+    """Tells one node's due timers when they may fire, as far as the outboxes that it lacks are concerned.
 
-    A `Question` asks whether any signal is pending that was written by its date ``until``. The base class provides:
+    A timer asks a `Question`: is any signal pending that was written by the date ``until``? Call all methods on the
+    node's loop. The base class provides:
 
         open            the unanswered questions
         _close          answers some of them with "no", so that their timers may fire
@@ -54,7 +57,7 @@ class RemoteOutboxes(Questions):
         super().__init__()
         self._routing = routing
         self.own_count = 0
-        """How many outboxes this node's registry has."""
+        """How many outboxes this node is configured to deliver itself."""
         self._own: set[str] = set()
         """The outboxes for which a relay of this node has reported."""
         self._watermarks: dict[str, int] = {}
@@ -73,8 +76,9 @@ class RemoteOutboxes(Questions):
         self._watermarks[outbox] = watermark
         if not by_worker:
             self._own.add(outbox)
+        # Outboxes are recorded only once all nodes have been upgraded to a release with this feature.
         if not self._routing.supports("ordered_inlets"):
-            return True  # Nothing can be recorded before the upgrade is finished.
+            return True
         recorded = outbox_relays.read(self._routing.topology)
         if name not in recorded and how == IF_RECORDED:
             return False
@@ -118,7 +122,7 @@ class RemoteOutboxes(Questions):
         watching, last, is_logged = asyncio.create_task(self.watch()), 0, False
         try:
             while self.open:
-                # The poll also answers the questions that are added meanwhile: a watermark stays true.
+                # A question that is added during this poll can use its result too, since a watermark stays true.
                 watermarks = await self._poll()
                 until = min(watermarks.values(), default=DUE_MAX)
                 if until > last:

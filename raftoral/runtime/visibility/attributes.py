@@ -1,13 +1,14 @@
-"""Matches runs by the ``attributes`` of a list, which map searchable checkpoints to required values.
+"""Filters a listing of runs by the values of their variables, which the caller gives as ``attributes``.
 
-A *checkpoint* (a *cell* in the code) is a replicated variable of a workflow. A caller lists the runs with ``{"total":
-5}``. One run has stored the integer 5, another the float 5.0, and a third ``Decimal("5.00")``. All should match, since
-a caller may have only JSON. But the index compares bytes, and in an encrypted cluster only keyed digests of them, which
-a `Sealer` computes.
+A *checkpoint* (a *cell* in the code) is a replicated variable of a workflow. A caller asks for the runs whose
+checkpoint ``total`` is 5. One run has stored the integer 5, another the float 5.0, and a third ``Decimal("5.00")``. All
+should match, since a caller may have only JSON. But the search index compares bytes. In an encrypted cluster it has
+only keyed digests of those bytes, which a `Sealer` computes.
 
-So a required value is expanded to its *forms*, the stored values that it matches, and each is looked up. The forms of a
-number are all equal numbers. Those of a string include the time, decimal, amount, duration or bytes that a response
-shows as that string. If the forms cannot be enumerated, each run's value is decoded and compared instead.
+So the required value is expanded to its *forms*, all the stored values that should match it, and each form is looked
+up. The forms of 5 are 5, 5.0, ``Decimal("5.00")`` and so on. A string also stands for a value that JSON responses show
+as that string, so ``Decimal("1.50")`` is a form of "1.50". The same goes for times, amounts of money, durations and
+bytes. If there are too many forms to list, each run's value is decoded and compared instead.
 
 A *facet* is the part of the index that has the runs with one value.
 """
@@ -47,7 +48,7 @@ _PARSERS: Final[tuple[Callable[[str], object], ...]] = (
 
 
 class Attributes:
-    """The required values of one list.
+    """The required values of one request to list runs.
 
     ``cells`` maps each checkpoint's name to the value, *packed* into its stored bytes. Pass ``sealer`` in an encrypted
     cluster.
@@ -65,9 +66,9 @@ class Attributes:
                 self.unindexed[path] = given
                 continue
             packed = {data, *_pack_all(forms)}
-            # Look for both the plain forms and their digests (`bare`). Runs from before encryption was enabled have
-            # plain checkpoints. And one of `plain_cells`, which are exempt from encryption, is still encrypted if it
-            # was set before it became searchable.
+            # In an encrypted cluster, look for both the plain forms and their digests (`bare`), since a run may have
+            # either. Runs from before encryption was enabled have plain values. And a checkpoint that the settings
+            # exempt from encryption (`plain_cells`) is still encrypted if it was set before it became searchable.
             self._indexed[path] = packed.union(() if sealer is None else map(sealer.bare, packed))
 
     def facets(self) -> list[bytes]:
@@ -107,11 +108,12 @@ def _forms(given: Any, *, is_encrypted: bool) -> list[Any] | None:
     forms = [given]
     if isinstance(given, str):
         if (instant := _parse_time(given)) is not None:
-            # A plain time is indexed in whole milliseconds. The digest of an encrypted one also covers its
-            # microseconds, so its forms are too many.
+            # The index has an unencrypted time in whole milliseconds, so that is one form. But the digest of an
+            # encrypted time also covers its microseconds, which would make too many forms.
             return None if is_encrypted else [given, instant]
         for parse in _PARSERS:
-            # Most strings are none of these types. One counts only if a response would show it as this very string.
+            # A parser raises for a string that is not of its type. A parsed value is a form only if JSON responses
+            # would show it as exactly this string.
             with suppress(ValueError, ArithmeticError, RaftoralError):
                 if to_json(parsed := parse(given)) == to_json(given):
                     forms.append(parsed)
@@ -150,7 +152,8 @@ def _parse_time(text: str) -> datetime | None:
 
 def _equal_numbers(number: Decimal) -> list[Any]:
     """Return the decimals, floats and integers that equal a number."""
-    # Zero has no significant digits, so it is listed here. `EXACT.prec` is the most digits that a decimal can have.
+    # `with_trailing_zeros` refuses zero, so its forms are listed here. `EXACT.prec` is the most digits that a stored
+    # decimal can have.
     if not number:
         return [0, 0.0, -0.0, *(Decimal(f"0E-{places}") for places in range(EXACT.prec + 1))]
     if not number.is_finite():

@@ -89,8 +89,8 @@ class CacheBudget:
         self.evictions = 0
         """How many runs were evicted to free memory."""
         self.changed: OrderedDict[RunId, Cache] = OrderedDict()
-        """The runs whose weight may be outdated, each with its group's cache. Executors add them, and remove those that
-        end."""
+        """The runs whose weight may be outdated, each with its group's cache. The code that executes a group's runs
+        adds them, and removes those that end."""
         self.small_versions: set[tuple[str, int]] = set()
         """The versions of which this node has weighed runs, and only small ones."""
         self._large_versions: set[tuple[str, int]] = set()
@@ -115,8 +115,8 @@ class CacheBudget:
             estimate = partial(estimate_size, replay.root, replay.cells)
             # The guard charges the time to this workflow version. `is_final` grants the full time limit.
             size += self._guard.run((RUN, run.name, run.version), estimate, run, is_final=True)
-        # `cost` is the time that the run's code has used. The executor weighs the run again when `cost` passes
-        # `weigh_at`.
+        # `cost` is the time that the run's code has used. Once it has passed `weigh_at`, the run is weighed as soon as
+        # it waits again.
         cached.weigh_at = cached.cost + REWEIGH_FACTOR * (self._guard.clock() - started)
         self.total += size - cached.size
         cached.size, self._newest = size, cached.id
@@ -159,7 +159,8 @@ class CacheBudget:
             return
         now = self._full_at = self._guard.clock()
         newest = self._runs.get(self._newest) if self._newest else None
-        # Emptying the cache would not make room for a run that exceeds the whole budget.
+        # The newest run stays. If it alone exceeds the budget, evicting all the others would not help, so its size is
+        # left out of the total.
         excess = newest.cached.size if newest and newest.cached.size > self.bytes_max else 0
 
         def worth(each: _Weighed) -> float:

@@ -1,4 +1,4 @@
-"""Computes how long an attempt may be delayed, and which goes first, for the node's throttle.
+"""Tells the node's throttle how long it may delay an attempt of an activity, and which attempt to start first.
 
 When an activity's large results arrive faster than the log stores them, `activities.throttle` delays its next attempts.
 Suppose that a workflow races such a download against a timer of 10 s. If the throttle delayed the download for that
@@ -45,15 +45,17 @@ def remaining_s(attempt: Attempt) -> float:
 
     Any of them may lead the code to cancel the step, so it does not matter in which branch it is.
     """
-    # The driver has labelled the attempt with a `token`: (the run in memory, the path of the step). `core` is the run's
-    # state machine.
+    # The code that started the attempt has left a pair in `token`: the node's cache entry for the run, and the path of
+    # the step. The entry's `core` is the state machine that executes the run.
     cached, _ = attempt.token
     owner: RunOwner = cached.core
     now, run = owner.now(), owner.run
     dues: list[int | None] = []
     if run.cancels_at:
-        # The run's time limit, converted from the log's time to the run's own.
+        # The whole run has a time limit, which ends at `cancels_at` on the clock of the Raft log. `now` is on the run's
+        # own clock, which is behind that one by `clock_offset`.
         dues.append(run.cancels_at - run.clock_offset)
+    # `replay` holds the run's suspended code, and so knows what it waits for.
     if owner.replay is not None:
         dues += [_due_of(wait, now) for wait in owner.replay.active_waits()]
     return min(((due - now) / 1_000 for due in dues if due is not None), default=inf)
@@ -76,7 +78,8 @@ def _due_of(wait: Wait, now: Millis) -> Millis | None:
         # The same callback once it is open.
         case CallbackWait():
             return now if wait.beat else wait.due
-        # These have no time of their own at which they expire.
+        # These take no timeout: the waits for an update, a value such as the time, a child, a reply from another run,
+        # and an operator's decision.
         case UpdateWait() | ValueWait() | ChildWait() | AskWait() | VerdictWait():
             return None
         case _:
@@ -88,12 +91,13 @@ def _after(limit: timedelta | None, now: Millis) -> Millis | None:
 
 
 def priority(run: Run, place: Place | None) -> tuple[int, int, bool]:
-    """Return the sort key of an attempt; lower ones go first. ``place`` has the queue options of its step.
+    """Return the sort key of an attempt; lower ones go first. ``place`` has its step's queue and priority, if any.
 
-    It ranks by the priority of the step, then by that of the run. Last, a run goes first if an ancestor has a time
-    limit (``reports_waits``): the run does not know when that limit ends, so `remaining_s` cannot include it.
+    Attempts are ranked by the priority of the step, and then by that of the run. If both are equal, a run goes first if
+    an ancestor with a time limit waits for it (``reports_waits``). Such a run does not know when that limit ends, so
+    `remaining_s` cannot protect it.
     """
-    # `PRIORITY` is the default, for what is in no queue.
+    # A step or a run that is in no queue has the default, `PRIORITY`.
     of_step = PRIORITY if place is None else place.priority
     of_run = run.queue_priority if run.queue else PRIORITY
     return of_step, of_run, not run.reports_waits

@@ -70,7 +70,7 @@ def _events() -> tuple[int, ...]:
 def _tool() -> int:
     """Take a tool id that Python does not reserve, and register the callback. Return 0 if none is free."""
     for tool in (4, 3):
-        # Another tool uses this id.
+        # `use_tool_id` raises if another tool has taken the id.
         with suppress(ValueError):
             sys.monitoring.use_tool_id(tool, "raftoral")
             for event in _events():
