@@ -29,7 +29,11 @@ READ_TIMEOUT_S: Final = 60.0
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 """A JSON string. The closing quote is optional, so that an unterminated one is scanned only once."""
 _JSON_ITEMS_MAX: Final = LARGE_ITEMS_MAX * (FLOATS_PER_ITEM + 2)
-"""More items than the limit of a large value allows. In that limit, `FLOATS_PER_ITEM` floats count as one item."""
+"""The most commas and opening brackets that a JSON body may have.
+
+A value may have `LARGE_ITEMS_MAX` items, but `FLOATS_PER_ITEM` floats in a list count as one. So a valid value can have
+that many times more commas. This rough bound leaves some room above that.
+"""
 
 
 def is_exact(request: Request, header: str) -> bool:

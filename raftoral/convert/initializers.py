@@ -45,16 +45,20 @@ def computed_attributes(
 
     An attribute maps to True if that is certain, and to False if an initializer cannot run, so that nothing is known.
 
-    A private attribute is not stored while it holds its default. So it does not count if it is in ``declared``.
+    Each object is (its layout, its stored fields, a function that reads it again). ``declared`` has the attributes that
+    the classes had in the deployed code, before the edit.
     """
     found: dict[str, bool] = {}
     for layout, stored, read in objects:
+        # The key under which each field is stored, by the name of its attribute.
         keys = {f.attribute: key for f, key in zip(layout.fields, layout.stored_keys, strict=True)}
         before = _state(layout, read())
         given = {name for name, key in keys.items() if key in stored}
         after, has_failed = _initialize(layout, read(), given)
         for attribute in before | after:
             name = f"{layout.name}.{attribute}"
+            # Skip an attribute that is stored. Also skip a private one, which is no field, if the old code had it too:
+            # it is not stored while it holds its default, so its absence shows nothing.
             if keys.get(attribute, attribute) in stored or (
                 attribute not in keys and name in declared
             ):
@@ -69,6 +73,7 @@ def computed_attributes(
 def _initialize(layout: Layout, value: Any, given: set[str]) -> tuple[dict[str, Any], bool]:
     """Return the state that initializers make of a copy, and whether one cannot run. ``given`` are stored fields."""
     kind = layout.kind
+    # A Pydantic model: validating its fields again runs all its initializers. If that fails, call them one by one.
     if hasattr(kind, "model_validate"):
         with suppress(Exception):  # A validator may refuse its own output.
             fields = {name: getattr(value, name) for name in given}

@@ -1,4 +1,12 @@
-"""Read ``[tool.raftoral]``, the table in pyproject.toml that names an application's code for the commands."""
+"""Read ``[tool.raftoral]``, the table in pyproject.toml that names an application's code for the commands.
+
+    [tool.raftoral]
+    app = "shop.app:registry"
+    workflows = ["flows"]
+
+With this table, a command that needs the code can be run without arguments, from the project's folder or any below it.
+``app`` names the Python workflows, and ``workflows`` those in `.rwf` files, Raftoral's own workflow language.
+"""
 
 from __future__ import annotations
 

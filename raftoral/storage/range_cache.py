@@ -139,8 +139,8 @@ class RangeCache:
         """Yield the pairs whose key starts with ``prefix``, from the key ``start`` on if that is not empty."""
         low, high = prefix, prefix_end(prefix)
         front = self._fronts.get((prefix, reverse))
-        # A range gets a front after a few scans that have no ``start``. A scan of the whole state machine (no upper
-        # bound) is never cached: a backup needs a consistent view.
+        # A range gets a front after a few scans that have no ``start``. A range without an upper bound, such as the
+        # whole state machine, gets none.
         if front is None and not start and high is not None and self._count_scan(prefix):
             front = self._add(prefix, Front(high if reverse else low, reverse=reverse))
         # ``start`` is inclusive, but ``high`` is exclusive.

@@ -5,9 +5,11 @@ a call such as ``handlers[kind](order)``. If that handler reads the clock, a rep
 test watches which functions really run, lints each, and reports the findings that the first lint has missed. Those are
 *slips*: warnings that fail a strict test (`raftoral.advice.slips`).
 
-This watches a run's first execution, since a later replay skips cached calls and the handlers that change nothing.
-`sys.setprofile` affects one thread, and coverage tools and debuggers do not use it. ``home`` is the file that defines
-the workflow.
+The code is watched when it first executes, and not in a replay afterwards. Such a replay would miss some functions: one
+behind a cache is not called again, and neither is the handler of an update that has changed nothing.
+
+The calls are seen through `sys.setprofile`, which affects only one thread, and leaves `sys.settrace` to coverage tools
+and debuggers. Throughout this file, ``home`` is the file that defines the workflow.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class ExecutedCode:
-    """Watches the code of the ``workflows`` of one `World`, which are keyed by name."""
+    """Watches the code of the ``workflows`` of one `World`, a test's in-memory cluster. The keys are their names."""
 
     def __init__(self) -> None:
         self.workflows: dict[str, Workflow[Any, Any]] = {}
@@ -92,10 +94,11 @@ class ExecutedCode:
             return False
         for each in found:
             at = slips.Location(code.co_filename, module.source.place(each.span.start)[0])
-            # By a comment such as `# raftoral: allow RPY10 because ...`, on this line or at one of the calls that lead
-            # here.
+            # A comment such as `# raftoral: allow RPY10 because ...` allows the finding. It may be on this line, or at
+            # one of the calls that lead here.
             is_allowed = slips.is_allowed(at, each.code) or is_allowed_in(stack[1:], each.code)
-            # An activity reports its direct calls itself.
+            # `DIRECT_CALL` means that workflow code calls an activity as a plain function. The activity reports that
+            # itself when it is called.
             if is_allowed or each.code == DIRECT_CALL or (at, each.code) in self._reported:
                 continue
             self._reported.add((at, each.code))
@@ -139,9 +142,10 @@ def _is_fake(code: CodeType, workflow: Workflow[Any, Any], home: Path) -> bool:
 
 
 def _is_hook(stack: list[FrameType], home: Path) -> bool:
-    """Return whether an unvetted library calls the project, as for a log sink, and not as a decorator.
+    """Return whether a library that the lint does not accept has called back into the project, as for a log sink.
 
-    The comment that allows a library covers its hooks.
+    The user has had to allow that library by a comment, which covers such hooks too. A decorated function is no hook:
+    the library's wrapper may only be passing on the workflow's own call.
     """
     for callee, caller in pairwise(stack):
         module = _module(callee, home)

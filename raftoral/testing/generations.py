@@ -31,7 +31,7 @@ class Generations:
         """The version of the workflow, by run id and generation."""
 
     def on_settled(self, run_id: str, event: Event) -> None:
-        """Note the start of a generation. Its code may be newer than that which the event names."""
+        """Note the start of a generation, with the run's current version, which may be newer than the event's."""
         if isinstance(event, RunStarted):
             self._code[RunId(run_id), event.generation] = self._world.definition_of(run_id)
 

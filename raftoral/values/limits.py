@@ -29,17 +29,24 @@ LARGE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 LARGE_ITEMS_MAX: Final = 120_000
 ARGUMENT_ITEMS_MAX: Final = 250_000
-"""The most items in a large value, and in large arguments of a step. A conversion's time follows items, not bytes."""
+"""The most items, such as the elements of lists, in a large value and in the large arguments of a step.
+
+Items have their own limit because the time that a conversion takes depends on their number more than on their bytes.
+"""
 ENCODED_ITEMS_MAX: Final = 40_000
 ENCODED_ARGUMENT_ITEMS_MAX: Final = 100_000
-"""The same for runs of release 0.8, which also count the lists that record the Python types of values."""
+"""The same two limits for the runs that release 0.8 has started.
+
+A value's Python type is stored by wrapping it as ``[mark, tag, payload]``. In those runs, such wrappers count too.
+"""
 FLOATS_PER_ITEM: Final = 10
 """So many floats in a list count as one item."""
 
 allows_large: Final = ContextVar("allows_large", default=True)
 """Whether the current code may handle large values.
 
-It is set only in the context of workflow code, or by `without_large`. Elsewhere a task or a callback would inherit it.
+A replay clears it in the `Context` of an old run's workflow code, and `without_large` clears it for one call.
+Do not set it anywhere else: a task or a callback that starts there would inherit the value.
 """
 
 conversion_hooks: Final[list[Callable[[], None]]] = []
@@ -62,7 +69,8 @@ def limit_of(usual: int) -> int:
     For example, an event may take `VALUE_BYTES_MAX` and `SPARE_BYTES`. Where large values are allowed, that becomes
     `LARGE_BYTES_MAX` and `SPARE_BYTES`.
     """
-    # A smaller limit is not that of a whole value, and a larger one needs no raise.
+    # A limit below `VALUE_BYTES_MAX` is not meant for a whole value. One of `LARGE_BYTES_MAX` or more has room for a
+    # large value already.
     is_raised = VALUE_BYTES_MAX <= usual < LARGE_BYTES_MAX and allows_large.get()
     return usual + LARGE_BYTES_MAX - VALUE_BYTES_MAX if is_raised else usual
 
@@ -73,7 +81,7 @@ def exceeds(data: bytes | str, usual: int) -> bool:
 
 
 def without_large(function: Callable[..., T], *args: Any) -> T:
-    """Call a function under the usual limits. It must start no task and schedule no callback."""
+    """Call a function with large values forbidden. It must start no task or callback, which would inherit that."""
     token = allows_large.set(False)
     try:
         return function(*args)

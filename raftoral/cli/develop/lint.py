@@ -74,7 +74,7 @@ def _default_targets() -> list[str]:
         return ["."]
     file = python_file(application.app)
     root = application.root
-    # Linting the folder covers the application, unless that is an installed package.
+    # Linting the folder covers the application if its file is in there, and is not an installed package.
     is_covered = file and file.resolve().is_relative_to(root) and "site-packages" not in file.parts
     return [str(root)] if is_covered or not application.app else [str(root), application.app]
 

@@ -1,5 +1,9 @@
 """Compile the `.rwf` statements without effects to closures over a frame.
 
+`.rwf` is Raftoral's workflow language, and an *effect* is a step that may wait, such as a call of an activity. Code
+without effects needs no generator, and becomes a plain function of the frame: a `Pure`. For example, ``let n = 2 + 3``
+becomes ``let(slot, value)``, where ``value`` is the `Pure` of ``2 + 3``.
+
 A frame is a list: the fuel meter at index 0, then one slot per variable. A closure returns None to go on with the
 next statement, or a jump code (`BREAK`, `CONTINUE`, `RETURN`, `GIVE`) that the enclosing statements act on.
 
@@ -28,10 +32,11 @@ _DELIBERATE: Final = "_is_deliberate"
 
 
 def failure(value: Any) -> BaseException:
-    """Return the exception to raise for a value. It is always new, so it carries no old traceback."""
+    """Return the exception for the value of a `fail`, a string or an error. It is always a new object."""
     if type(value) is str:
         return WorkflowFailed("Failed", value)
     assert isinstance(value, WorkflowFailed)
+    # `catch Cancelled` sees a cancellation as an error of that name. Raising it again must give a real cancellation.
     if value.name == "Cancelled":
         return Cancelled(value.message)
     error = WorkflowFailed(
@@ -52,6 +57,7 @@ def is_of_expression(error: BaseException) -> TypeGuard[WorkflowFailed]:
     return (
         isinstance(error, WorkflowFailed)
         and error.name in EXPRESSION_ERRORS
+        # An error that comes from a step has an origin.
         and origin_of(error) is None
         and _DELIBERATE not in vars(error)
     )
@@ -178,6 +184,7 @@ def is_bug(error: BaseException, raises: Collection[str]) -> bool:
     """
     if not isinstance(error, WorkflowFailed):
         return not isinstance(error, Cancelled)
+    # The result of another run does not fit its declared type, or the code has used up its fuel.
     if isinstance(error, ResultMismatch) or error.name == FUEL_EXHAUSTED:
         return True
     return is_of_expression(error) and not (error.name in raises or has_handler(error))

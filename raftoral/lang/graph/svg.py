@@ -5,8 +5,9 @@ Colours follow the viewer's light or dark setting. Every shape has its full text
 `figures` computes the layout of the workflow's *flow*, its sequence of steps and choices, and draws it on the `Canvas`
 that is defined here. A ``style`` is a list of CSS classes, and lengths are in pixels.
 
-A *place* is a condition such as ``line:column`` ("the run reached this statement"). In a diagram for a web page,
-elements carry their place as ``data-at``, so that the page can highlight the path of a run.
+A web page can highlight the path that a run has taken. For that, elements carry a *place* in the attribute ``data-at``.
+The place ``12:5`` means "the run has reached the statement at line 12, column 5". It may have several terms, such as
+``12:5 13:5``, which must all hold.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ class Canvas:
         """With ``for_page``, elements are tagged with their places and the style sheet is omitted."""
         self._for_page = for_page
         self.needs = ""
-        """The condition under which a run took the lines being drawn; see `raftoral.lang.graph.flow.Placed`."""
+        """The place of the lines that are drawn next: what a run must have reached to have taken them."""
         self.then = "end"
         """The place that follows the figure being drawn."""
         self._frames: list[str] = []
@@ -270,6 +271,7 @@ def paint_diagram(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
     body = sequence(flow)
     top = _start(name, truncate(inputs, 76))
     reaches_end = not always_exits(flow)
+    # A figure's `axis` is the x of its vertical main line, from its left edge. Align the axes of the two figures.
     axis = max(top.axis, body.axis)
     width = axis + max(top.width - top.axis, body.width - body.axis)
     body_top = MARGIN + top.height + 26
@@ -279,7 +281,7 @@ def paint_diagram(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
         canvas.arrow([(middle, MARGIN + top.height), (middle, body_top)])
     body.paint(canvas, middle - body.axis, body_top)
     height = body_top + body.height
-    # Unless every path has its own `return` or `fail`, draw a final "end" box.
+    # Draw a final "end" box, unless every path leaves the workflow before that, as by `return` or `fail`.
     if reaches_end:
         canvas.needs = "end"
         canvas.arrow([(middle, height), (middle, height + 26)])

@@ -291,7 +291,7 @@ def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Se
         # It counts as moved out until it has deleted its data.
         _add_member(txn, b"o/", move.group, move.out)
     else:
-        # The group counts as growing until this node votes (`Promoted`).
+        # The group counts as growing until this node has caught up (`Promoted`).
         txn.put(b"i/" + move.group.to_bytes(4, "big"), pack_record([move.into]))
     return ok_result(), (TopologyChanged(),)
 

@@ -6,9 +6,10 @@ normally repeated under the same idempotency key. That is unsafe in two cases:
 - An *edit*. A node crashes during a charge, and is restarted on a release that has renamed that step. The new code
   would charge again under another key. So each member publishes a digest of the code of each workflow, and a loss is
   recorded if the successor's digest differs.
-- An *unwitnessed* loss. A node has vanished while its peers were stopped. It may have been stopped in order too, with
-  the charge's result in its data folder. Such a node knows which runs had attempts. So its return is *awaited* for five
-  minutes. If it comes back and names those runs, the loss no longer concerns any other run.
+- An *unwitnessed* loss. All nodes are stopped in turn, and the last has no majority left to commit that it is stopping.
+  When the others start again, it looks as if it had crashed. But it may have stopped cleanly, with the charge's result
+  in its data folder, and a list of the runs that had attempts. So its return is *awaited* for five minutes. If it comes
+  back and names those runs, the loss no longer concerns any other run.
 
 Times are stored as *log time*, the timestamp of a log entry. `raftoral.machines.runs.owners` calls the functions that
 write. `raftoral.owner.losses` looks a step's losses up with `of_run`, and *holds* the step: makes it wait for an
@@ -52,7 +53,10 @@ class _Loss(NamedTuple):
     interrupted: list[str] | None = None
     """The only runs that had attempts, if the member has recorded that."""
     last_stamp: int = 0
-    """The lost process has applied no log entry with a timestamp after this one; 0 if that is unknown."""
+    """The lost process has applied no log entry with a timestamp after this one; 0 if that is unknown.
+
+    So that process cannot have started an attempt that became due well after this time.
+    """
 
 
 class UnsafeLoss(NamedTuple):
@@ -60,7 +64,7 @@ class UnsafeLoss(NamedTuple):
 
     is_edit: bool
     awaited_until: Millis
-    """Until then, the member may yet say that it had no attempt."""
+    """Until then, the lost member may return and say that it had no attempt of this run; 0 if it is not awaited."""
     last_stamp: float
     """The member has applied no entry with a later timestamp."""
 

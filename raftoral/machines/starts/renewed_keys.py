@@ -70,7 +70,10 @@ def after_run(reader: Reader, run_id: RunId) -> list[str]:
 
 
 def relatives(reader: Reader, run_id: RunId) -> list[str]:
-    """Return the runs that may have spent a run's keys: its source, forks and children, completed children last."""
+    """Return the runs that may have spent a run's keys: the run that it was forked from, its forks and its children.
+
+    The children that have completed successfully come last. The order matters because the caller cuts a long list off.
+    """
     if (run := runs.find(reader, run_id)) is None:
         return []
     kinds = history.ChildRequested, history.ChildEnded

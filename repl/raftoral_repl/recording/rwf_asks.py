@@ -1,7 +1,10 @@
 """The lines of a recorded `.rwf` test that mock and count a run's steps on other runs.
 
-An *ask* is a step that sends a message to another run or waits for its result. Its *subject* names the other
-workflow and the message, if any. The asks of one subject share their lines:
+The debugger can write a run's history out as a test. Suppose that an order has sent the update `reserve` to a run of
+the workflow `stock`. The test has no such run, so it must mock the response, and should check the request.
+
+An *ask* is such a step: it sends a message to another run, or waits for that run's result. Its *subject* names the
+other workflow and the message, if any, as in `stock.reserve`. The asks of one subject share their lines:
 
     mock NAME returns A times 2    one line for each series of equal outcomes; the last has no `times`
     mock NAME takes SPAN           the shortest of their durations, unless that is zero
@@ -34,7 +37,10 @@ if TYPE_CHECKING:
 
 
 class _Asked(NamedTuple):
-    """A step on another run. ``end`` is None if it was cancelled or never ended."""
+    """One ask of ``run``. ``wait`` is the replay's record of the step, and ``millis`` its duration.
+
+    ``end`` is the event with its outcome, or None if it was cancelled or never ended.
+    """
 
     run: History
     code: RwfCode
@@ -54,6 +60,7 @@ class AskLines:
         self._inspector = inspector
         self._by_subject: dict[str, list[_Asked]] = {}
         for run in runs:
+            # `spans` has the (start, end) time of each step. A step's `path` is its unique name within the run.
             code, spans, delivered = run.trace.code, run.spans(), run.delivered_steps()
             events = (each for each in run.trace.events if isinstance(each, AskEnded))
             ends = {each.path: each for each in events if not each.is_stopped}
@@ -87,8 +94,12 @@ class AskLines:
                 yield f"mock {name} takes {format_span(span_of(millis))}"
 
     def expectations(self, calls: Sequence[tuple[str, Any]]) -> Iterator[str]:
-        """Yield an expectation for each recorded message that is among the test's ``calls``, and for each total."""
+        """Yield an expectation for each recorded message that the test sends too, and one for each subject's total.
+
+        ``calls`` has the (subject, arguments) of each message and cancellation that the test sends.
+        """
         for subject, steps in self._by_subject.items():
+            # The step sends nothing, and only waits for the other run's result.
             if steps[0].wait.effect.verb == "result":
                 continue
             name, sent = self._name(steps[0]), [given for each, given in calls if each == subject]
@@ -111,7 +122,10 @@ class AskLines:
 
 
 def _selector(step: _Asked, arguments: dict[str, Any], file: Inspector) -> str:
-    """Format the arguments of a step in parentheses; empty if there are none."""
+    """Format the arguments of a step, as in ``(count: 2)``; empty if there are none.
+
+    ``arguments`` has the message's fields by name. Under the key "", it has the whole payload, or else the target's id.
+    """
     inspector = step.code.inspector.with_names_of(file)
     message = inspector.workflow.sent.get(step.wait.effect.subject)
     if message is None:
@@ -119,7 +133,7 @@ def _selector(step: _Asked, arguments: dict[str, Any], file: Inspector) -> str:
         values = {"id": Typed(arguments[""])}
     else:
         values = {
-            # A bare message has one unnamed parameter.
+            # If a message `is_bare`, its whole payload is its only parameter, and is no map of fields.
             name: Typed(arguments.get("" if message.is_bare else name), param.type)
             for name, param in message.params.items()
         }

@@ -33,14 +33,20 @@ class EvictedRun(NamedTuple):
     progress: tuple[Progress, ...]
     """For each pending `ForEach`, how many of its items are done, have failed, and so on."""
     is_failing: bool
-    """Whether its Python code is on its way to fail. Before a node accepts edited code, it checks the live runs on it,
-    and must not blame the edit for such a failure. The history does not show that yet."""
+    """Whether its Python code has failed, has stopped at a bug, or is compensating or cleaning up.
+
+    Before a node accepts edited code, it replays the live runs on that code. This flag keeps the check from blaming the
+    edit for a failure that had begun already.
+    """
     missing_fields: tuple[str, ...] = ()
     """The fields of its stored objects that this node's classes lack, and do not declare as removed."""
 
     @staticmethod
     def unpacked(owner: NodeId, fields: tuple[Any, ...]) -> EvictedRun:
-        """Rebuild a summary that `idle_marks` has stored in the group. ``fields`` has all but the owner, as tuples."""
+        """Rebuild a summary from the run's replicated record, where it is kept to spare the next owner a replay.
+
+        ``fields`` has all fields but the owner, as plain tuples.
+        """
         waiting_for, steps, attempts, progress, is_failing, missing_fields = fields
         return evicted_run(
             owner,
