@@ -118,6 +118,7 @@ class Reach:
         return before != (len(self._seen), len(self.pieces))
 
     def _first_visit(self, key: object) -> bool:
+        """Mark ``key`` as visited, and return whether it was new."""
         is_new = key not in self._seen
         self._seen.add(key)
         return is_new
@@ -150,6 +151,8 @@ class Reach:
                     self._code(statement, piece.module)
             case Class():
                 self._class(piece)
+                # Read the decorators and the class-level statements now, and the members whose names start with `__`.
+                # Other methods are read only once reachable code uses their names (`_members`).
                 for part in (*piece.node.decorator_list, *piece.node.keywords, *piece.node.body):
                     if not isinstance(part, _Definition):
                         self._in_class(part, piece)
@@ -202,7 +205,11 @@ class Reach:
             self._any_string = True
 
     def _reference(self, found: Target | None, *, instantiated: bool) -> None:
-        """Record a use of ``found``. A class becomes a piece only if it may be ``instantiated``."""
+        """Record a use of ``found``.
+
+        ``instantiated`` says that the code may construct it if it is a class, as ``Order(...)`` does. Only then is the
+        class itself hashed. After a mere annotation or ``Order.KIND``, just the members that are used count.
+        """
         match found:
             case Function() | Variable():
                 self._add(found)
@@ -327,7 +334,8 @@ class Reach:
                 references.nested_class(self._project, owner, part.name), instantiated=False
             )
         elif isinstance(part, ast.FunctionDef | ast.AsyncFunctionDef):
-            # Not `owner.methods`, where a property's setter has replaced its getter.
+            # Look the method up by its node. `owner.methods` is keyed by name, so a property's setter hides its getter
+            # there.
             method = _functions(self._project, owner.module)[part]
             if owner in self.pieces and part.name.startswith("__"):
                 self._function(method)  # The class's piece already contains its source.
@@ -398,8 +406,8 @@ def _modified_by(project: Project, module: Module, node: ast.expr) -> list[Piece
     while isinstance(node, ast.Call):
         node = node.func
     if isinstance(function := names.top(module, node), Function):
-        # A function such as `register` may fill each variable that it names, if its file modifies that variable
-        # anywhere.
+        # The callee is a function of the project, such as `register`. It may fill any module variable that it names,
+        # provided that some code in the variable's file modifies it (`may_change`).
         named = {each.id for each in ast.walk(function.node) if isinstance(each, ast.Name)}
         tables = [names.in_module(function.module, name) for name in named]
         return [each for each in tables if isinstance(each, Variable) and each.may_change]

@@ -8,6 +8,9 @@ the reason, until the code is fixed or an operator acts. Between those lie cases
 Many modules find such *obstacles*. They only report a `Kind` and a text. `TABLE` gives each kind its `Handling`, and
 `raftoral.owner.core` carries that out. A run can have several obstacles at once, at most one for each handling, and the
 first in the order of `Handling` decides.
+
+A run's *owner* is the node that executes it. A *replay* runs the workflow's code against its history, and the *driver*
+is the part of the node that loads runs and performs the owner's actions.
 """
 
 from __future__ import annotations
@@ -30,7 +33,10 @@ class Handling(IntEnum):
     """What the owner does about an obstacle, in order of precedence."""
 
     RELOAD = auto()
-    """An update's handler has corrupted the replay. Load the run again once that update is refused, or hand it over."""
+    """An update's handler has spoilt the run's state in memory. Refuse that update, and load the run again.
+
+    If the run is not loaded again, it is handed over.
+    """
     HAND_OVER = auto()
     """Hand the run over at once."""
     HAND_OVER_VERSION = auto()
@@ -38,7 +44,10 @@ class Handling(IntEnum):
     HAND_OVER_SETTLED = auto()
     """Start nothing, and hand the run over once its attempts are settled."""
     WITHHOLD = auto()
-    """Start nothing, and settle none of the code's events. Without a text, a check is running. With one, park."""
+    """Start nothing, and keep the events that the code yields out of the history.
+
+    An obstacle without a text means that a check is still running, so the run only waits. With a text, it is parked.
+    """
     PARK_UNREPLAYED = auto()
     """Park the run without a replay. The driver loads it again for the next try."""
     PARK_CODE = auto()
@@ -54,6 +63,8 @@ class Handling(IntEnum):
 class Rule(NamedTuple):
     """A row of `TABLE`.
 
+    Most kinds have one of the ``handlings``. If there are several, all apply, and the first gives the precedence.
+
     With ``is_secret``, the obstacle's text may quote values, so an encrypted run must not store it. With
     ``ends_with_epoch``, the obstacle is dropped when the run gets a new *epoch*, as at each change of its owner.
     """
@@ -63,8 +74,7 @@ class Rule(NamedTuple):
     ends_with_epoch: bool = False
 
 
-# `raftoral.machines.records.park_kinds` says what each kind means. A *replay* runs the workflow's code against its
-# history, and the *driver* is the part of the node that loads runs and performs the owner's actions.
+# `raftoral.machines.records.park_kinds` says what each kind means.
 TABLE: Final = {
     Kind.CORRUPTED_REPLAY: Rule((Handling.RELOAD,), is_secret=True),
     Kind.FAILED_REPLAY: Rule((Handling.HAND_OVER,), is_secret=True),

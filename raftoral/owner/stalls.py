@@ -90,8 +90,8 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
     """Return whether the owner must act on a wait that has no work in flight. This runs no workflow code."""
     match wait:
         case ComputeWait():
-            # An activity's step, unless its next attempt is for later (`not_before`), or it still waits to hear whether
-            # a former owner has attempted it (`unsafe_from`).
+            # An activity's step is due unless it waits for one of two times. `not_before` is that of its next attempt.
+            # Until `unsafe_from`, it waits for a former owner to say whether that node has attempted it.
             return max(wait.not_before or 0, wait.unsafe_from or 0) <= now
         case TimerWait():
             # Without `due`, the owner has yet to record the timer's start.
@@ -102,13 +102,15 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
         case UpdateWait():
             return runs.oldest_update(reader, run_id, wait.effect.name) is not None
         case CallbackWait():
+            # The owner must act if the group has no record of the callback, if a result has arrived, or if its time is
+            # up.
             record = callbacks.find(reader, run_id, wait.path)
             has_result = callback_results.find(reader, run_id, wait.path) is not None
             return record is None or has_result or bool(record.overdue(now))
         # The owner itself makes these: a value such as `Now`, and the token of a callback.
         case ValueWait() | TokenWait():
             return True
-        # A step on another run, whose record in the group has a `value` once that run has replied.
+        # A step on another run. While the group has a record of it, the step is due once the reply is in `value`.
         case AskWait():
             ask = asks.find(reader, run_id, wait.path)
             return wait.is_sent if ask is None else bool(ask.value)

@@ -5,10 +5,14 @@ A run sends 100 mails with ``ForEach(..., limit=10)``, and mail 7 finishes first
 new code could not prevent that, since Python code can be rolled back without one. So each group of Python code records
 its limit in the event `BranchesOpened`, and a replay uses that. A recorded limit of 0 means that the code decides.
 
-This module handles one moment of that: the run has failed, and an operator retries it. A retry truncates the history,
-and may drop the `BranchesOpened`. It still reuses the results of the dropped steps, such as that of mail 7. If the
-code's limit has been edited, the group therefore starts again with the recorded one (`inherited`). Otherwise the code
-decides, since it may compute its limit from a step that the retry repeats (`as_retried`).
+This module is for a run that has failed, and that an operator retries. A retry truncates the history, and may drop the
+`BranchesOpened`. It still reuses the results of the dropped steps, such as that of mail 7. So the group that starts
+again needs a limit:
+
+- If the code's limit has been edited, `inherited` derives one from the dropped event.
+- Otherwise the code decides, since it may compute its limit from a step that the retry repeats.
+
+`as_retried` prepares a history with which a check can try the code's own limit before the retry.
 """
 
 from __future__ import annotations
@@ -37,8 +41,8 @@ def inherited(earlier: BranchesOpened, limit: int | None) -> int | None:
 def as_retried(ended: Sequence[bytes], kept: Sequence[bytes]) -> list[bytes]:
     """Return the failed run's whole history, ``ended``, without the limits that a retry loses.
 
-    ``kept`` is the truncated history. Each group that has no limit there gets the limit 0, so that a dry run of the
-    result takes the code's limit, as the retry will.
+    ``kept`` is the truncated history. Each group that has no limit there gets the limit 0, so that a replay of the
+    returned events takes the code's limit.
     """
     recorded = {group.path for _, group in _groups(kept) if group.limit}
     events = [*ended]

@@ -79,7 +79,7 @@ def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
             return Awaited(path, "verdict", f"on {wait.step}", line)
         case w.ValueWait():
             return Awaited(path, w.value_kind(wait.effect), last_key(path), line)
-        # A callback, which an external system completes. That of an approval has a fixed name.
+        # A callback, which an external system completes. An approval is a callback whose path ends with `DECISION`.
         case _:
             return Awaited(
                 path, "approval" if path.endswith(DECISION) else "callback", last_key(path), line
@@ -135,7 +135,7 @@ def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation:
         if step is not timer:
             arms.setdefault(step.path.removeprefix(f"{race}/").partition("/")[0], []).append(step)
     if len(arms) == 1 and timer is None:
-        # Describing the only arm would find this race again.
+        # List the steps directly. `waiting_text` would group them into this same race again, and recurse forever.
         return "; ".join(_count_duplicates(map(_step_text, steps)))
     texts = [
         _step_text(arm[0]) if len(arm) == 1 else f"({waiting_text(arm, notation)})"
@@ -156,7 +156,8 @@ def _step_text(step: Awaited) -> str:
     # A compensation undoes an earlier step. Its path is that step's, with this prefix.
     if step.path.startswith(UNDO):
         return f"compensation {step.name}{line}"
-    # An unnamed step has a number, as in `compute#0`. A name is shown only if it differs from that of the callee.
+    # The key of an unnamed step is a number, as in `compute#0`, and is not shown. The key of a named step is shown if
+    # it differs from the name of the activity or workflow: `compute pay = charge(100)`.
     is_named = step.kind in ("compute", "call") and "#" not in key
     if is_named and key != step.name.partition("(")[0]:
         return f"{step.kind} {key} = {step.name}{line}"

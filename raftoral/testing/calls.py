@@ -60,8 +60,8 @@ class Call:
     @classmethod
     def of_ask(cls, event: RunAsked) -> Call:
         """Return a step on another run: ``Call("update", "pool", "acquire", payload)``, or ``Call("cancel", "r")``."""
-        # The verb is "signal", "update", "cancel" or "result"; only the first two have a name and a payload. `start` is
-        # the workflow that such a message starts if the run does not exist.
+        # The verb is "signal", "update", "cancel" or "result". A message with a name, such as a signal, is given with
+        # that name and its payload. `start` is the workflow that the message starts if the run does not exist.
         message = (event.name, result_as(event.value)) if event.name else ()
         start = {"start": event.start, "input": result_as(event.input)} if event.start else {}
         return cls(event.verb, event.target, *message, **start)

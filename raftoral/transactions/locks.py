@@ -81,8 +81,8 @@ class Lock(NamedTuple):
 
 def parameters(database: Database, key: str) -> dict[str, Any]:
     """Return the parameters of the expressions that name the lock of a key."""
-    # 63 bits of the key, which fit into a positive `bigint`. They leave out the middle, where MariaDB's form of a key
-    # may differ.
+    # The lock's number is 63 bits of the hexadecimal key, which fit into a positive `bigint`. The middle of the key is
+    # left out, because MariaDB stores some keys with one bit cleared there, and both forms must name the same lock.
     return {"lock": int(key[:12] + key[-4:], 16) >> 1, "relation": database.table("results")}
 
 
@@ -114,7 +114,8 @@ def take(database: Database, key: str) -> Lock | None:
             raise Busy
         return Lock(name, session)
     if database.vendor == SQLITE:
-        # Take the write lock now, by an update of no row. A transaction that has read cannot wait for it.
+        # Take SQLite's write lock now, by an update of no row. Once a transaction has read, SQLite would fail it
+        # instead of waiting for that lock. `execute` replaces `{results}` with the name of the table.
         database.execute("UPDATE {results} SET step = step WHERE 0 = 1")
     return None
 

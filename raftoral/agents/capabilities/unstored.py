@@ -1,7 +1,8 @@
 """Refuses an agent whose plug-ins (*capabilities*) would lose their work in a retry, unless the user has chosen.
 
-One capability allows three calls of ``search``, and counts them. After a crash, it would count from zero. The user must
-either store such work, with ``Durable(stored_capabilities=True)``, or accept its loss, with ``False``.
+A Pydantic AI agent runs inside an activity. One of its capabilities allows three calls of ``search``, and counts them.
+After a crash, it would count from zero. The user must either store such work, with
+``Durable(stored_capabilities=True)``, or accept its loss, with ``False``.
 
 A later attempt of the activity reuses the stored results of tool calls. It therefore lacks what those calls changed
 in a capability's *state*, its `CapabilityState` attributes. It also repeats the capability's *operations*, its
@@ -30,7 +31,10 @@ if TYPE_CHECKING:
 
 @durable_operation("sample")
 async def _sample(_self: object) -> None:
-    """Provide the code object that the wrappers of all operations share. There is no public list of operations."""
+    """Serve as the sample by which `_loss` recognizes operations, since Pydantic AI has no public list of them.
+
+    The decorator wraps each operation in a function, and all those wrappers share one code object.
+    """
 
 
 def refuse_unstored(ctx: RunContext[Any], agent: str) -> None:

@@ -351,7 +351,7 @@ def _check_payload(value: object) -> object:
     data = None
     # Try to pack an object or a container in one pass. The result is None if the fast path cannot do that.
     if type(value) not in PRIMITIVE_TYPES and not isinstance(value, Tagged):
-        from raftoral.convert import fast  # Most commands send no payload.
+        from raftoral.convert import fast  # Imported late, since most commands send no payload.
 
         data = fast.pack_untyped(value)
     if data is not None and SMALL_BYTES_MAX < len(data) <= VALUE_BYTES_MAX:
@@ -368,7 +368,8 @@ def _check_payload(value: object) -> object:
 def _check_plain(value: object) -> object:
     """Convert a value that is only displayed or searched for to plain data."""
     plain = PLAIN_VALUES.encode(value)
-    # Only for its errors: such a value may not be large.
+    # Pack the value only to check it. `without_large` applies the usual size limit, even where large values are
+    # allowed.
     without_large(pack_value, plain)
     return plain
 
@@ -380,7 +381,8 @@ def arguments_of(given: object) -> object:
     if given is None:
         return {}
     check_argument("input", check_size, given)
-    # An object such as a dataclass becomes a map, which may hold all arguments. It is left for the node to decide.
+    # An object such as a dataclass becomes a map. That may be one argument or all of them by name, which depends on the
+    # workflow's parameters. So it is not wrapped here.
     return given if isinstance(check_argument("input", to_plain, given), dict | list) else [given]
 
 
@@ -412,7 +414,8 @@ def _check_filter(value: Any) -> str:
     string_or_alias = r"""("(?:\\.|[^"\\])*")|(?<![\w.])checkpoints(?=\s*\.)"""
     where = re.sub(string_or_alias, lambda found: found[1] or "cells", short(2_000)(value))
     string_or_none = r"""("(?:\\.|[^"\\])*")|(?<![\w.])parent\s*([=!])=\s*none\b"""
-    # A top-level run has the parent "". But `parent == ""` would draw a warning about an empty variable.
+    # A top-level run has the parent "". But `parent == ""` draws a warning, since a script may have meant to insert a
+    # shell variable there. `parent <= ""` selects the same runs without it.
     by_sign = {"=": 'parent<=""', "!": 'parent>""'}
     return re.sub(string_or_none, lambda found: found[1] or by_sign[found[2]], where)
 
@@ -437,7 +440,8 @@ def _check_queue(value: object) -> str:
 
 
 # ------------------------------------------------------------------ the types
-# A server recognizes some of these by identity. The lambdas keep equal checks apart, since a `Kind` is a tuple.
+# Other modules tell the following kinds apart, for example to fill in an `ACTOR`. A `Kind` is a tuple, so two with the
+# same check would be equal. Each lambda is a distinct function, and so makes its kind unequal to the others.
 TEXT: Final = Kind(text)
 NUMBER: Final = whole()
 REQUEST: Final = Kind(_check_request_id)

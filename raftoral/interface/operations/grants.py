@@ -3,9 +3,13 @@
 A payment provider's gateway only publishes events. With the scope ``act`` it could also start a payout. So a *grant* is
 a scope, or the name of one operation, or that name with one target, as in ``publish_event:payments``.
 
-A *scope* is a broad permission. A *target* is a workflow, a topic, a schedule or a queue, and only an operation that
-declares a target can be limited to one. So we never have to filter a list by a token. Nor do we look up the workflow of
-a run to be cancelled, whose id might be reused after that check.
+A *scope* is a broad permission. A *target* is a workflow, a topic, a schedule or a queue. Only an operation that
+declares a target can be limited to one. A request is allowed or refused as a whole, so the items of a list are never
+filtered for a token. The cancellation of a run declares no target: the server would have to look up the run's workflow,
+and a run of another workflow might take that id before the cancellation is applied.
+
+A `Need` is what one request requires: its ``scopes``, or else a grant of the operation ``name``. `Need.grant` is that
+name with the request's target. `BY_NAME` has all operations.
 """
 
 from __future__ import annotations

@@ -57,9 +57,9 @@ def record(context: CommandContext, run: Run, hold: held_steps.Hold) -> None:
 
     ``hold`` is the record by which the step is listed for operators.
     """
-    # `key_generation` is the number in a run's idempotency keys, which changes when it continues as new or starts
-    # again. `hold.keys` is that number when the step ran. If they differ, no retry reaches the step. A log entry from
-    # before the feature "retry.not_done" must store nothing, as it did then.
+    # A retry cannot reach a step from before the run continued as new or started again, so nothing is stored for one.
+    # Either of those changes `key_generation`, and `hold.keys` is the value that it had when the step ran. A log entry
+    # from before the feature "retry.not_done" must store nothing either, as it did then.
     if hold.keys == run.key_generation and context.supports("retry.not_done"):
         context.txn.put(keyspace.not_done_key(run.id, hold.path), keyspace.u64(run.length))
 
@@ -121,9 +121,11 @@ def without_doubt(events: Sequence[Event], steps: Collection[str]) -> Sequence[E
 def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
     """Return the cut without the recorded attempts of those ``steps`` that have no end among the kept events.
 
-    A replay of those attempts would put the steps in doubt again. A compensation, whose path starts with `UNDO`, keeps
-    its attempts, because the run has continued while the compensation waited for an operator. `for_sagas` gives it a
-    verdict instead.
+    A replay of those attempts would put the steps in doubt again.
+
+    A *compensation*, a step that undoes another and whose path starts with `UNDO`, is the exception. The run has
+    continued while the compensation waited for an operator, so its attempts must stay. `for_sagas` gives it a verdict
+    instead.
     """
     if not steps:
         return cut
@@ -141,8 +143,10 @@ def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
 def for_sagas(kept: Sequence[Event], steps: Collection[str], now: Millis) -> list[StepResolved]:
     """Return the verdicts to append to a retry's history, for the ``steps`` of sagas that still wait for an operator.
 
-    A compensation that was not done, such as ``undo/charge``, is attempted again. At ``undo/charge#outcome``, the saga
-    checks whether ``charge`` was done. That check fails, so the saga has nothing to compensate.
+    A *saga* is a block that compensates its completed steps when it fails. It has two kinds of such steps. A
+    compensation that was not done, such as ``undo/charge``, gets the verdict "again", and is attempted again. The step
+    ``undo/charge#outcome`` finds out whether ``charge`` was done. It gets the verdict "fail", so the saga has nothing
+    to compensate.
     """
     last = {path_of(each): each for each in kept}
     reason = "an operator has stated that it was not done"

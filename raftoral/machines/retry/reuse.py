@@ -21,7 +21,8 @@ Invariants:
 
 - A completed step that was not compensated is never repeated with the same call, unless it is *clean-up*: a step such
   as the release of a lock in a `finally` block.
-- A *pinned* step ends as it did even if its call changes. A failure is pinned if its fallback has done the work.
+- A *pinned* step ends as it did even if its call changes. Suppose that `charge` failed, and the code sent an invoice
+  instead. That failure is pinned, since a charge that succeeded in the retry would make the customer pay twice.
 - A repeated attempt keeps its idempotency key.
 - A different call never reuses an idempotency key, unless the code has chosen that key, or the step is *marked* with
   `Compute.allow_changed_arguments`.
@@ -217,7 +218,8 @@ def pinned_steps(reader: Reader, run: Run) -> set[str]:
 def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut: Cut) -> None:
     """Store the pins of a retry, and lift those of the steps that it repeats. Call it before `record_dropped`.
 
-    ``cut`` names the steps to pin, the clean-up steps, and the positions of the ``events`` that caused the run's end.
+    ``cut`` is the retry's plan. It names the steps to pin, the clean-up steps, and the positions of the ``events``
+    that caused the run's end.
     """
     txn = context.txn
     # A failed compensation that is no longer pinned is attempted again, so its recorded failure is removed.
@@ -256,7 +258,8 @@ def other_call_in_doubt(reader: Reader, run: Run, path: str, call: bytes) -> Reu
     if record is None or record.is_same_work(call, is_marked=False):
         return None
     end = decode(record.answer) if record.answer else None
-    # The code has handled that call's failure, so the record has the event instead of an outcome. Convert it.
+    # If the code has handled that call's failure, the record has the failure's event in `answer`, and no `outcome`.
+    # Return it with the outcome from that event instead.
     if isinstance(end, ActivityEnded) and not end.ok and recorded_outcome(end).may_have_effect:
         return record._replace(answer=b"", outcome=recorded_outcome(end).value)
     return record if record.outcome else None
@@ -355,7 +358,8 @@ def record_dropped(
     stands for ``retry --new-key``: further attempts use new idempotency keys. ``new_key`` is the `new_key_record`.
     """
     rules = runs.rules_of(context.txn, run)
-    # ``retries_undo_end`` is false for the runs of releases up to 0.4, whose retries made no such exception.
+    # ``retries_undo_end`` is false for the runs of releases up to 0.4, whose retries treat a terminated run like any
+    # other here.
     was_interrupted = run.status == runs.TERMINATED and rules.retries_undo_end
     outcomes = step_outcomes(dropped) if rules.records_outcomes else {}
     # The outcome of each dropped step that may have taken effect, by path. Runs of early releases record none.
@@ -402,8 +406,8 @@ def _with_same_key(
     path, call = event.path, event.call
     is_marked = event.any_arguments
     keys = key_generation(context.txn, run, path, call, is_marked=is_marked)
-    # Only earlier releases recorded a `trigger`, on compensations. They stored it as `REUSED` here, and every release
-    # must store the same bytes.
+    # `trigger` is a field that only earlier releases set, in the end of a compensation. Their retries replaced it with
+    # `REUSED`. Members of different releases must store the same bytes, so this one does the same.
     end = event._replace(trigger=REUSED) if event.trigger else event
     answer = encode(end, floats=True) if is_reusable else b""
     renewal = _renewal(context.txn, run, path)
@@ -418,7 +422,8 @@ def _steps_in_doubt(events: Iterable[Event]) -> set[str]:
         for event in events
         if isinstance(event, ActivityEnded) and not event.ok
     }
-    # The default True means that no saga's check of the step has failed.
+    # `is_unknown` has only failed steps. A saga's check of a step rules out its effect only by failing with a known
+    # outcome. So the default True keeps a step in doubt if its check has not failed.
     return {
         path
         for path, unknown in is_unknown.items()

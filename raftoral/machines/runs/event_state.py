@@ -95,7 +95,7 @@ def _store_outside_history(txn: Transaction, run: Run, path: str, events: list[b
 
 def clear_attempts(context: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
     """Delete the events of a step that are stored outside the history."""
-    # Fast path: the run has never stored such an event.
+    # Fast path: no such event has been stored since this history began.
     if run.events_beside:
         context.txn.delete(keyspace.attempts_key(run.id, event.path))
     return run

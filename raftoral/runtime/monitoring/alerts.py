@@ -140,8 +140,9 @@ class Alerts(BuiltIn):
         def alert(
             last: Alert | None = None, paged: int = 0, remind_at: datetime | None = None
         ) -> Flow[None]:
-            # No person sends this signal, so `attention` must not list the wait. Nor does the signal come through an
-            # outbox, so the timeout need not wait for the application's database.
+            # `unattended` says that no person sends this signal, so the wait is not itself listed as needing attention.
+            # `outbox=False` says that it never comes through a table in the application's database, so the timeout need
+            # not wait for that table to be read.
             wait = ReceiveSignal(REPORT, Alert, unattended=True, outbox=False)
             report: Alert | None
             if remind_at is None:
@@ -178,7 +179,8 @@ def _page(
     try:
         yield from step if page.attempt_timeout else step.timeout("1m")
     except WorkflowFailed:
-        return  # No attempt can succeed, as with a result that cannot be stored. The log has the error.
+        # The step has failed for good, as with a result that cannot be stored. The alert goes on without this page.
+        return
 
 
 def _checked_page(page: Any) -> Activity[[Alert], Any]:

@@ -36,7 +36,8 @@ def may_be_cutoff(events: Sequence[Event], cut: Cut) -> bool:
     """
     if not cut.causes or not all(isinstance(events[at], TimerFired) for at in cut.causes):
         return False
-    # A step that succeeded after the first timer may win the race next time. Clean-up steps were in no race.
+    # A step that succeeded after the first timer may win the race next time. That does not apply to clean-up steps,
+    # such as those in a `finally` block, which ran only because of the error.
     later, cleanup = events[min(cut.causes) :], cleanup_steps(events)
     return not any(
         isinstance(each, StepEnd) and each.ok and each.path not in cleanup for each in later
@@ -51,8 +52,8 @@ def is_cutoff(reader: Reader, run_id: RunId, replay: Replay, timers: Sequence[st
     # What the code waits for at each of these paths.
     waits = [replay.waits.get(path) for path in timers]
     sleeps = [each for each in waits if isinstance(each, TimerWait)]
-    # A timer that is no sleep is the timeout of a step, which a retry starts again. So does a sleep that is a time
-    # limit.
+    # A retry starts two kinds of timers again, so neither is a cut-off: the timeout of a step, whose wait is no
+    # `TimerWait`, and a sleep that serves as the time limit of a race.
     if len(sleeps) < len(waits) or any(replay.time_limits(sleeps)):
         return False
     # A message that has arrived since may win this time.
