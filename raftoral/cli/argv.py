@@ -1,6 +1,8 @@
 """Match the words of a possibly incomplete command line to a command and its parameters.
 
-Used for shell completion and for usage checks. No value is converted, and no command is run.
+Shell completion and usage checks need to know what each word means, even in a line that Click would reject. After the
+words ``versions show``, for example, `scan` has found the subcommand, and `Line.expected` returns the argument that
+comes next. No value is converted, and no command is run.
 """
 
 from __future__ import annotations

@@ -43,6 +43,7 @@ _FIXES: Final = {
     "float": "float(value)",
     "bool": 'value == "true"',
 }
+"""For each declared type, the conversion that the message suggests."""
 _SCALARS: Final = (Decimal, int, float, bool)
 _DEPTH_MAX: Final = 20
 _ANNOTATED: Final[Any] = type(Annotated[int, ""])
@@ -67,6 +68,7 @@ def scalar_parameters(function: Callable[..., Any]) -> list[Scalar]:
     except TypeError, ValueError:
         return []
     scope = _annotation_scope(inner)
+    # Keep the parameters that declare only scalars. `_members` gives "" for any other type.
     found = [
         Scalar(each.name, position if each.kind < each.KEYWORD_ONLY else None, declared)
         for position, each in enumerate(parameters)
@@ -87,7 +89,8 @@ def _annotation_scope(function: FunctionType) -> Mapping[str, Any]:
         ):
             with suppress(ValueError):  # It has no value yet.
                 enclosing[name] = cell.cell_contents
-    # Python gives the class only to annotations that are not strings.
+    # A method's annotation may use a name from its class's body. Python passes that body to `__annotate__` as
+    # `__classdict__`, but not under `from __future__ import annotations`. Then find the class by its name.
     classes = [dict(vars(each)) for each in enclosing_classes(function)[-1:]]
     if "__classdict__" in enclosing:
         classes = [enclosing["__classdict__"]]
@@ -95,9 +98,9 @@ def _annotation_scope(function: FunctionType) -> Mapping[str, Any]:
 
 
 def _members(kind: Any, scope: Mapping[str, Any], depth: int = 0) -> tuple[str, ...]:
-    """Name the members of a type other than None; one that is no scalar has an empty name.
+    """Return the names of a type's members, without None, and with "" for each that is no scalar.
 
-    A string may not be evaluable yet, so its names are only looked up.
+    ``int | None`` gives ``("int",)``, and ``int | str`` gives ``("int", "")``. ``depth`` ends a recursive alias.
     """
     if kind is None or kind is NoneType:
         return ()
@@ -130,6 +133,8 @@ def _written_parts(node: ast.AST, scope: Mapping[str, Any]) -> Sequence[Any]:
     match node:
         case ast.Constant(value):
             return [value]
+        # The scope lacks the builtins, so an undefined name such as `int` stands for that scalar. Any other undefined
+        # name counts as `Any`, which turns the check off.
         case ast.Name(name):
             return [
                 read_global(

@@ -27,7 +27,8 @@ class RunCreated:
     event: bytes
 
 
-@dataclass(slots=True)  # Not frozen: that would triple the cost of creating one for every step.
+# Not frozen: one is created for every step, and a frozen one takes several times as long to create.
+@dataclass(slots=True)
 class Settled:
     """``events`` were appended to a run's history at position ``base``, by its owner or by the group."""
 

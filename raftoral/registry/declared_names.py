@@ -1,4 +1,4 @@
-"""Finds the names that an application's unions and enums have side by side; `raftoral.registry.names` records them.
+"""Collects the names in each of an application's unions and enums; `raftoral.registry.names` records them.
 
 A run has stored a `Card`, and the next release reads that value as a `Voucher`. If the class was only renamed, that is
 right. If any release has had ``Card | Voucher``, they are different things, and the run must not continue with the
@@ -9,9 +9,9 @@ module collects from the types of all workflows, messages and activities:
     {"Plan.PRO", "Plan.TEAM", ...}                      the members of one enum
 
 The names that start with ``@`` are *labels*, which say where the set comes from. A *place* is a label for where a
-replay reads a value: an activity's result, a workflow's input and messages, or the result of any child. Suppose that
-the activity ``pay`` returns ``Card | Voucher``. Because of its label, that union does not keep another activity's
-result from being renamed from `Card` to `Voucher`.
+replay reads a value: an activity's result, a workflow's input and messages, or the result of any child. In the first
+set above, the activity ``pay`` returns ``Card | Voucher``. So a `Card` that ``pay`` has returned is never read as a
+`Voucher`, while another activity may still rename the class of its result from `Card` to `Voucher`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ def names_of(registry: Registry) -> Names:
     # The declared types and all types inside them, such as those of their fields.
     parts = [*walk_types([kind for _, kind in declared], {})]
     name_sets = {*_union_sets(registry, parts, declared)}
-    # The enums by class name. `enum_labels` gives the labels that identify one such class.
+    # The enums by class name. `members_of` maps an enum's values to the names of its members. `enum_labels` gives the
+    # labels that identify the class, such as "@enum Plan" and "@module shop:Plan".
     enums: dict[str, list[type]] = {}
     for part in parts:
         if issubclass(type(part), EnumType) and (members := members_of(part)):
@@ -70,7 +71,8 @@ def names_of(registry: Registry) -> Names:
     by_workflow: dict[str, dict[str, Members]] = {}
     for workflow in registry.declared_workflows():
         own = by_workflow.setdefault(workflow.name, {})
-        # `Reach` describes what the workflow's source uses. Its `models` are the classes among that, by name.
+        # `Reach` is the lint's summary of a workflow's code. Its `models` are the classes that the workflow can
+        # encounter, by name.
         models = dict(Reach.of(python_definition(workflow)).models)
         # Skip a name that two enums have, since a stored value does not say which of them it belongs to.
         own |= {
@@ -78,6 +80,7 @@ def names_of(registry: Registry) -> Names:
             for name, (one, *more) in enums.items()
             if name in models and not more
         }
+    # Each name set is stored as one string, with a name on each line.
     return Names(
         sorted("\n".join(sorted(names)) for names in name_sets),
         {name: pack_enums(own) for name, own in by_workflow.items() if own},
@@ -121,6 +124,7 @@ def _alternatives(kind: Any) -> list[frozenset[str]]:
     """
     if typing.get_origin(kind) not in (typing.Union, types.UnionType):
         return []
+    # For each member (arm) of the union, the names of the application's classes in it. `Box[int]` counts as `Box`.
     arms = [
         {
             each.__name__.partition("[")[0]

@@ -1,4 +1,10 @@
-"""Interceptors: application hooks around starts, messages and activities, and after a run ends."""
+"""Interceptors: application hooks around starts, messages and activities, and after a run ends.
+
+An application wants a tracing span around every attempt of an activity. It subclasses `Interceptor`, and returns that
+span from the hook ``activity``. `intercept` then wraps the attempt in the context managers of all interceptors.
+
+The context variables here tell a hook, or a logging filter such as `log_fields`, what it is running for.
+"""
 
 from __future__ import annotations
 

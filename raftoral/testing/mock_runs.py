@@ -97,7 +97,8 @@ class MockRuns:
         if request.target not in self._by_id:
             return None
         run, verb, name = self._by_id[request.target], request.verb, request.name
-        # A signal or an update has a name; only an update needs a mock. The verbs "result" and "cancel" are fields.
+        # A signal or an update has a name, under which `messages` has its mock. A signal without a mock just succeeds.
+        # The mocks for the verbs "result" and "cancel" are the fields of those names.
         mock = (
             run.messages.get(name, _UNSET if verb == "update" else None)
             if name

@@ -1,8 +1,10 @@
 """Mock activities: their outcomes, and their durations on the virtual clock.
 
 With ``mocks={charge: InTurn(TimeoutError, Takes("2s", "paid"))}``, the first attempt of ``charge`` fails, and the
-second returns after two virtual seconds. This module turns any such mock into a function that the test's `World` calls
-in place of the activity.
+second returns after two virtual seconds. This module turns any such mock into a function that the test's `World`, its
+in-memory cluster, calls in place of the activity.
+
+The last two functions say whether a cancellation or a timeout ends such a simulated attempt early.
 """
 
 from __future__ import annotations
@@ -175,7 +177,8 @@ def is_interrupted(how: Halt, function: Callable[..., Any] | None, is_process: b
     """Return whether a cancellation ends a simulated attempt of an activity, as it would on a node.
 
     With `Halt.INTERRUPT`, a node cancels a task or kills a process. It cannot interrupt a synchronous function in a
-    thread, so that attempt goes on. With `Halt.LET_END`, any attempt goes on.
+    thread, so that attempt goes on. With `Halt.LET_END`, any attempt goes on. With `Halt.ABANDON`, any attempt ends,
+    since the node does not wait for its thread.
     """
     if how is Halt.INTERRUPT and function is not None and not is_process:
         return inspect.iscoroutinefunction(inspect.unwrap(function))

@@ -1,7 +1,17 @@
 """Terminal-independent tab completion for the debugger's prompt.
 
-It completes commands, step keys, files, names, fields, enum cases and values. The placeholders in a command's usage
-string (EXPR, FILE, KEY and so on) determine which of these are offered.
+The user types ``goto ch`` and presses Tab. The usage string of ``goto`` has the placeholder KEY, so the names of the
+run's steps are candidates, and ``charge`` is offered. Each placeholder selects its own candidates:
+
+    EXPR             variables, fields and values
+    FILE             files
+    KEY, ACTIVITY    steps and functions
+    MARK             the positions that the user has named
+    BRANCH           the run's concurrent branches
+
+They come from the `Session`, the debugger's state. ``session.run`` is the open run. ``session.trace`` has its *stops*,
+the points at which the debugger can pause, with the variables at each. ``session.draft`` is the source file being
+edited, and a ``code`` is one workflow in Python or in the `.rwf` language.
 """
 
 from __future__ import annotations
@@ -47,13 +57,14 @@ def suggest(session: Session, text: str) -> list[Suggestion]:
 def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     """Yield (typed prefix, candidate, description) for the input. The caller filters by prefix."""
     first, space, rest = text.partition(" ")
-    # Input that does not start with one certain command is completed as an expression.
+    # The first word may be an abbreviation. Unless a space follows it and it selects exactly one command, treat the
+    # input as an expression.
     usage = find_commands(first)[0].usage if space and len(find_commands(first)) == 1 else "EXPR"
     if not space or "COMMAND" in usage:
         yield from ((rest if space else first, name, each.help) for name, each in COMMANDS.items())
     if first in ("new", "signal", "update") and space:
         yield from _call_candidates(session, first, rest)
-    # An expression also follows `if`, `returns`, `fails`, "=" or an opening bracket.
+    # An expression also follows `if`, `returns`, `fails`, "=" or "(".
     if usage.strip("[]") == "EXPR" or re.search(r"\b(if|returns|fails) |[=(]", rest):
         yield from _expression_candidates(session, text)
     else:
@@ -83,6 +94,7 @@ def _argument_words(session: Session, first: str, rest: str, usage: str) -> list
     """Return the words that may follow the command ``first``: its keywords, and the names that ``usage`` takes."""
     # The lowercase words of a usage string are its keywords, except for a prefix such as "event:".
     words = re.findall(r"(?<![\w-])[a-z]{2,}\b(?!:)", usage)
+    # Steps and functions are offered only as the first argument.
     if " " not in rest and re.search("KEY|ACTIVITY", usage):
         trace, steps = session.trace, [*pending_steps(session.run.root)]
         waits = [*(each.wait.path for each in steps), *(each.name for each in steps)]
@@ -104,6 +116,8 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
             callee.definition.name: (callee, callee.inputs()) for callee in session.draft.codes
         }
     else:
+        # Offer the messages that the run or its children wait for, and those that this trace has waited for earlier.
+        # Each item of `waits` is (trace, wait).
         kind = SignalWait if command == "signal" else UpdateWait
         waits = [(s.history.trace, s.wait) for s in pending_steps(session.run.root)]
         waits += [(session.trace, wait) for _, wait in session.trace.steps.values()]
@@ -115,7 +129,8 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
     name, bracket, arguments = rest.partition("(")
     if not bracket:
         for callee, (code, fields) in calls.items():
-            # Complete up to the first field's name. A single value has the empty name, and no fields close the call.
+            # Complete up to the first field, as in `approve(by=`. A field with an empty name stands for a single value,
+            # and gives `approve(`. Without any fields, the completion is `approve()`.
             first = next((key and key + code.name_separator for key in fields), ")")
             yield name, f"{callee}({first}", code.call_text(callee, fields)
     elif name in calls and (prefix := re.search(r"(?:^|,)\s*(\w*)$", arguments)):

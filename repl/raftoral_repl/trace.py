@@ -1,16 +1,22 @@
 """Replays a history once and records a *stop* for each statement, event and error.
 
-A stop holds its location and a short string for each variable, so moving in either direction is a list lookup. It
-holds no live objects, because Python code mutates them. Anything that needs the objects, such as evaluating an
-expression, replays again (`Trace.visit`). That replay is discarded, so an expression cannot change the trace.
+A user of the debugger steps backwards through a run, and wants to see what ``total`` was three statements ago. A
+generator cannot run backwards, so everything that the debugger shows is recorded in advance.
+
+A stop holds its location and a short string for each variable, so moving in either direction is a list lookup. It holds
+no live objects, because Python code mutates them. Anything that needs the objects, such as evaluating an expression,
+replays again (`Trace.visit`). That replay is discarded, so an expression cannot change the trace.
 
 A *position* is a count of events; ``at`` is an index into `Trace.stops`. A step's *path* is its name within the
 run, such as ``pages[7]/fetch``.
 
 `Trace` holds the result. Two subclasses of the interpreter, `Replay`, do the work: `_Recorder` makes the stops, and
-`_Visitor` returns to some of them. The running code reports its statements to either. A *branch* is one of a run's
-concurrent strands, and a ``wait`` is a pending step. A bug in workflow code *parks* the run: it stops until the code is
-fixed.
+`_Visitor` returns to some of them. Each is a `Listener`: the running code calls its method ``statement`` before every
+statement, as long as its attribute ``running`` is set. Both replay in *lockstep*, in which the code pauses at each
+event that it yields until the history's event is fed. So statements and events appear in their true order.
+
+A *branch* is one of a run's concurrent strands, and a ``wait`` is a pending step. A bug in workflow code *parks* the
+run: it stops until the code is fixed.
 """
 
 from __future__ import annotations
@@ -52,7 +58,7 @@ T = TypeVar("T")
 STOPS_MAX: Final = 500_000
 """Maximum number of stops in a trace, in case the code loops forever."""
 PURE_STOPS_MAX: Final = 100_000
-"""After this many statements in pure functions, further calls are stepped over."""
+"""After this many statements in the pure functions of a `.rwf` file, further calls of them are stepped over."""
 # Stands for the last value of a variable that has not been formatted yet.
 _UNSEEN: Final = object()
 
@@ -132,7 +138,8 @@ class Trace:
         """Lines that explain why the replay stopped before the end of the history."""
         with closing(_Recorder(self)) as recorder:
             self._record(recorder)
-            # A step is withheld if it is clean-up after a bug. No node has started it.
+            # After a bug, a node may withhold the clean-up code, such as a `finally` block. Leave out the steps that it
+            # has not started for that reason.
             self.waits = {p: w for p, w in recorder.waits.items() if not recorder.is_withheld(w)}
             """The steps that are pending at the end."""
             # The messages of the bugs that park the run at the end.
@@ -140,8 +147,8 @@ class Trace:
             self.cause = recorder.cause()
             """The stop that raised the error that ended or parked the run, if any."""
         self.child_at_stop = {at: path for path, at in self.child_stops.items()}
-        # The cache of `evaluate_everywhere`: expression -> (the user's names that it was evaluated with, texts by
-        # stop).
+        # The cache of `evaluate_everywhere`. For each expression, it has the variables that the user had defined with
+        # `let`, and the resulting text at each stop.
         self._texts: dict[str, tuple[object, dict[int, str]]] = {}
 
     def _record(self, recorder: _Recorder) -> None:
@@ -249,7 +256,7 @@ class Trace:
             visitor.feed_all(self.history[:first])
             visitor.traced_frame = self.stops[0].frame
             with self.code.tracing(visitor):
-                # This also sets the visitor's position to each event's stop.
+                # The loop variable is `visitor.at`, so the visitor moves to each event's stop before it gets the event.
                 for visitor.at, data in zip(
                     self.event_stops[first:], self.history[first:], strict=False
                 ):
@@ -468,7 +475,8 @@ class _Visitor(Replay):
         self._targets, self._last_target = targets, max(targets)
 
     def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
-        # Search instead of taking the next stop: a memoized function ran only in the first replay.
+        # Search for the matching stop instead of taking the next one. The body of a cached function may have run only
+        # in the first replay, so its stops must be skipped.
         for at in range(self.at + 1, len(self._stops)):
             stop = self._stops[at]
             # The first replay has no such statement before the next event, so ignore it.

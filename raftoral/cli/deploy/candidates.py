@@ -92,7 +92,7 @@ def as_first_deployed(http: Client, candidate: Candidate) -> Candidate:
     from raftoral.errors import UnknownDefinition
 
     local = candidate.definition
-    # All releases compute the same definition for this code.
+    # This code has no earlier form, so there is no need to ask the cluster.
     if local.earlier_form() is local:
         return candidate
     try:

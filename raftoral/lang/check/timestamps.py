@@ -1,7 +1,7 @@
 """Advice for a `.rwf` diagnostic about a string or an int that stands where a timestamp belongs.
 
 A timestamp is written without quotes, and with a time and a zone: ``2026-05-01T12:00:00Z``. In quotes it is a string. A
-bare date such as ``2026-05-01`` is an int.
+bare date such as ``2026-05-01`` is read as a subtraction, and so is an int.
 """
 
 from __future__ import annotations

@@ -8,10 +8,13 @@ So the code runs on past each difference, and every step gets its recorded resul
 (`raftoral.replay.checking.steps`). What follows the first difference is therefore a supposition. A step without a
 recorded result ends the comparison, and the run is then never counted as the same.
 
-Both sides are lists of `Step`: ``old`` from the history, and ``new`` from the code. A step's ``name`` identifies it on
-both sides, and ``text`` displays it. The run's end is a step too, with the path `END`.
+Both sides are lists of `Step`: ``old`` from the history, and ``new`` from the code. A step's ``path`` is its name in
+the run, such as ``pages[7]/fetch``. Its ``name`` is the pair of that path and the number of earlier steps with the same
+path, and identifies it on both sides. ``text`` displays it. Its ``kind`` is a word such as ``compute`` for an activity,
+``ask`` for a request to another run, or ``receive`` for a signal. The run's end is a step too, with the path `END`.
 
-`raftoral.testing.preview` sums these results up over many runs.
+`what_if` compares the steps' values, their order, and the responses to updates. `_Limits` compares their time limits.
+`raftoral.testing.preview` sums the results up over many runs.
 """
 
 from __future__ import annotations
@@ -186,7 +189,8 @@ def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tupl
     """Yield the place, the old value and the new value of each change in what two steps of one kind send."""
     was, now = old.arguments, new.arguments
     if isinstance(was, ChildCall):
-        # Its version is left out, since a new number is no decision.
+        # A child's version is not compared, since a new number is no decision of the code. `close` says what happens to
+        # the child when its parent ends.
         yield from _leaves(was.name, now.name, " workflow")
         yield from _leaves(was.close, now.close, " on close")
         yield from _arguments(was.input, now.input)
@@ -202,7 +206,7 @@ def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tupl
 
 
 def _changed_call(old: Any, new: Any, names: Sequence[str]) -> Iterator[tuple[str, Any, Any]]:
-    # A recorded call is `[activity, args, kwargs]`, or `[activity, digest, size]`.
+    # A recorded call is `[activity, args, kwargs]`, or `[activity, digest, size]` if its arguments are long.
     old_activity, old_args, old_kwargs = old
     new_activity, new_args, new_kwargs = new
     if str(old_activity) != str(new_activity):
@@ -211,8 +215,8 @@ def _changed_call(old: Any, new: Any, names: Sequence[str]) -> Iterator[tuple[st
         yield " has other arguments", Absent, Absent
     else:
         found = [*_arguments(old_args, new_args, names), *_arguments(old_kwargs, new_kwargs)]
-        # The calls differ, so report that even if no argument does. A call omits the fields that have their defaults,
-        # and only a digest covers those.
+        # The calls differ, so report that even if no argument does. The change may be in a field that has its default
+        # value: a recorded call omits those, and keeps only a digest that covers them.
         yield from found or [(" has other arguments", Absent, Absent)]
 
 
@@ -250,7 +254,7 @@ def _moved(old: dict[tuple[str, int], Step], new: list[Step]) -> Iterator[Differ
 
 
 class _Limits:
-    """Compares the sleeps, timeouts and deadlines of one run. A replay ignores them, since a timer keeps its end."""
+    """Compares the sleeps, timeouts and deadlines of one run, which are not among a step's ``arguments``."""
 
     def __init__(self, past: Past, events: Sequence[Event]) -> None:
         self._past = past
@@ -271,6 +275,7 @@ class _Limits:
         """Yield the change of a step's time limit, if any, and those of its other options."""
         if new.kind not in _TIMED:
             return
+        # The same step as the run's original code yields it. Only that code shows the options.
         own = self._own_steps().get(old.name)
         if own and own.options and new.options:
             for field, word in _OPTIONS.items():
@@ -308,7 +313,7 @@ class _Limits:
             waited = times[self._last[old.path]] - times[old.position - 1]
             return limit if new.kind == "receive" and waited <= SETTLING_MS else None
         timer: Any = self._events[position]
-        # Newer histories record the length or the date that the code gave.
+        # For a `SleepUntil` or an unnamed `Sleep`, newer histories record the date or the length that the code gave.
         if limit is not None and (asked := getattr(timer, "asked", 0)):
             return Limit(asked, limit.is_date)
         if limit is not None and limit.is_date:

@@ -9,12 +9,17 @@ Stand-ins need no commands of their own. Each is added as a *draft*, a version t
 command retires it. If the node dies between the two, the leader of group 0 retires the draft, and never activates it
 (`raftoral.runtime.definitions.drafts`).
 
-Later, real code may be released under a stand-in's number. The *catalog* of versions, which group 0 stores, has two
-rules against that: version numbers only grow, and a removed number can be used again only by the code that had it. So
-`StandIns.make_room` removes the higher stand-ins, gives this one the new code, and removes it too. The deploy then
-succeeds as usual.
+Later, real code may be released under a stand-in's number. The *catalog* of versions, which Raft group 0 stores, has
+two rules against that: version numbers only grow, and a removed number can be used again only by the code that had it.
+To release version 1 in a cluster that has only the stand-ins 1 and 2, `StandIns.make_room` takes three steps:
 
-A number is *unreleased* if only a stand-in has had it. `NOTE` marks the changes that this module makes.
+    remove stand-in 2                  no higher number is left
+    give stand-in 1 the new code       the number 1 belongs to that code
+    remove it too                      the deploy can add version 1 as usual
+
+A number is *unreleased* if only a stand-in has had it. The catalog stores a note with a version's state, and `NOTE` is
+the one that marks a stand-in. ``topology`` is this node's replica of group 0, and a ``meaning_hash`` is the hash of a
+version's code.
 """
 
 from __future__ import annotations
@@ -84,8 +89,9 @@ class StandIns:
             at for at, each in enumerate(definitions) if not is_stand_in(each) or self.can_add(each)
         ]
         kept.sort(key=lambda at: definitions[at].version)
-        # A deploy says for each definition which checks it has passed, and against which deployed code. These two lists
-        # must be reordered with the definitions, but may be shorter.
+        # For each definition, `checks` has the summary of its replay check, and `checked_against` the hash of the
+        # deployed code whose runs were replayed. Both lists must be reordered with the definitions. They are empty if
+        # no check was run.
         checks, checked = dict(enumerate(command.checks)), dict(enumerate(command.checked_against))
         return replace(
             command,
@@ -137,12 +143,13 @@ class StandIns:
             # Only its name, number and hash matter, so its other fields are empty.
             await self.add([Definition(name, version, "python", state.meaning_hash, "", "", empty)])
         await self.retire_drafts()
-        # Each step reads the catalog again, since another node may be doing the same. To amend is to replace the code.
+        # Each of the next steps reads the catalog again, since another node may be taking them too. First give the
+        # stand-in the new code.
         if (old := catalog.find(*key)) and is_unreleased(*key):
             await self._routing.propose(
                 MANAGEMENT, AmendVersion(new.encode(), old.meaning_hash).encode()
             )
-        # The numbers come newest first, so this asks whether all higher stand-ins are gone.
+        # Then remove it, if all higher stand-ins are gone. `version_numbers` returns the highest number first.
         if catalog.version_numbers(topology, name)[:1] == [version] and is_unreleased(*key):
             with suppress(DefinitionRefused):
                 await self._remove(name, version)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 async def prepare(asks: Asks, group: GroupId, message: send_queue.Forward) -> bytes:
-    """Return the command that delivers an event from ``group``. This needs no workflow code."""
+    """Return the command that delivers an event from ``group``, in a form that its subscriber can read."""
     encryption = asks.routing.encryption
     payload = send_queue.shared_payload(asks.routing.state(group), message)
     # The group drops a shared payload when the last message that needs it is done.

@@ -71,8 +71,8 @@ class ExitGate(Runner):
             return [each for each in attempts if not each.over]
 
         with logging_awaited(running):
-            # Wait until none is running, but for at most one grace period. The second argument tells `wait` whether a
-            # longer wait may follow.
+            # Wait until none is running, but for at most one grace period. While the second argument returns any
+            # attempt, `wait` expects the longer wait below, and does not end the process when the period is over.
             await wait.for_grace(lambda: not running(), running)
             # Then keep waiting, by default without a limit. That is safe only if the node's stop comes next. If another
             # thread or `atexit` hook has yet to run, an attempt may be waiting for it, as for an event that the hook

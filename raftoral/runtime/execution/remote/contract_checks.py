@@ -89,8 +89,8 @@ async def check_workers(
     """
     view = WorkerCheckView(mismatches=[], warnings=[])
     names = lang.compile.activities(definition.ir) if definition.kind == "rwf" else ()
-    # For each (activity, signature), the session to ask. Skip those of nodes, and of workers that are stopping or have
-    # stopped responding.
+    # For each (activity, signature), the connection (`Session`) to ask. Other nodes have sessions too, which are
+    # skipped. So are workers that are stopping or have stopped responding.
     chosen = {
         (name, each.offers[name].signature): each
         for each in sessions
@@ -109,8 +109,9 @@ async def check_workers(
             view.mismatches.append(
                 f"{definition} does not match the activities of worker {session.name}: {result}"
             )
-    # Warn of the activities that nobody has checked. Each node checks its own (`by_node`). So those that remain among
-    # the activities of other processes (`elsewhere`) are only on workers that are not connected.
+    # Warn of the activities that nobody has checked. Each node checks its own (`by_node`). `elsewhere` has the
+    # activities that may need another process. If no node has one of those, and no worker was asked about it, its
+    # workers are gone, stopping or silent.
     checked = {name for name, _ in chosen}.union(
         *(each.activities for each in offers.by_node.values())
     )
