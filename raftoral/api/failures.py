@@ -52,7 +52,7 @@ _STATUS: Final[tuple[tuple[type[errors.RaftoralError], int], ...]] = (
 
 def status_of(error: errors.RaftoralError) -> int:
     """Return the HTTP status of an error."""
-    # A `temporary` error of the caller is a limit that passes by itself, so the same request may succeed later.
+    # After a `UsageError` that is marked `temporary`, as for a full mailbox, the same request may succeed later.
     if error.temporary and isinstance(error, errors.UsageError):
         return 429
     return next(status for kind, status in _STATUS if isinstance(error, kind))

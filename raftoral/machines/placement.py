@@ -35,7 +35,8 @@ def chains(counts: tuple[int, ...]) -> tuple[tuple[GroupId, ...], ...]:
     """Return the groups that each slot has belonged to, oldest first. Stored runs depend on this formula.
 
     ``counts`` are the numbers of groups that the cluster has had. After each growth, groups differ by at most one slot.
-    A new group takes its slots from as few older ones as possible, since its ids depend on those.
+    A new group takes its slots from as few older ones as possible. It may create an id only if the older groups of the
+    slot do not have that id, so those must be asked.
     """
     chain = [[GroupId(1 + slot % counts[0])] for slot in range(SLOTS)]
     for before, count in pairwise(counts):

@@ -66,7 +66,7 @@ def digest_of(path: str, value: object) -> bytes:
 
 
 def _inputs(reader: Reader, run: Run, start: int, stop: int) -> Iterator[tuple[int, Any]]:
-    """Yield the messages and results between two positions of a history, each after its position."""
+    """Yield (position, event) for each message and result between two positions of a history."""
     events, _ = runs.page(reader, run, start, stop - start) if start < stop else ([], [])
     for position, data in enumerate(events, start):
         if any(history.is_kind(data, kind) for kind in (*_MESSAGES, *_RESULTS)):
@@ -100,24 +100,29 @@ def is_tied(reader: Reader, run: Run, replay: Replay, path: str, secret: TokenSe
 
     This assumes that the messages which the restore has lost were sent again.
     """
+    # The time of the restore, until which the lost cluster may have worked.
     restored_at = restored_runs.lost_until(reader)
     # `secret` is the cluster's key for tokens, and `since` the time at which it was created.
     if not secret.data or secret.since >= restored_at:
         return False  # The lost cluster did not have this key.
-    # A run that was started again after the restore has its earlier lineage only if an outbox, a schedule or a parent
-    # has started it. A child (its id has a slash) does not count, since its parent may pass another input. Nor does a
-    # run that has started a further history, whose `generation` is above 0.
+    # If the run's first event (position 0) is from after the restore, its start was repeated. The token is then tied
+    # only if the run has the same lineage and input as before. The lineage is the same only if it is *inherited* from
+    # an outbox (the application's table of starts), a schedule or a parent. But a child, whose id has a slash, may have
+    # got another input from its parent. A later history of a run (`generation` above 0) may have another input too.
     has_same_start = lineage.is_inherited(run) and "/" not in run.id and not run.generation
     if _is_repeated(reader, run, 0) and not has_same_start:
         return False
-    # A repeated step may have returned something else, and other branches may be ahead of where they were. So all
-    # inputs since the restore must be messages, and then the callback must be in no parallel branch.
+    # Check the inputs since the restore. A result breaks the tie, since a repeated step may have returned something
+    # else. A message is the same as before, but if the callback is in one of several parallel branches, the message may
+    # have reached another branch earlier or later than it did then. `fan_out_of` is 1 if the callback has no branch
+    # beside its own.
     is_alone = replay.fan_out_of(path) == 1
     return all(is_alone and isinstance(each, _MESSAGES) for each in _repeated(reader, run, 0))
 
 
 def is_outdated(reader: Reader, run: Run, callback: CallbackWait) -> bool:
     """Return whether a restored run has had an input since it opened a callback, which the token does not cover."""
+    # Find the position at which the callback was opened. If it is not in the history yet, no input can follow it.
     events = enumerate(runs.live_history(reader, run.id))
     openings = (
         position
@@ -129,7 +134,7 @@ def is_outdated(reader: Reader, run: Run, callback: CallbackWait) -> bool:
 
 
 def _repeated(reader: Reader, run: Run, start: int) -> list[Any]:
-    """Return the inputs from a position on that have a value, and that the backup did not have."""
+    """Return the inputs from position ``start`` on that have a value, and that were appended after the restore."""
     return [
         event
         for position, event in _inputs(reader, run, start, run.length)

@@ -62,6 +62,7 @@ class Core:
         hard_state, conf = reader.initial_state()
         self.config = config
         self.trace = config.trace
+        """An optional recorder of each step, which never affects the behaviour."""
         self.id = config.id
         self.log = RaftLog(reader, applied, config.kept_bytes_max, stored_only=config.pipelined)
         self.term: Term = NO_TERM
@@ -168,7 +169,8 @@ class Core:
         message = tuple.__new__(Message, (*head, entries, reject, reject_hint, context, snapshot))
         if self.trace is not None:
             self.trace.sent(self, message)
-        # A pipelined host, which overlaps its `Ready` batches, delivers the messages to this member itself.
+        # A message to this member itself normally goes to `loopback`. A *pipelined* host, which takes a `Ready` before
+        # it has finished the previous one, gets it in `messages_after_sync` instead, and delivers it after the sync.
         if to == self.id and not self.config.pipelined:
             self.loopback.append(message)
         elif type_ in _AFTER_SYNC:
@@ -362,7 +364,8 @@ class Core:
         if self.transferee:
             raise ProposalDropped(f"leadership is being handed over to node {self.transferee}")
         uncommitted = self.uncommitted_bytes
-        # Always accept an empty proposal, and a proposal of any size if nothing is uncommitted.
+        # The limit bounds the memory for entries that cannot commit. An empty proposal adds nothing, and is exempt. So
+        # is any proposal while nothing is uncommitted, or one above the limit could never be accepted.
         if uncommitted and size and uncommitted + size > self.config.uncommitted_bytes_max:
             raise ProposalDropped(
                 f"{uncommitted:,} bytes of proposals are not committed yet; slow down"
@@ -431,7 +434,9 @@ class Core:
         if self.role is not Role.LEADER:
             return
         own = self.progress.get(self.id)
-        if own is None or own.is_learner:  # This leader has been removed or demoted.
+        # This leader has been removed, or demoted to a *learner*, a member without a vote. `on_removal` says whether it
+        # steps down at once, hands over, or stays.
+        if own is None or own.is_learner:
             if self.config.on_removal is OnRemoval.STEP_DOWN:
                 self.become_follower(self.term, NO_NODE)
             elif self.config.on_removal is OnRemoval.HAND_OVER:
@@ -440,6 +445,7 @@ class Core:
                 replication.broadcast_heartbeat(self)
             return
         self.removal_index = NO_INDEX
+        # Without voters, there is no majority to compute.
         if not self.membership.voters:
             return
         # The quorum has changed, so entries and reads that lacked a majority may have one now.
@@ -469,6 +475,7 @@ class Core:
     def _new_progress(self, node: NodeId, *, is_new: bool) -> Progress:
         """Return a member's initial progress. ``is_new`` means that a membership change has just added it."""
         config = self.config
+        # This limits the appends that the member has yet to acknowledge.
         inflights = Inflights(config.inflight_max, config.inflight_bytes_max)
         if is_new:
             # Start by sending a new member our last entry, to find out what it has. Mark it active, so that it has time
@@ -476,6 +483,7 @@ class Core:
             progress = Progress(Index(max(self.log.last, 1)), inflights)
             progress.active = True
             return progress
+        # The first argument is the next index to send. Assume that the member has all entries, until it rejects one.
         progress = Progress(Index(self.log.last + 1), inflights)
         if node == self.id:
             progress.match = self.log.last

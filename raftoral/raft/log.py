@@ -128,6 +128,7 @@ class RaftLog:
     ) -> None:
         self._reader = reader
         self._stored_only = stored_only
+        # Compacted entries are in a snapshot, and so count as applied.
         self.applied: Index = Index(max(applied, reader.first_index() - 1))
         self.applying: Index = self.applied
         self.applying_bytes = 0
@@ -141,6 +142,7 @@ class RaftLog:
         self.pending_snapshot: Snapshot | None = None
         """A snapshot from the leader that has replaced the log, until the host reports it installed."""
         self.snapshot_offered = False
+        """Whether a `Ready` has handed the `pending_snapshot` to the host."""
         # The entries from `_entries_first` to `last`, in order. Those after `stable` exist only here.
         self._entries: list[Entry] = []
         self._entries_first: Index = Index(self.last + 1)
@@ -303,7 +305,8 @@ class RaftLog:
         if not self.matches(prev_index, prev_term):
             return None
         last_new = Index(prev_index + len(entries))
-        # The entries overlap this log, so a repeated append must not truncate what follows them.
+        # The entries overlap this log. Skip those that it has, or a late copy of an earlier append would cut off the
+        # entries that have followed.
         if prev_index < self.last:
             entries = self._skip_matching(entries)
         if entries:
@@ -333,7 +336,10 @@ class RaftLog:
 
     @property
     def storage_is_ahead(self) -> bool:
-        """Whether the storage already holds a snapshot that is newer than the applied index."""
+        """Whether the storage already holds a snapshot that is newer than the applied index.
+
+        That happens because a streamed snapshot is written to the storage before its message reaches this member.
+        """
         return self._reader.first_index() - 1 > self.applied
 
     # -------------------------------------------------------------- feedback from the host

@@ -62,6 +62,7 @@ def resend(
     with asyncio.Runner() as runner:
         for each in outboxes:
             rows = runner.run(each.resendable_rows(millis_since_epoch(since)))
+            # The rows come newest first.
             for row in reversed(rows):
                 render.line(f"row {row}: {row.error}")
             print(f"{plural(len(rows), 'row')} to resend")

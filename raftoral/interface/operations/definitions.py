@@ -75,6 +75,7 @@ def _check_failure_limit(value: object) -> float:
     return number
 
 
+# A `Kind` takes, in this order: the check of a Python value, its JSON type, its writer, and its reader.
 _DEFINITION = Kind(
     lambda value: arguments.instance_of(_definition_class(), "a Definition")(value),
     str,
@@ -113,7 +114,8 @@ class Deploy(
     often. That needs `min_runs` runs (default: 20), including live ones.
     """
 
-    what: Annotated[str, Wire("source")]  # The text of the source.
+    # The text of the source. `Wire` gives the field's name in a request.
+    what: Annotated[str, Wire("source")]
     path: str = "<text>"
     percent: Percent = 100
     max_failed: MaxFailed = None

@@ -71,8 +71,8 @@ def lasting_work(events: Sequence[Event]) -> set[int]:
         if path in outcomes:
             # An activity counts once, at its last event.
             return at == last_of_step[path] and outcomes[path].may_have_effect
-        # `UpdateAnswered` is an update that was handled at once. Any other is first accepted, and gets its response
-        # later.
+        # These count only if they have succeeded (`ok`). `UpdateAnswered` is an update that was handled at once. Any
+        # other update is first accepted, and gets its response later, with an `UpdateResponded`.
         if isinstance(event, CallbackEnded | ChildEnded | UpdateAnswered | UpdateAccepted):
             return event.ok
         if isinstance(event, UpdateResponded):
@@ -86,7 +86,8 @@ def lasting_work(events: Sequence[Event]) -> set[int]:
 def unfinished_children(events: Sequence[Event]) -> dict[int, str]:
     """Return the ids of the awaited children that did not complete, by the positions of their requests.
 
-    Only their own histories show whether they did lasting work.
+    Only their own histories show whether they did lasting work. A ``detached`` child is not awaited, and one that was
+    started as ``cleanup`` does no lasting work.
     """
     completed = {each.path for each in events if isinstance(each, ChildEnded) and each.ok}
     return {
@@ -106,8 +107,8 @@ def may_have_worked(run_id: str) -> Generator[Read, Generation | None, bool]:
         if (generation := (yield request)) is None:
             return True
         events = [*map(decode, generation.events)]
-        # An attempt in flight has no event. So a run that was terminated, or whose history has not ended (with a
-        # `GenerationEnd`), may have done work that its history does not show.
+        # An attempt that is still running has recorded no result. So a run that was terminated, or whose history has
+        # not ended (with a `GenerationEnd`), may have done work that its history does not show.
         match events[-1]:
             case RunEnded("terminated"):
                 return True

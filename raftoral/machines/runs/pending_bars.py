@@ -57,7 +57,7 @@ def add(context: CommandContext, command: commands.AddPendingBar) -> Result:
     # The generation differs if the run has started another history since the command was proposed, as by a retry.
     if run is not None and run.generation == command.generation and context.txn.get(key) is None:
         context.txn.put(key, pack_record((run.id, run.encode(), command.path, command.keys)))
-        # Tell this node that there is a bar to write.
+        # Each member applies this command, and learns from the event that there is a bar to write.
         context.events.append(BarPending())
     return ok_result()
 

@@ -68,14 +68,14 @@ class StopWait:
         """Poll ``is_done`` for at most ``seconds``."""
 
         def poll() -> bool:
-            # `storing.listeners` are global callbacks that tell other processes that this stop is still making
-            # progress. Those need such a sign once the stop may outlast its grace period.
+            # `storing.listeners` are global callbacks that show other processes that this one is still alive. Those
+            # need such a sign once the stop may outlast its grace period.
             if self._has_waited:
                 for listener in [*storing.listeners]:
                     listener()
             return is_done()
 
         self._has_waited |= self.is_unlimited and bool(has_unrepeatable())
-        # The command line has scheduled the end of the process for just after the grace period. Suspend that.
+        # If the command line runs this process, it has scheduled an exit for just after the grace period. Suspend that.
         with hard_exit.prevented() if self._has_waited else nullcontext():
             await poll_until(poll, seconds)

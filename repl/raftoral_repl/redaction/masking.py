@@ -106,7 +106,12 @@ class Masker:
     def add_derived(self, recorded: Any, regenerated: Any) -> None:
         """Treat as secrets the strings and bytes that the code no longer produces from the dummy values.
 
-        Each is masked by its counterpart, if it has one, so that a result that echoes an argument still equals it.
+        The code may derive a value from a secret. With the secret "ann" it has produced "ANN" (``recorded``), and with
+        the mask "001" it produces "001" (``regenerated``). "ANN" reveals the secret too, so from here on it is
+        replaced.
+
+        If both values have the same number of texts, each text is replaced by the one at its position. An activity's
+        result that echoes its argument then still equals that argument. Otherwise the text gets a new mask.
         """
         old, new = [*self._texts(recorded)], [*self._texts(regenerated)]
         kept = {*new}
@@ -167,6 +172,8 @@ class Masker:
 
     def value(self, value: Any, *, secret: bool = False) -> Any:
         """Mask a value recursively. ``secret`` means that it lies within a redacted field or step."""
+        # `like` returns the values that an enum or a `Literal` allows in place of this one; None if it is of neither. A
+        # secret choice becomes the first of them, also where it occurs again outside a redacted field.
         choices = self._choices.like(value)
         if choices and (secret or (isinstance(value, str) and value in self._masks)):
             return self._choose(value, choices[0])
@@ -206,8 +213,8 @@ class Masker:
         items = [self.value(v, secret=self._is_secret(k) or secret) for k, v in value.items()]
         if _inner_tag(value)[:1] == RECORD:
             return _retagged(value, dict(zip(value, items, strict=True)))
-        # Stored keys are strings. If they were something else, `extra` has the original keys, or the one tag that they
-        # share.
+        # Stored keys are strings. If the original keys were something else, `extra` has a list of them, or just the tag
+        # that they all share, such as "$int". Rebuild them, so that each mask gets its key's type.
         originals = getattr(value, "extra", None)
         if isinstance(originals, str):
             originals = [int(k) if originals == "$int" else tagged(originals, k) for k in value]

@@ -68,7 +68,7 @@ class StallCheck:
         self.due_at = now + CHECK_EVERY_S
         suspects, self._suspects = self._suspects, {}
         self.have_stalled = {each for each in self.have_stalled if each in self._cache}
-        # The suspects are forgotten too, so their counts start again.
+        # Examine nothing. `_suspects` stays empty, so the count of each suspect starts again afterwards.
         if not may_act:
             return []
         unchecked = self._unchecked or [*self._cache]
@@ -80,8 +80,8 @@ class StallCheck:
                 continue
             # `core` is the run's state machine, and `run` its stored record.
             run = cached.core.run
-            # Any sign of life changes this: a new owner (`epoch`), an event (`length`), a heartbeat (`events_beside`),
-            # or another try of a failed action (`retries`).
+            # Any sign of life changes this: a new owner (`epoch`), an event in the history (`length`) or outside it,
+            # such as a heartbeat (`events_beside`), or another try of a failed action (`retries`).
             state = (run.epoch, run.length, run.events_beside, cached.retries, neglected)
             previous, sightings = suspects.get(run_id, (None, 0))
             sightings = sightings + 1 if state == previous else 1
@@ -93,7 +93,7 @@ class StallCheck:
                 cached.core.obstacles.add(Kind.STALLED, stalls.REASON + neglected)
                 self.have_stalled.add(run_id)
                 stalled.append(run_id)
-        # The longer a replay takes, the more rarely a run is loaded.
+        # Keep to `LOAD_SHARE`: if a replay takes 0.1 s, load at most one run in 100 s.
         if now - self._loaded_at < replay_s / LOAD_SHARE:
             return stalled
         self._loaded_at = now
