@@ -49,9 +49,13 @@ def note_write(connection: BaseDatabaseWrapper) -> None:
 
 
 def refuse_if_real(connection: BaseDatabaseWrapper) -> None:
-    """Raise the error of an unreachable database, which background work retries. The alias must be avoided."""
+    """If ``connection`` would reach the real database, raise the error of an unreachable one, so that work is retried.
+
+    Call this only for an alias that `is_avoided`.
+    """
     name = connections.settings[connection.alias]["NAME"]
-    # A copy, since the runner may restore the real name between this check and the connecting.
+    # Give the connection its own copy of the settings. After the tests, the runner puts the real name back into the
+    # shared ones, and that may happen between this check and the opening of the connection.
     connection.settings_dict = {**connection.settings_dict, "NAME": name}
     if name == _real_names.get(connection.alias):
         raise OperationalError("this node of a test waits for the test database")

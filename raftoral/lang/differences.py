@@ -90,14 +90,17 @@ def _compare(old: Unit, new: Unit) -> dict[str, bool]:
         fits = read.fits(result, new_result)
         if result != new_result:
             read.add(f"update {name} has a different result type", breaks=not fits)
+    # A caller sends the name of a query, and reads its value.
     for (name, kind, *_), (_, new_kind, *_) in sent.names("query", old.queries, new.queries):
         read.type(f"query {name}", kind, new_kind)
+    # ``raises`` names the errors with which a run may fail. ``errors`` has the fields of those that are declared.
     errors, new_errors = dict(old.errors), dict(new.errors)
     for name in new.raises:
         if name not in old.raises:
             read.add(f"error {name} is new", breaks=False)
         elif name in errors and name in new_errors:
             read.fields(f"error {name}", errors[name], new_errors[name])
+    # A caller completes a callback by sending its result.
     callbacks, new_callbacks = _callback_types(old), _callback_types(new)
     for name in callbacks.keys() & new_callbacks.keys():
         kinds, now = callbacks[name], new_callbacks[name]
@@ -166,6 +169,7 @@ class _Comparison:
         """Return whether a change of type is safe, apart from its records and enums, which `finish` compares."""
         # Values flow from old callers to the new version, or from the new version to old readers.
         given, wanted = (old, new) if self._is_sent else (new, old)
+        # `old[0]` is the kind of a type, and `old[1]` the name of a record or enum, or else the type of the items.
         if old[0] == new[0] and old[0] in ("record", "enum"):
             if (pair := (old[0], old[1], new[1])) not in self._reached:
                 self._reached.append(pair)
@@ -177,6 +181,7 @@ class _Comparison:
         # Money without a stated currency accepts any.
         if given[0] == "money" and wanted == ["money", None]:
             return True
+        # A sender may pass any value as json.
         return bool(old == new) or (self._is_sent and new == ["json"])
 
     def finish(self) -> dict[str, bool]:
@@ -234,6 +239,7 @@ def _callback_types(unit: Unit) -> dict[str, dict[str, Node]]:
     todo = [unit.body]
     while todo:
         match todo.pop():
+            # The compiled body is nested lists too. This is the statement that opens a callback or an approval.
             case ["callback" | "approval", int(_slot), str(name), list(kind), _, _]:
                 kinds.setdefault(name, {})[show(kind)] = kind
             case list(parts) if parts[:1] != ["const"]:  # A constant's data may look like code.

@@ -34,7 +34,7 @@ from raftoral.lang.words import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-# A word after a dot, before a colon or before a single `=` is a name, not a keyword.
+# A word before a colon, or before a single `=`, is a name even if it is spelt like a keyword.
 _NAMED = r"(?=[ \t\r\n]*(?::|=(?![=>])))"
 _TIMESTAMP = r"\d{4}-\d\d-\d\d[Tt]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:[Zz]|[+-]\d\d:?\d\d)?\b"
 
@@ -68,6 +68,7 @@ class RwfLexer(RegexLexer):
             (r"\d+%", t.Number.Integer),
             (r"\d[\d_]*\.\d+", t.Number.Decimal),
             (r"\d[\d_]*", t.Number.Integer),
+            # A word after `.` or `?.` is a member's name, and never a keyword.
             (r"\??\.(?=\s*[a-z_])", t.Operator, "member"),
             (r"[a-z_]\w*" + _NAMED, t.Name.Variable),
             # These two are also keywords, as in `while c max 10`.
@@ -109,6 +110,7 @@ class RwfLexer(RegexLexer):
         # Escapes and interpolations, in both kinds of string. "hole" is the code in an interpolation's braces.
         "inside": [
             (r"\\u\{[0-9A-Fa-f]+\}|\\.", t.String.Escape),
+            # A brace opens an interpolation only if its `}` follows on the same line, perhaps after quoted strings.
             (r'\{(?=(?>(?:[^{}\n"]|"[^{}\n"]*")*)\})', t.String.Interpol, "hole"),
             (r"\{", t.String),
         ],

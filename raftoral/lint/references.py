@@ -7,13 +7,12 @@ That module finds all the code that a workflow may run, so that the hash of its 
     Compute("pay", charge, order)    a `Step` for `charge`, which runs outside the workflow
     getattr(self, f"on_{kind}")      a `Lookup` with the pattern "on_.*"
 
-A *piece* is one hashed function, class or module variable.
-
 A class is *instantiated* by some code if that may construct it, as ``Order(...)`` does. Only then is the class itself
-hashed. ``Order.KIND`` or an annotation just makes its members candidates.
+hashed. After a mere ``Order.KIND`` or an annotation, just those members of the class count that are used.
 
-The lists depend on the source alone, so all workflows share them. Their order determines the order in which the pieces
-are stored. `Names` resolves a name in the source to a `Target`: a part of the project, a builtin, or a library's name.
+The lists depend on the source alone, so `per_project` caches them for all workflows. Their order determines the order
+in which the hashed functions, classes and variables are stored. `Names` resolves a name in the source to a `Target`: a
+part of the project, a builtin, or a library's name.
 """
 
 from __future__ import annotations
@@ -125,6 +124,7 @@ class References:
     def __init__(self) -> None:
         self.attributes: set[str] = set()
         self.strings: set[str] = set()
+        # An ordered set.
         self.uses: dict[Mention | Inner | Step | Lookup | Alias, None] = {}
 
     def read_code(self, node: ast.AST, names: Names, *, instantiated: bool = True) -> None:
@@ -139,7 +139,9 @@ class References:
                     (child, instantiated) for child, _ in children if child is not annotation
                 ]
             case ast.FunctionDef() | ast.AsyncFunctionDef():
-                # `function.names` has the definitions of the function's local names.
+                # An inner function is recorded as a whole, and its body is read separately. `function.names` has the
+                # definitions of the enclosing function's local names. A definition that is not there is read like any
+                # other code.
                 inner = names.function.names.get(node.name)
                 if isinstance(inner, Function) and inner.node is node:
                     self.uses[Inner(inner)] = None
@@ -150,7 +152,7 @@ class References:
                 self.attributes.add(name)
                 self._reference(_resolve(node, names), instantiated=instantiated)
                 # `prices.total` uses just one member, so record no `Mention` of the module `prices`. That is for a
-                # module which is passed around as a value.
+                # module which is passed around as a value. `Order.KIND` does not construct `Order`.
                 is_module = isinstance(names.target(value), Module)
                 children = [] if is_module else [(value, False)]
             case ast.Call():
@@ -158,11 +160,14 @@ class References:
             case ast.Constant(str(text)):
                 self.strings.add(text)
             case ast.MatchClass(kwd_attrs=attributes):
+                # `case Order(total=0)` reads the attribute `total`, and constructs nothing.
                 self.attributes.update(attributes)
                 children = [(child, False) for child, _ in children]
             # `globals()[name]` is a lookup in this module.
             case ast.Subscript(ast.Call(ast.Name("globals")), key):
                 self._search(names.function.module, key)
+            # The next three cases name a class without constructing it: `list[Order]`, `Order | None`, `kind is Order`
+            # and `except Declined`. The body of the `except` may construct classes as usual.
             case ast.Subscript(value, key):
                 children = [(value, instantiated), (key, False)]
             case ast.BinOp() | ast.Compare():
@@ -188,9 +193,11 @@ class References:
                 # The lookup covers the members that it can match, so the module as a whole is not mentioned.
                 del arguments[0]
         is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
-        # `.compensate(activity, ...)`, but `Compute(key, activity, ...)`.
+        # The position of the step's function among the arguments: it comes first in `.compensate(activity, ...)`, which
+        # declares how to undo a step, and second in `Compute(key, activity, ...)`.
         callee_index = 0 if is_compensation else 1
-        # `names.effect` is the kind of step that a call describes, such as "Compute", or None.
+        # `names.effect` is the kind of step that a call describes, such as "Compute", or None. It says "Compute" for
+        # `Compute(...).retry(3)` too, but the arguments of that outer call have no activity.
         is_step = is_compensation or (
             names.effect(node) in _RUN_ELSEWHERE and not _is_chained(node)
         )
@@ -205,6 +212,7 @@ class References:
         # `RunRef(id).signal(..., start=order)` names a workflow that runs elsewhere too.
         if (started := names.started_by(node)) is not None:
             self.uses[Step(names.target(started.value))] = None
+        # A class is constructed if it is called. As an argument, it counts as constructed only in one of `_FACTORIES`.
         yield node.func, True
         for each in (*arguments, *node.keywords):
             if each is not started:
@@ -263,8 +271,9 @@ def _aliased(
     if isinstance(found, Variable):
         yield from ((found.module, each) for each in found.values if each is not None)
         return
-    # The index of a module lacks `type` statements, so such a name is unresolved, or seems external if it is imported.
-    # Find the (module, name) under which it would be defined, and search that module's statements.
+    # What remains is `type X = ...`. `Names` does not know such statements, so it resolves X to None, or to `External`
+    # if X is imported. So find the module and the name of the alias (`place`), and search that module's statements.
+    # There are three cases: a bare `X` of this module, an imported `X`, and `module.X`.
     place = (names.function.module, ast.unparse(node)) if found is None else None
     if isinstance(found, External):
         place = names.project.find(found.dotted, found.module)
@@ -284,7 +293,8 @@ def nested_class(_project: Project, owner: Class, name: str) -> Class | None:
     """Return the class ``name`` defined in the body of ``owner``, or None."""
     for part in owner.node.body:
         if isinstance(part, ast.ClassDef) and part.name == name:
-            # The index has the `Class` only as the owner of its methods. One without methods is created here.
+            # A `Module` does not list nested classes, but it lists their methods, and each method knows its `Class`.
+            # For a class without methods, create the `Class` here.
             owners = (each.owner for each in owner.module.functions if each.owner)
             return next((each for each in owners if each.node is part), Class(owner.module, part))
     return None

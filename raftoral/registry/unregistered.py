@@ -112,10 +112,11 @@ def refuse_namesake(registry: Registry, workflow: Workflow[Any, Any]) -> None:
         return  # All topics have the same code.
     at, used = location_of(workflow), location_of(registered)
     modules = [unwrap(each.function).__globals__ for each in (workflow, registered)]
-    # A script that is also imported has each of its functions twice.
+    # A script that is also imported is loaded twice, as `__main__` and under its own name. The two functions then have
+    # the same location, but different globals, and are the same code.
     if at == used and modules[0] is not modules[1]:
         return
-    # An allow comment at either function accepts the difference.
+    # The user can permit this with a comment at either function, as `how_to_allow` describes.
     if not any(slips.is_allowed(each, slips.CODE) for each in (at, used)):
         raise UsageError(
             f"workflow {workflow.name}: the function at {at.file}:{at.line} is not registered, so its runs would "

@@ -1,5 +1,6 @@
 """Keeps Raftoral's polls of SQLite from waiting for the application's writers.
 
+Raftoral polls the *outbox*, a table in the application's database with the signals that the application has committed.
 SQLite has one *write lock* for a database. Many applications take it at the start of each transaction, with a listener
 that sends ``BEGIN IMMEDIATE``. A poll would then wait for every writer, although it usually only reads.
 
@@ -23,8 +24,8 @@ _LOCKING_BEGIN: Final = re.compile(r"\s*BEGIN\s+(IMMEDIATE|EXCLUSIVE)\b", re.IGN
 def defer_write_lock(connection: sa.Connection) -> None:
     """Postpone a listener's ``BEGIN IMMEDIATE`` until the first write. Use the connection for one transaction.
 
-    A due timer first reads the outbox, the table of committed signals, so a long transaction of the application would
-    delay timers. The listener still runs, since it may also prepare the connection.
+    The outbox is also read before a timer fires, so otherwise a long transaction of the application would delay timers.
+    The listener still runs, since it may also prepare the connection.
     """
     deferred_begin = ""
     has_written = False
@@ -53,6 +54,6 @@ def defer_write_lock(connection: sa.Connection) -> None:
                 own.exec_driver_sql("BEGIN")
 
     sa.event.listen(connection, "before_cursor_execute", before_statement, retval=True)
-    # A connection's listeners run before those of its engine.
+    # A connection's listeners run before those of its engine, so `before_end` precedes the application's listener.
     sa.event.listen(connection, "commit", before_end)
     sa.event.listen(connection, "rollback", before_end)

@@ -6,7 +6,8 @@ sender, because the connection's handshake establishes both.
 Each size limit is checked before the bytes that it covers are buffered or parsed. Malformed input always raises
 `PeerError`, never another exception. The interface (feed bytes, then fetch the next event) follows h11.
 
-``group`` is the id of a Raft group. Frames that concern no single group carry `MANAGEMENT`, which is 0.
+``group`` is the id of a Raft group. Frames that concern no single group carry `MANAGEMENT`, which is 0. The
+exception is a HELLO, which uses that field to say whether its sender supports PROOF.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ class Kind(IntEnum):
     # A sign of life, and the messages of the Raft protocol.
     BEAT = 2  # wall clock in ms
     RAFT = 3  # (group, message), (group, message), ...
-    # A node forwards commands to a leader, which says where it has appended them. A non-member also gets the results.
+    # A node forwards commands to a leader, which says where it has appended them. A node that is no member of the group
+    # does not apply them itself, so it also gets their results.
     PROPOSE = 4  # entry kind, which responses the sender needs, first proposal id, [command, ...]
     PROPOSED = 5  # first id, appended, rejected, first index, term, error code, leader, reason
     APPLIED = 6  # proposal id, result, proposal id, result, ...

@@ -13,6 +13,13 @@ and would drift apart. Here one class is enough:
 An *operation* is one API call, declared as a class. A *scope* is a permission that the caller's token must have. "Wire"
 means the form in an HTTP request: `Field.wire` is an argument's name there. *Packed* values use the binary format of
 `raftoral.codec`, which preserves types that JSON lacks.
+
+In order, this module has:
+
+- `Need`, `Field`, `Request` and `Spec`, which describe an operation's permissions, arguments and route;
+- `Call`, which validates the arguments, and converts them to and from a request;
+- its subclasses: `Operation` has one result, `Put` changes settings, and `Stream` has many results;
+- the protocols that execute an operation, and functions that recognize some errors by their text.
 """
 
 from __future__ import annotations
@@ -168,6 +175,7 @@ class Spec:
             # The annotations of these two classes declare settings of the class, not fields.
             if base not in (Call, Stream):
                 hints |= inspect.get_annotations(base)
+        # The first fields fill the route's placeholders, such as `{id}`, in order.
         segments = iter(re.findall(r"{(\w+)}", self.path))
         return tuple(self._field(name, hint, next(segments, "")) for name, hint in hints.items())
 
@@ -184,6 +192,8 @@ class Spec:
         while (origin := get_origin(hint)) in (Annotated, Union, UnionType):
             hint, *more = (each for each in get_args(hint) if each is not NoneType)
             metadata += more if origin is Annotated else []
+        # A `Kind` says how to validate the value; without one, its type decides. A `Wire` gives the field another name
+        # in requests, or makes it a header. With an empty name, the field is not sent.
         kind = next((each for each in metadata if isinstance(each, Kind)), None)
         wire = next((each for each in metadata if isinstance(each, Wire)), Wire(name))
         if segment:
@@ -245,15 +255,17 @@ class Call:
     is_command = False
     """Whether an operator sends this, by a command or the console. This is no field either."""
     is_whole = False
-    """Whether this is a `Put` from a client of release 2.0, for which an omitted setting is a reset. No field."""
+    """Whether this is a `Put` that replaces all settings. A client of release 2.0 means that: it resets a setting by
+    omitting it. No field."""
     is_large = False
     """Whether an argument is over 256 KiB. A node admits only a few such requests at once. This is no field."""
     packed_payload = b""
-    """The packed `arguments.Payload`, if it is long but not large, so that the node need not pack it. No field."""
+    """The bytes of a long payload that is not over 256 KiB. Its check has packed it, so the node need not do that
+    again. No field."""
     audited: ClassVar[bool] = True
     """Whether a request other than GET is written to the audit log."""
     is_grant: ClassVar[bool] = True
-    """Whether a token can name this operation. False for one that only carries others."""
+    """Whether a token can have a grant of this operation. False for one that only carries other operations."""
 
     def __init_subclass__(
         cls,
@@ -268,7 +280,8 @@ class Call:
         # A class without a route is only a base of others.
         if route:
             assert scope, f"{cls.__name__} needs a scope"
-            # The `R` of `Operation[R]`.
+            # `result` is the `R` of `Operation[R]`. It is also the response's class, unless the class names another.
+            # An operation without a result has the response `Accepted`.
             (result,) = get_args(cast("Any", cls).__orig_bases__[0])
             response = response or (responses.Accepted if result is NoneType else result)
             method, path = route.split()
@@ -293,7 +306,11 @@ class Call:
         assert not kwargs, f"{type(self).__name__} has no field {[*kwargs]}"
 
     def _unwrap(self, value: Checked) -> object:
-        """Return the stored form of a long value, and record on this call what its check has found."""
+        """Return the stored form of a long value, and record on this call what its check has found.
+
+        The check of a short value returns just the stored form. That of a long one wraps it in `Checked`, with the
+        values for `is_large` and `packed_payload`.
+        """
         if value.is_large:
             vars(self)["is_large"] = True
         if value.packed_payload:
@@ -319,7 +336,7 @@ class Call:
         return [each if isinstance(each, str) else each.name for each in items if each]
 
     async def find_targets(self, perform: Perform) -> Sequence[str]:
-        """Like `targets`, for an operation whose arguments do not show them."""
+        """Like `targets`, for an operation that has to look them up, by executing another one with ``perform``."""
         return self.targets()
 
     def further_needs(self) -> Sequence[Need]:
@@ -373,6 +390,7 @@ class Call:
         for field in spec.fields:
             place = field.place
             value = next(segments) if place == "path" else places[place].get(field.wire, REQUIRED)
+            # An omitted field keeps its default. If it has none, `read` reports that it is missing.
             if value is not REQUIRED or field.default is REQUIRED:
                 value = field.read(value)
                 values[field.name] = self._unwrap(value) if type(value) is Checked else value

@@ -86,7 +86,9 @@ def binary(checker: Expressions, node: ast.Binary) -> Typed:
         return check_equality(checker, node, left, right, a, b)
     if operator == "in":
         return check_membership(checker, node, left, right, a, b)
-    # The remaining operators need values. An optional variable that has passed a check for none counts as one.
+    # The remaining operators do not accept none. After `if x is not none`, a loop with `x = x + 1` makes `x` optional
+    # again, because it assigns to `x`. `assume_present` drops that `?`, and the checker verifies later that no
+    # assignment to `x` can be none.
     left, right = checker.assume_present(node.left, left), checker.assume_present(node.right, right)
     # Enum cases are stored as their names, but are ordered as they are declared. So compare their positions.
     if operator in _ORDER and left == right and (ranks := _ranks(checker, left)):
@@ -120,8 +122,10 @@ def check_logical(checker: Expressions, node: ast.Binary) -> Typed:
 
 def coalesce(checker: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of ``a ?? b``."""
-    # A `var` keeps its optional type here even after a check for none, so that a redundant `??` is accepted.
+    # A `var` or a checkpoint keeps its optional type here even after a check for none, so that a redundant `??` is
+    # accepted.
     left, a = checker.expr_without_narrowing(node.left)
+    # The second argument is the type that the right side is expected to have.
     right, b = checker.expr(node.right, required(left))
     # json may be none without being an optional type.
     if left not in (UNKNOWN, JSON, NOTHING) and not isinstance(left, OptionalType):
@@ -245,7 +249,8 @@ def report_unsupported(checker: Expressions, node: ast.Binary, left: Type, right
     # If one side is a timestamp and the other a string or an int, this advises how to write a timestamp.
     advice, fixes = mismatch_advice((node.left, left), (node.right, right))
     if operator not in _ORDER and not (operator == "-" and fixes):
-        # In `t + 5`, the 5 is more likely meant as a duration or a text, so that advice would mislead.
+        # That advice fits a comparison, and `t - "2026-05-01T12:00:00Z"`, where the string is a valid timestamp and so
+        # has a fix. Elsewhere it would mislead: in `t + 5`, the 5 is more likely meant as a duration.
         advice, fixes = (), ()
     help_ = (
         advice

@@ -61,8 +61,8 @@ def add(txn: Transaction, hub_id: str, number: int, run_id: str) -> None:
     if old is None or old.has_more:
         return
     if run_id in old.first:
-        # An earlier run with this id may have received the event, and its mailbox is gone. So that run counts as one
-        # of the others, about which nothing is known.
+        # The id is listed already, so it may have been reused: an earlier run had it, and that run's mailbox is gone.
+        # Nobody can tell any more whether that run has received the event, so count it among the unnamed others.
         has_more = True
         txn.put(_key(hub_id, number), pack_record([[*old.first], has_more]))
     else:

@@ -24,7 +24,10 @@ _EFFECTS: Final = (
 
 
 def _naming(classes: str) -> str:
-    """Return a pattern for the ways in which messages name one of these classes."""
+    """Return a pattern for the ways in which messages name one of these classes.
+
+    For example: ``'Compute'``, ``not Compute``, ``Compute found`` or ``Compute.__format__``.
+    """
     return rf"""(['"`]|\b(not|type|got|a|an) )({classes})\b|\b({classes})( found| object|\.__format__)"""
 
 
@@ -83,7 +86,8 @@ def advice_for(error: BaseException, message: str) -> str:
         return ""
     fixes = (fix for pattern, fix in _ADVICE.items() if re.search(pattern, message[:500]))
     fix = next(fixes, "")
-    # The last pattern matches any message that names an effect. The mistake may as well be a wrong keyword or option.
+    # This advice is that of the last pattern, which matches any message that names an effect. The mistake may as well
+    # be a wrong keyword or option, so also list the valid ones. Do that too if no pattern has matched.
     if fix.startswith("to get the result") or not fix:
         return "; ".join(filter(None, [fix, _usage_of_effect(message)]))
     return fix
@@ -100,6 +104,7 @@ def _usage_of_effect(message: str) -> str:
     kind = found and getattr(effects, found["called"] or found["lacking"], None)
     if not (found and isinstance(kind, type) and issubclass(kind, effects.Effect)):
         return ""
+    # An effect's options, such as `.retry(...)`, are its public methods.
     options = [f"`.{name}(...)`" for name, _ in getmembers(kind, isfunction) if name[0] != "_"]
     function = getattr(kind, found["method"] or "__init__", None)
     listed = parameters_of(function) if isfunction(function) and found["method"] else ""

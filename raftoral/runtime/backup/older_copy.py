@@ -59,7 +59,8 @@ async def refuse_older_copy(store: NodeStore, data: str, series: BackupSeries) -
             async with asyncio.timeout(LISTING_S):
                 # The newest backup whose name has this node's id and cluster.
                 backup = await thread.call(series.newest_with_own_id)
-            # Names start with their time, so they sort by age.
+            # Names such as `auto-20260301-140500-...` sort by age. A backup that the folder is known to cover need not
+            # be read.
             if backup is None or backup.name <= _covered_name(data):
                 return
             headers = await thread.call(_group_headers, backup, thread.note_progress)
@@ -113,6 +114,7 @@ def _last_time(group: GroupStore) -> int:
     latest, index = group_time.log_time(group.machine), max(group.first_index(), group.applied + 1)
     while index <= group.last_index():
         entries = group.entries(Index(index), Index(group.last_index() + 1), _READ_BYTES_MAX)
+        # Only the entries with a command have a timestamp. Changes of membership and empty entries do not.
         commands = (each.data for each in entries if each.kind == EntryKind.NORMAL and each.data)
         stamps = (stamp for stamp, _command in map(split_timestamp, commands))
         latest = max([latest, *stamps])

@@ -12,7 +12,8 @@ So after such a refusal, `raftoral.runtime.handlers` has this module read the fi
 - Its decimals have other trailing zeros, such as 5.0 and 5.00.
 - For a start: the current classes would store the first input as they store this one.
 
-If a start really differs, its error gets the names of the fields that do.
+If a start really differs, its error gets the names of the fields that do. In the code, ``stored`` is the first
+request's value, and ``now`` is the new one in the same stored form.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ async def is_repeated_start(
     with suppress(RaftoralError):
         group = await starts.routing.find_group(RunId(run_id))
         page = await histories.public_page(group, RunId(run_id), generation=0, position=0)
-        # Only generation 0, the run's first history, has the input that it was started with.
+        # A run's histories are numbered by *generation*, and only the first, 0, has the original input. If that one has
+        # expired, the page is from a later generation.
         started = decode(page.events[0]) if page.events and not page.generation else None
         if isinstance(started, RunStarted) and started.name == name:
             # Convert the new input to the form in which the run's version would store it.
@@ -69,9 +71,9 @@ async def is_repeated_start(
                 RunId(run_id), name, started.version, given, parameters=op.parameters
             )
             now = unpack_trusted(command.input)
-            # If the two inputs are equal, the start was refused for another reason, and is no repetition. `is_other`
-            # keeps the last comparison below from accepting it. `normalize` removes what must not count as a
-            # difference, such as the names of classes and the order of keys.
+            # `is_other` says whether the inputs differ at all. If they do not, the group has refused the start for
+            # another reason than its input, and the last comparison below must not overrule that. `normalize` removes
+            # what does not count as a difference, such as the names of classes and the order of keys.
             is_other = any(_differences("input", normalize(started.input), normalize(now)))
             now, stored = _trim_zeros(now), _trim_zeros(started.input)
             fields = _differences("input", normalize(stored), normalize(now))
@@ -83,7 +85,8 @@ async def is_repeated_start(
             declared = hints_of(code.function).values() if code else ()
             if _lacks_only_lost_fields(now, stored, [*declared, *_classes_of(given)]):
                 return True
-            # Today's classes may store the first input differently, such as 2.0 for 2.
+            # The last case: the current classes may store the same input differently, such as 2.0 for 2. So convert the
+            # first input again, and compare the result with the new one.
             first = await starts.command(RunId(run_id), name, started.version, started.input)
             return is_other and is_equivalent(now, _trim_zeros(unpack_trusted(first.input)))
     return False

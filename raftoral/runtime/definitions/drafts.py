@@ -65,8 +65,10 @@ class Drafts:
     async def _activate_ready_drafts(self) -> None:
         """Ask all nodes which drafts they have the code for, and propose activating those with a majority."""
         drafts, group_zero = self._drafts, self._host.groups[MANAGEMENT]
-        # A *stand-in* is the placeholder for an earlier version that this cluster has never had. It is added as a
-        # draft, and must never be activated. The node that added it retires it, but may have died, so retire it here.
+        # A function may serve versions 1 to 3 on a new cluster, which has never had versions 1 and 2. A deploy adds
+        # placeholders (*stand-ins*) for those: first as drafts, and then it retires them, so that new runs do not take
+        # them. The deploying node may have died between the two commands. So retire such drafts here, and leave the
+        # real ones to the next poll.
         if commands := retirements(group_zero.state):
             await asyncio.gather(
                 *(self._host.propose(MANAGEMENT, each, timeout=2.0) for each in commands)

@@ -4,10 +4,12 @@ An order waits until 10:00 for the signal ``paid``, which arrives at 09:30 throu
 application's database. At 11:00 the cluster is restored from the backup of 09:00. The timer is overdue, and the signal
 is gone. The outbox will deliver it again, but the timer would fire first, and cancel a paid order.
 
-So such timers wait for one *pass* over each outbox: over this node's own since its start, and over those of workers
-since the restore. A node cannot see a worker's databases, so group 0, the Raft group with the cluster's own state,
-records to which cluster each of those was last delivered. A restore changes the cluster's id, which makes all those
-records outdated.
+So such timers wait until each outbox has had one *pass*, a delivery of all its rows. There are two kinds of outbox:
+
+- This node reads some itself. Each must have had a pass since the node started, and calls `Redelivery.report` then.
+- Others are read by *workers*, the application's processes outside the cluster, and a node cannot see those. So group
+  0, the Raft group with the cluster's own state, records for each the id of the cluster to which it was last
+  delivered. A restore changes the cluster's id, so an outbox has had its pass once its record has the new id.
 
 After `WAIT_S`, the waiting runs are blocked until an operator decides; see `raftoral.owner.outbox_timers`.
 """
@@ -35,8 +37,8 @@ WAIT_S: Final = 60.0
 """How long timers wait before an operator is asked, because a database may be down, or no worker may start."""
 
 REOPENING_S: Final = 2.0
-"""How long timers wait after an operator has reopened a restored cluster. Until then its runs were stopped, so a signal
-that was delivered meanwhile may yet cancel the timer's run."""
+"""How long timers wait after an operator has reopened a restored cluster. Such a cluster is *closed* at first, and its
+runs stand still. They need a moment to act on the signals that were delivered meanwhile, before their timers fire."""
 
 
 class Redelivery:
@@ -67,9 +69,9 @@ class Redelivery:
     @property
     def is_done(self) -> bool:
         """Whether timers may fire."""
-        # `worker_outboxes.clusters` has those records, as ``{digest of an outbox: cluster id}``. If there are none, no
-        # outbox of a worker needs a wait. They are read only now, since a node that joins has no replica of group 0
-        # (`topology`) at its start.
+        # `worker_outboxes.clusters` returns group 0's records, as ``{digest of an outbox: cluster id}``. If there are
+        # none, no worker has an outbox to wait for. `include_workers` cannot check that, since a joining node has no
+        # replica of group 0 (`topology`) at its start.
         if self._routing is not None and not worker_outboxes.clusters(self._routing.topology):
             self._routing = None
         return self._remaining <= 0 and self._routing is None and not self._is_reopening
@@ -85,6 +87,7 @@ class Redelivery:
             self._has_started = True
             asyncio.get_running_loop().call_later(WAIT_S, self._on_overdue)
         self._waiting.append(callback)
+        # The first timer that waits starts the wait for the workers' outboxes, which counts as one more database.
         if (routing := self._routing) is not None:
             self._routing, self._remaining = None, self._remaining + 1
             self._task = asyncio.create_task(self._wait_for_workers(routing))
@@ -109,8 +112,8 @@ class Redelivery:
             # would delay timers after every restart.
             with suppress(RaftoralError):
                 await routing.propose(MANAGEMENT, MarkOutboxes(digests, cluster).encode())
-        # The signals may have gone through another node, so let this node's replicas catch up before a timer fires. A
-        # group that is unavailable must not hold up the others.
+        # A worker may have sent its signals through another node. So wait until this node's replicas have applied them
+        # (`barrier`), before a timer fires. Errors are ignored, since an unavailable group must not hold up the others.
         groups = filter(routing.is_here, routing.groups())
         await asyncio.gather(*map(routing.barrier, groups), return_exceptions=True)
         await self.report()

@@ -52,8 +52,9 @@ def outcome_of(reader: Reader, run_id: RunId, record: approvals.Record) -> Appro
     view = replace(view_of(run_id, record, request=None), state=record.state, by=record.by)
     if record.state != approvals.DECIDED:
         return view
-    # The decision is only in the history that had the approval (its `generation`). An approval is built on a callback,
-    # so the decision is the value of the event that has ended that callback.
+    # The record lacks the decision, so read it from the history that had the approval (a run's histories are numbered
+    # by `generation`). An approval waits on a *callback*, a step that is completed from outside the run. The decision
+    # is the value of the event that has ended that step.
     for data in reversed(runs.history(reader, run_id, generation=record.generation)):
         if history.is_kind(data, history.CallbackEnded):
             event = history.decode(data)
@@ -79,7 +80,8 @@ def age(view: ApprovalView) -> tuple[int, bytes]:
 def parse_cursor(cursor: str) -> tuple[int, str]:
     """Return the time and the id in an `ApprovalView.cursor`. Raises `InvalidInput`."""
     since, _, approval_id = cursor.partition(":")
-    # At most 18 digits fit in 64 bits. An approval's id is RUN:TAG, so it has a colon of its own.
+    # The time must fit in 64 bits, as any number of up to 18 digits does. An approval's id is RUN:TAG, so it has a
+    # colon of its own.
     is_time = since.isascii() and since.isdecimal() and len(since) < 19
     if not (is_time and ":" in approval_id):
         raise InvalidInput(f"`after` takes the `cursor` of an approval, not {cursor!r:.80}")
@@ -108,6 +110,7 @@ async def readable(views: Iterable[ApprovalView], encryption: Encryption) -> lis
     """Return views whose requests and decisions are plain data."""
     shown = []
     for each in views:
+        # A view has only one of the two: an open approval has its request, and a decided one its decision.
         name = "decision" if each.has_decision else "request"
         plain: Any = await readable_value(getattr(each, name), encryption)
         shown.append(replace(each, **{name: plain}))

@@ -75,7 +75,7 @@ class Uses:
         """
         return [
             number
-            # Iterate over a copy, since this runs in another thread than `change`.
+            # Iterate over a copy, since another thread may call `change` meanwhile.
             for number, change in self.unused.copy().items()
             if change <= synced and all(seen >= change or number >= end for seen, end in readers)
         ]

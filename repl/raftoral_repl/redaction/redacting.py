@@ -13,7 +13,9 @@ redaction fails.
 A stored map does not say whether its keys are data, as in ``{"ann@example.com": 3}``, or field names that the code
 reads. So replays determine which keys must stay.
 
-An event is `Yielded` if the code produces it, as it does a checkpoint or a log line. A ``wait`` is a pending step.
+An event is `Yielded` if the code produces it, as it does a checkpoint or a log line. A replay keeps such events in
+``uncommitted`` until they are fed back to it. Its ``waits`` are the pending steps, by *path*, a step's name in the
+history. A `Trace` is the recorded run: its code, its decoded ``events``, and the same events as bytes (``history``).
 """
 
 from __future__ import annotations
@@ -82,6 +84,8 @@ class _Redactor:
 
     def __init__(self, trace: Trace, names: set[str]) -> None:
         self._trace, self._names = trace, names
+        # A secret of an enum or `Literal` type must be replaced by another value of that type, or it would fail
+        # validation. `Choices` collects those types, from the code and from each step that the loop below passes.
         self._choices = Choices(trace.code)
         # The records of `.rwf` are stored as plain maps. Their field names are no secrets, since an export has the
         # source that declares them. So take every `name:` in the source for a field.
@@ -90,6 +94,7 @@ class _Redactor:
         self._fields = {*declared}
         self._calls: list[dict[str, object]] = []
         """For each event, the `_outgoing` values of the steps that it leads the code to open, by path."""
+        # Replay the unchanged history once, to record what the code sends to each step.
         seen: set[str] = set()
         with closing(self._replay(trace.run_id, trace.events)) as replay:
             for event, data in zip(trace.events, trace.history, strict=True):
@@ -99,11 +104,16 @@ class _Redactor:
                 opened = sorted(replay.waits.keys() - seen)
                 seen.update(opened)
                 self._calls.append({path: _outgoing(replay.waits[path]) for path in opened})
-            # The recorded run may itself be stopped by a bug. Only further ones are due to the dummy values.
+            # ``bugs`` has the undeclared exceptions that have stopped the code. The recorded run may have some itself,
+            # so `redact` blames the dummy values only for further ones.
             self._bugs = len(replay.bugs)
 
     def _replay(self, run_id: RunId, events: Sequence[h.Event]) -> Replay:
-        """Return a new replay. It is told in advance which children and branches ``events`` open."""
+        """Return a new replay, which has not been fed any event yet.
+
+        The code cannot compute the ids and versions of its children again, nor the limits of its parallel groups. So
+        the replay gets the events that record those in advance.
+        """
         known = [
             h.encode(e, floats=True)
             for e in events
@@ -120,6 +130,7 @@ class _Redactor:
 
     def secret_keys(self) -> set[str]:
         """Return the keys of the redacted maps. Raises `UsageError` if a name does not occur."""
+        # The last argument of `Masker` says whether a map's key stays as it is.
         masker = self._collect(Masker(self._names, self._choices, self._fields.__contains__))
         if unknown := self._names - masker.seen_names:
             raise UsageError(
@@ -142,11 +153,14 @@ class _Redactor:
                 for at, recorded in enumerate(self._trace.events):
                     # Mask it again, since the replay so far may have revealed derived secrets.
                     event: Any = masker.event(recorded)
-                    # But keep the path from before: a derived secret may happen to equal the name of a step.
+                    # But take its path from `events`, which was masked without the derived secrets. One of those may
+                    # happen to equal the name of a step, and the replay would not find the step under a masked name.
                     if hasattr(event, "path"):
                         event = event._replace(path=path_of(events[at]))
                     written.append(_regenerate(event, replay, masker))
                     replay.feed(written[-1])
+                    # Compare what the code has produced in the recorded run with what it produces here: first in this
+                    # event, then in the calls that follow it. A string that has disappeared was derived from a secret.
                     masker.add_derived(_produced(recorded), _produced(h.decode(written[-1])))
                     for path, values in self._calls[at].items():
                         masker.add_derived(values, _outgoing(replay.waits.get(paths[path])))
@@ -158,11 +172,15 @@ class _Redactor:
 
 
 def _outgoing(wait: Wait | None) -> object:
-    """Return the stored form of what an activity receives. Its event may have only a digest."""
+    """Return an activity's arguments, and the idempotency key that the code has set; None for any other step.
+
+    They are taken from the pending step, since the history may have only a digest of the arguments.
+    """
     if not isinstance(wait, ComputeWait):
         return None
     call = wait.effect.call
-    # The arguments without and with the fields that have their defaults. `full` is None if there are none.
+    # `given` omits the fields of records that have their default values, and `full` includes them. `full` is None if
+    # that makes no difference.
     given, full = wait.rules.values.fingerprint(call.args, dict(call.kwargs))
     return full or given, wait.effect.options.token
 
@@ -200,13 +218,16 @@ def _regenerate(event: h.Event, replay: Replay, masker: Masker) -> bytes:
     """Encode an event, taking the parts that the code produces from the current replay."""
     wait = replay.waits.get(path_of(event))
     if isinstance(event, h.Yielded):
+        # Use the event that the code has just produced in its place. If there is none, the masked one must do.
         for data in replay.uncommitted:
             if _kind(h.decode(data)) == _kind(event):
                 return data
         if isinstance(event, h.Logged):
             event = event._replace(text="")  # The recorded text may be derived from a secret.
     elif isinstance(event, h.ActivityEnded | Attempt):
-        # Give the event the call that the code makes now. If the code does not wait for it, use an empty packed list.
+        # The outcome of an activity, or the record of an attempt. It has the original call, which the replay would
+        # compare with the masked one and reject. So rewrite it for the call that the code makes here. If the code does
+        # not wait for this step, use an empty call: 0x90 is msgpack for `[]`.
         event = as_called(event, wait.call if isinstance(wait, WorkWait) else b"\x90")
     elif isinstance(event, h.RunAsked):
         if not isinstance(wait, AskWait):
@@ -223,7 +244,8 @@ def _respond_again(event: h.UpdateAnswered, wait: UpdateWait, masker: Masker) ->
 
     If the handler now accepts what it refused, or the reverse, the whole recorded response is masked.
     """
-    # `decide` runs the handler, as on a node. For an update it only asks for the next message.
+    # `decide` runs the handler, as on a node. For an update, all that it asks of the run's state is the next message,
+    # so this object can stand in for that state. `Settle` carries the event with the handler's response.
     mailbox = SimpleNamespace(request=lambda _name: (event.update_id, event.value))
     match decide(wait, cast("RunState", mailbox)):
         case Settle(h.UpdateAnswered() as again) if again.ok == event.ok:

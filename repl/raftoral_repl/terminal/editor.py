@@ -1,6 +1,7 @@
 """The line-mode terminal, and the parts it shares with the full screen: colours, completion, input history.
 
-The *draft* is the source file that the user is editing; it is reloaded when saved.
+The debugger steps through a recorded run, either at a prompt like that of pdb (*line mode*) or on a full screen. A
+`Session` holds its state. The *draft* is the source file that the user is editing; it is reloaded when saved.
 """
 
 from __future__ import annotations
@@ -67,6 +68,7 @@ def _lexer(is_python: bool) -> Lexer:
 def highlight(session: Session, line: Line) -> StyleAndTextTuples:
     """Return a line of output with its colours."""
     if line.style == "source":
+        # `lex_document` returns a function from a line's number to its coloured parts.
         return lexer_of(session).lex_document(Document(line.text))(0)
     return [(f"class:{line.style}", line.text)]
 

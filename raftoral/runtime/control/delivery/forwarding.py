@@ -41,12 +41,15 @@ class Route(NamedTuple):
 
 
 def route_of(routing: Routing, number: int, message: send_queue.Message) -> Route:
-    """Return the route of a message. One for a group, a schedule or a queue follows no id."""
+    """Return the route of the message with this ``number`` in its sender's queue.
+
+    A message for a run gets the id's whole chain. One that only a particular group can handle gets just that group.
+    """
     to = send_queue.receiver_of(message)
     # A `Say` is a message that carries a ready command.
     match commands.decode(message.command) if isinstance(message, send_queue.Say) else None:
-        # This command has a log index, which means something only in the group that it names. If it names none, that is
-        # the id's *founding* group, the first of its chain.
+        # This command deletes the runs that have not changed since a log index, and that index means something only in
+        # the log of ``group``. A ``group`` of 0 stands for the id's *founding* group, the first of its chain.
         case commands.DeleteDescendants(group=group):
             return Route(to, [GroupId(group) or routing.founding_group(to)])
         # These commands are for a schedule or a queue, and those stay in their founding group.
@@ -66,10 +69,11 @@ def route_of(routing: Routing, number: int, message: send_queue.Message) -> Rout
 
 def is_known_to_leave(routing: Routing, group: GroupId, sender: GroupId, route: Route) -> bool:
     """Return whether this node can tell, without calling a peer, that a message from ``sender`` must skip ``group``."""
-    # This node may have cached that the id has left `group`. That is not enough for an ask, whose receipt may be there.
+    # `remaining` is the chain without the groups that this node remembers the id to have left. That is not enough for
+    # an ask, which must stay if `group` has its receipt.
     if not route.receipt and group not in routing.locator.remaining(route.run_id):
         return True
-    # Otherwise it takes a replica of `group` on this node.
+    # Otherwise only a replica of `group` on this node can tell.
     return (
         routing.is_here(group)
         and heirs.has_left(routing.state(group), route.run_id)
@@ -95,6 +99,7 @@ class AskReceipts:
         receipts = set()
         for start in range(0, len(asks), IDS_PER_CALL):
             batch = asks[start : start + IDS_PER_CALL]
+            # The first `group` selects the member to call. The other arguments are those of `_serve_receipts`.
             receipts.update(await self._receipts_method.on_any_member(group, group, sender, batch))
         return sorted(number for number, route in routes.items() if route.receipt not in receipts)
 
@@ -102,8 +107,8 @@ class AskReceipts:
         """Return the receipts that a local group has for ``asks``, which are pairs of a target's id and a number."""
         routing = self._routing
         routing.check_here([group])
-        # No ask gets a receipt once its id has left. So a replica that shows that the ids have left has all their
-        # receipts. Any other must first catch up.
+        # A group handles no new ask for an id that has left it. So a replica which shows that the ids have left already
+        # has the receipts of all their asks. Any other replica lags, and `barrier` waits until it has caught up.
         if not all(heirs.has_left(routing.state(group), run_id) for run_id, _ in asks):
             await routing.barrier(group)
         return [
