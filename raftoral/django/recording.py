@@ -57,7 +57,8 @@ def validate_start(workflow: Any, input: Any, id: str | None, version: int | Non
     name = workflow if code is None else code.name
     raw_input = {} if input is None else input
     # `code` is None for a name that the project lacks, such as that of a `.rwf` workflow. Its input cannot be validated
-    # here, and is only converted to its stored form. `caller_input` also checks it against the function's parameters.
+    # here, and is only converted to its stored form. For a known workflow, `caller_input` converts the input and checks
+    # it against the function's parameters.
     plain: Any = EXACT_VALUES.encode(raw_input) if code is None else caller_input(code, raw_input)
     pack(plain, floats=True)  # Raises if the input cannot be stored.
     # `fit_id` shortens an id that is too long.

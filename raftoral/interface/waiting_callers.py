@@ -48,9 +48,11 @@ def why_waiting(run: RunView, now: int) -> Reason | None:
     if run.status == "parked":
         text = f"is parked until its cause is fixed; `raftoral show {shlex.quote(run.id)}` says why"
         return Reason((run.name, "parked", ""), text)
-    # A run also has this status while it waits for a queue, for its place after a hold, or for its start time.
+    # A run is also "paused" while it waits for its `queue`, for its `turn` to continue after a held step, or for its
+    # `delayed` start. No resume is needed then.
     if run.status == "paused" and not (run.queue or run.turn or run.delayed):
         return Reason((run.name, "paused", ""), f"is paused until {_call('resume', run.id)}")
+    # A pending step with an error is being retried, unless it is held.
     if step := next((each for each in run.standing if each.error and not each.held), None):
         return Reason((run.name, "retry", step.name), _retry_text(step, now))
     if attempt := next((each for each in run.attempts if each.waits_for == "worker"), None):
@@ -62,6 +64,7 @@ def why_waiting(run: RunView, now: int) -> Reason | None:
         return None
     for step in run.standing:
         if sender := _sender(run, step):
+            # When the wait times out, by its own limit or by the timer of a race around it; 0 if it has neither.
             due = explanations.due_of(step, run.standing, PYTHON)
             if due:
                 limit = f" for another {duration_text(due - now)}"
@@ -122,8 +125,8 @@ def held_error(run: RunView, holder: RunView) -> RunHeld:
     """Return the error for a held run. ``holder`` has the held step: the run itself, or a descendant."""
     hold = next((each for each in holder.holds if not each.ended), None)
     if hold is None:
-        # Either the step has ended in doubt, so that it may have done its work, or the descendant's view could not be
-        # read.
+        # No step is still open for a verdict. Either the step has ended, as by a cancellation, and an operator must say
+        # whether it has done its work. Or the descendant's view could not be read, and `holder` lacks the step.
         text = explanations.held_text(run)
         if not holder.holds:
             return RunHeld(text)

@@ -11,8 +11,11 @@ blocked on. The *rivals* of a timer are the waits for a message in the other bra
 - A message may still reach the log just before the timer's event. So that proposal names the mailboxes that must be
   empty, and is refused otherwise (`Backlogs.must_be_empty`).
 
-The time limit of a callback counts as a timer. An `Inlet` describes how a message reaches a branch, even one that is
-not waiting yet. `raftoral.owner.barrier` waits for the messages that have not arrived.
+The time limit of a signal or a callback counts as a timer. ``replay.waits`` has the run's waits by their *paths*, such
+as ``race/pay/paid``, and ``fired`` has the paths of the due timers, whose events are not committed yet.
+
+An `Inlet` is the kind and the name of a message that a branch waits for, now or later. `raftoral.owner.barrier` waits
+for the messages that have not arrived.
 """
 
 from __future__ import annotations
@@ -38,11 +41,11 @@ if TYPE_CHECKING:
     from raftoral.replay.rivalry import MessageWait
 
 OPEN_TAKES: Final = 2
-"""A backlog includes new messages until this many were taken from it.
+"""A backlog is *open*, and so includes new messages, until the run has received this many messages from it.
 
 A timer is due at 12:00, but this node's copy of the log may lag, and lack messages from 11:59. The node is sure to have
-them once an event that it proposed after 12:00 is committed. Its event for the first message may have been proposed
-before 12:00, so only the event for the second message proves that.
+them once an event that it proposed after 12:00 is committed. Receiving a message is such an event. But the node may
+have proposed the one for the first message before 12:00, so only the second message proves that its log is current.
 """
 
 
@@ -65,7 +68,10 @@ def arrival(reader: Reader, run_id: RunId, wait: MessageWait) -> mail.Arrival | 
 
 
 def arrival_at(reader: Reader, run_id: RunId, inlet: Inlet) -> mail.Arrival | None:
-    """Like `arrival`, for a wait that the code has yet to reach. Only parts of its name may be known."""
+    """Like `arrival`, for a wait that the code has yet to reach.
+
+    If the code computes the name, as in ``f"withdraw-{claim}"``, the inlet is a pattern, and any match counts.
+    """
     if inlet.is_pattern:
         kind = mail.SIGNAL if inlet.kind == SIGNAL else mail.UPDATE
         return mail.oldest_named(reader, run_id, kind, inlet.takes)
@@ -142,13 +148,15 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
             name = mailbox_of(wait)
             if wait.path in ignored or not (unread := mail.unread_numbers(reader, run_id, name)):
                 continue
-            # A mailbox numbers its messages, and `unread` is the range of those that wait. The first look notes that
-            # range. It then grows with new messages, until `OPEN_TAKES` have been taken.
+            # A mailbox numbers its messages, and `unread` is the range of those that wait. The first call for a due
+            # timer notes that range as its backlog, say messages 3 to 5. Later calls extend it to the new messages. The
+            # call that finds `OPEN_TAKES` received, here 3 and 4, does so for the last time.
             backlogs = self.setdefault(path, {})
             backlog = backlogs.get(name) or _Backlog(unread.start, unread.stop, True)
             if backlog.is_open:
                 is_open = unread.start < backlog.start + OPEN_TAKES
                 backlogs[name] = backlog = _Backlog(backlog.start, unread.stop, is_open)
+            # The timer yields as long as the oldest unread message belongs to its backlog.
             if unread.start < backlog.stop:
                 timers[path] = None
         return [*timers]
@@ -158,8 +166,10 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
     ) -> list[str]:
         """Return the mailboxes that must be empty for the ``fired`` timers to commit.
 
-        A message that reaches the log first wins against a timer. This concerns the mailbox of a wait that times
-        out, and the currently empty mailboxes of a timer's rivals and siblings, unless it has yielded to their backlog.
+        A message that reaches the log before a timer's event wins against that timer. Two kinds of mailbox count:
+
+        - that of a wait for a signal, if the timer is that wait's own time limit;
+        - those of the timer's rivals and siblings (`neighbours`), if they are empty now.
         """
         waits = map(replay.waits.get, fired)
         names = {mailbox_of(wait) for wait in waits if isinstance(wait, SignalWait)}

@@ -6,7 +6,10 @@ committed in time must beat its timeout, so the timer waits until the outbox has
 
 But that timer may be the escalation about this very outage, and must not be late without a trace. So once the outbox is
 overdue, the run is *parked*: it stops where an operator sees it, with an `Obstacle` as the reason. It continues by
-itself once the outbox is read. A resume lets the timers and messages pass that have waited until then.
+itself once the outbox is read. If an operator resumes it, the timers that have waited until then fire.
+
+A message can wait likewise. If ``paid`` races against ``cancel``, and ``cancel`` arrives directly, the outbox may still
+hold an earlier ``paid``. The caller decides when an outbox is overdue; this module finds what waits for it.
 """
 
 from __future__ import annotations
@@ -41,6 +44,8 @@ UNREAD_BEFORE_MESSAGE: Final = Obstacle(
     "continues once that is delivered. `raftoral resume` lets it read the message anyway",
 )
 OBSTACLES: Final = (UNREAD, UNREAD_BEFORE_MESSAGE)
+# After a restore from a backup, the outboxes deliver the signals again that the backup lacks. This is the reason if
+# that is overdue, and `raftoral.runtime.transactions.restored_paths` gives it.
 NOT_REDELIVERED: Final = Obstacle(
     Kind.UNREAD_OUTBOX,
     f"{park_kinds.UNREAD_OUTBOX}it may hold a signal that the restore has lost. {_THEN}, and ends the wait "
@@ -60,13 +65,15 @@ def due_timers(core: OwnerState, replay: Replay, paths: Iterable[str]) -> dict[s
 def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | None:
     """Return why a run must park, or None. It parks only if it has nothing to do but to wait for an outbox."""
     timers = due_timers(core, replay, replay.waits)
-    # The timers that a signal from an outbox could beat.
+    # The due times of the timers that a signal from an outbox could beat. An *inlet* is a message that a branch waits
+    # for, and its `outbox` says whether it may come that way.
     racing = [
         due
         for path, due in timers.items()
         if any(inlet.outbox for inlet in mailboxes.inlets_against(replay, [path]))
     ]
-    # The earliest of those waits for the outbox, and the run has nothing else to do before it.
+    # Park if the outbox has not been read up to the earliest of those times, and that timer is the next thing that the
+    # run has to do (`is_next_input`).
     is_blocked = racing and not _is_clear(core, min(racing))
     if is_blocked and restored_timers.is_next_input(core, reader, replay, min(racing)):
         return UNREAD
@@ -75,7 +82,8 @@ def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | 
 
 def _is_clear(core: OwnerState, at: int) -> bool:
     """Return whether the outbox has delivered all that it had for the run at that time."""
-    # `passed` returns those of the given times up to which the source has been read.
+    # The `barrier` tracks how far the outbox has been read. `passed` returns those of the given times that it has
+    # reached.
     return bool(core.barrier.passed(core.run, Sources.OUTBOX, [at]))
 
 
@@ -93,11 +101,14 @@ def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
     others = [
         wait for wait in waits if not isinstance(wait, SignalWait | UpdateWait | CallbackWait)
     ]
+    # `is_at_rest` says that the run is not paused, and that its other steps have nothing to do but to wait for timers.
     if not arrivals or not restored_timers.is_at_rest(core, reader, replay, others):
         return False
     arrival, oldest = min(arrivals, key=lambda each: each[0])
-    # Its *rivals* are the other branches of its race. It waits only if one of them can get a signal from an outbox.
+    # The oldest message has to wait only if another branch of its race is waiting for a signal that may come from an
+    # outbox. `rivals.open` has the inlets of those branches.
     rivals = rivals_of(replay, oldest)
     has_outbox = rivals is not None and any(inlet.outbox for inlet in rivals.open)
-    # A message that an earlier release has stored has no time.
+    # The outbox must have been read up to just before the message arrived. A message that an earlier release has stored
+    # has the time 0, and does not wait.
     return has_outbox and arrival.at > 0 and not _is_clear(core, time_before(run, arrival))

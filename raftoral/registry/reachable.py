@@ -115,13 +115,14 @@ class _Walk:
 
     def call(self, function: Function, variables: _Variables) -> Any:
         """Visit a function, once for the same variables, and return its result."""
-        # A recursive call is visited without known variables, so that the walk ends.
+        # A recursive call is visited without known variables. Its key is then always the same, so that the walk ends.
         if function in self._stack:
             variables = {}
         key = function, frozenset((name, id(value)) for name, value in variables.items())
         if key in self._calls:
             result, _ = self._calls[key]
             return result
+        # This is also the result that a recursive call finds while the visit is in progress.
         self._calls[key] = UNKNOWN, variables
         if function not in self._bindings:
             self._bindings[function] = Counter(_bound_names(function.node))
@@ -161,6 +162,7 @@ class _Walk:
                 leaves = [self._branch(each, frame) for each in (body, orelse)]
                 _forget(node, frame)
                 return all(leaves)
+            # A `match` on a known number, such as the version: visit only the case that it selects.
             case ast.Match(subject, cases) if (
                 type(value := self._expression(subject, frame)) is int
             ):
@@ -196,7 +198,8 @@ class _Walk:
                 self._branch(each, frame) for each in (node.body, node.orelse, node.finalbody)
             )
             handlers = [self._branch(each.body, frame) for each in node.handlers]
-            # Each of these says whether its block always leaves.
+            # Each of these values says whether control never reaches the end of its block. The whole statement is left
+            # if `finally` is, or if both the normal path and every handler are.
             return cleanup or ((body or orelse) and all(handlers))
         self._children(node, frame)
         # Control gets past `while True` only by a `break`.
@@ -261,8 +264,10 @@ class _Walk:
                 )
             case ast.Tuple(items):
                 return self._tuple(items, frame)
+            # A union of types, such as `Decision | None`.
             case ast.BinOp(left, ast.BitOr(), right):
                 return _apply(operator.or_, self._value(left, frame), self._value(right, frame))
+            # The next cases build the name of a message. For `f"paid-{id}"`, the result is the pattern `paid-*`.
             case ast.JoinedStr(parts):
                 return _joined([self._value(each, frame) for each in parts])
             # A field of an f-string, without a conversion such as `!r` and without a format.
@@ -283,7 +288,8 @@ class _Walk:
                 return self._boolean(node, frame)
             case ast.IfExp(test, yes, no) if isinstance(value := self._test(test, frame), int):
                 return self._value(yes if value else no, frame)
-            # These run later, when a variable that is assigned twice may have another value.
+            # The code of a lambda or a generator expression runs later. By then a variable may have been assigned
+            # again, so keep only those that are assigned once.
             case ast.Lambda() | ast.GeneratorExp():
                 frame = frame._replace(variables=self._closure(frame.function, frame))
             case _:
@@ -338,6 +344,7 @@ class _Walk:
             each: self._value(each, frame)
             for each in (*node.args, *(keyword.value for keyword in node.keywords))
         }
+        # A receiver without an expression for its type accepts `Any`.
         if (receiver := self._receivers.get(node)) is not None:
             self.found.append((receiver, values.get(receiver.name), values.get(receiver.kind, Any)))
         result: Any = UNKNOWN
@@ -354,12 +361,13 @@ class _Walk:
 
     def _variable(self, name: str, frame: _Frame) -> Any:
         """Return the value of a local variable, of one in an enclosing function, or of a global."""
-        # Another function may assign it at any time.
+        # A name in a `nonlocal` statement may be assigned by another function at any time.
         if name in self._nonlocals:
             return UNKNOWN
         for scope in _scopes(frame.function):
             if (scope, name) in frame.variables:
                 return frame.variables[scope, name]
+            # This function binds the name, but to no known value. That still hides the outer scopes and the globals.
             if name in self._bindings.get(scope, ()):
                 return UNKNOWN
         return _apply(self._lookup, name, frame.function)

@@ -159,7 +159,9 @@ def _read(turn: Turn, ctx: RunContext[Any]) -> dict[str, Any]:
         if _is_copy(ctx, each):
             values[f"{kind}#{each.id or positions[kind]}"] = each
         for name in declared_states(type(each)):
-            with suppress(UserError):  # Inside an operation, the call cannot read it either.
+            # Pydantic AI may refuse access to a state inside a method that is a `@durable_operation`. The call cannot
+            # read or change it there either, so there is nothing to record.
+            with suppress(UserError):
                 values[f"{kind}.{name}#{each.id or positions[kind]}"] = getattr(each, name)(ctx)
     return values
 

@@ -164,7 +164,8 @@ def _then(first: _Paths, second: _Paths, after: str = "end") -> _Paths:
     paths = {(way, count): span for (way, count), span in first.items() if way != after}
     for (way, count), span in first.items():
         for (next_way, more), next_span in second.items() if way == after else ():
-            # Point to the latest answer up to the second, which is the first wrong one. Without any, point to the jump.
+            # Choose the location to report. It is the latest answer, but once there are two, it stays at the second,
+            # which is the first wrong one. On a path without any answer, it is the jump.
             span_to_report = next_span if count < 2 and (more or not count) else span
             paths.setdefault((next_way, min(2, count + more)), span_to_report)
     return paths
@@ -194,8 +195,10 @@ class _Counter:
         return paths
 
     def _statement(self, node: ast.Stmt) -> _Paths:
+        # For a jump, this is its keyword, and so its way out: `ast.Break` gives "break".
         word = type(node).__name__.lower()
         match node:
+            # Evaluating the response may fail, which leaves the update without an answer.
             case ast.AnswerStmt(span, update) if update.text == self._name:
                 return _ERROR | {("end", 1): span}
             case ast.Break(span) | ast.Continue(span):
@@ -212,6 +215,7 @@ class _Counter:
                 return self._one_of(*(arm.block for arm in arms), otherwise)
             case ast.Match(_, _, cases):
                 return self._one_of(*(case.block for case in cases))
+            # A wait either continues, or runs its `otherwise` block.
             case ast.Await() | ast.AwaitRun():
                 return self._one_of(None, node.otherwise)
             case ast.Saga(_, block):
@@ -222,7 +226,7 @@ class _Counter:
                 )
                 # In a named race, `give` only supplies the race's value, and the code continues after the race.
                 return paths if name is None else _then(paths, _EMPTY, after="give")
-            # A `for` without a `fan` is sequential.
+            # A `for` without a `fan`, its `parallel` clause, is sequential. The branches of any other cannot answer.
             case ast.While() | ast.For(fan=None):
                 return self._loop(node)
             case ast.Try():
@@ -252,5 +256,6 @@ class _Counter:
         final, after_final = self._one_of(node.final), _only(paths, "restart")
         for (way, count), span in paths.items():
             if way != "restart":
+                # Start with this path's answers, continue through the `finally` block, and then leave by `way`.
                 after_final |= _then(_then({("end", count): span}, final), {(way, 0): span})
         return after_final

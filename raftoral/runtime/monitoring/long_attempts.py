@@ -27,7 +27,7 @@ def long_attempt_row(attempts: Iterable[Attempt], now: float) -> list[Any]:
 
     Those have shown no sign of life for `LONG_S`, and have neither a timeout (``within``) nor a required heartbeat.
     """
-    # `beaten_at` is the time of the attempt's last heartbeat.
+    # `beaten_at` is the time of the attempt's last heartbeat, or of its creation. `begun_at` is None until it runs.
     found = [
         (each.begun_at, each.context.run_id, each.effect.call.activity)
         for each in attempts

@@ -9,8 +9,8 @@ digest of the table's name. This module turns those events into `Committed` reco
 compute a row's key. It only reads a Raft group's state; `raftoral.transactions.missing_rows` compares the records with
 a table.
 
-A *generation* is one history of a run. A retry starts a new one, but its steps keep their keys. A run's *lineage*
-distinguishes it from other runs that had its id.
+A *generation* is one history of a run. A row's key contains the number of one. A retry starts a new generation, but
+most steps keep their keys. A run's *lineage* distinguishes it from other runs that had its id.
 """
 
 from __future__ import annotations
@@ -85,36 +85,41 @@ def of_events(
     ends = [offset for offset, data in enumerate(events) if may_have_row(data)]
     if not ends:
         return []
-    # Times in a history are on the run's own clock, which is ``ahead`` of wall clocks if its group's time was set back.
-    # ``restored_at`` is when the cluster was restored from a backup, on the group's clock; 0 if it never was.
+    # A history's times are on the run's own clock. If an operator has set the group's time back since the run started,
+    # that clock is ``ahead`` of the wall clocks by so much. ``restored_at`` is when the cluster was restored from a
+    # backup; 0 if it never was.
     ahead, restored_at = runs.clock_ahead(reader, run), restored_runs.lost_until(reader)
+    # The rows of a completed run may be purged, which is no loss. ``completed_at`` says from when on; 0 means never.
     completed_at = runs.end_time(reader, run) - ahead if run.status == runs.COMPLETED else 0
     copied, steps = _count_copied(reader, run), []
     for offset in ends:
         end: Any = decode(decrypt(events[offset]) if decrypt else events[offset])
         path, at = end.path, times[offset] - ahead
-        # `undo/debit#outcome` is the step by which a saga has learned that `debit` committed. The row is `debit`'s.
+        # A saga that does not know whether `debit` has committed finds that out in a step `undo/debit#outcome`. The row
+        # that such a step has found is that of `debit`.
         if path.endswith(OUTCOME):
             path = path.removeprefix(UNDO).removesuffix(OUTCOME)
-        # A retry drops steps from the history, and leaves a record of each. `record.answer` is the step's end, if the
-        # new history may take that over without an attempt.
+        # A retry drops steps from the history, and leaves a `record` of each. If the new history may reuse the step's
+        # result without another attempt, `record.answer` is the event with that result.
         record = reuse.find(reader, run.id, path) if run.retried else None
-        # A *fork* is a new run that starts with a copy of the first events of another run, its source. The rows of
-        # those steps belong to the source, also if a retry of the fork has taken their ends over. So leave them out,
-        # like the steps that have failed or have no watched row.
+        # A *fork* is a new run that starts with a copy of the first events of another run, its source. The rows of the
+        # copied steps belong to the source. That stays so if a retry of the fork has dropped such a step and reused its
+        # result. Leave those steps out, like the ones that have failed or have no watched row.
         is_of_source = start + offset < copied or (run.forked_from and record and record.answer)
         if not (end.ok and end.outcome) or is_of_source:
             continue
         is_sealed = run.encrypted and not decrypt and may_be_sealed(end.call)
-        # The rows of a completed run may be purged, which is no loss. If the step is from before a restore, the
-        # original cluster may have completed the run after the backup. So the run counts as completed since that step.
+        # Suppose that the step is older than a restore. The original cluster may have completed the run after the
+        # backup, and purged its rows. This history does not show that, so the row may be gone from the step's own time
+        # on.
         is_restored = times[offset] + run.clock_offset < restored_at
         steps.append(
             Committed(
                 run_id=run.id,
                 lineage=lineage.of_run(run),
-                # The generation in the row's key is normally the run's `key_generation`. But a retry may have given
-                # this step a new key. Its record then has no call, and `other` is the generation of that key.
+                # The row's key has a generation in this range. The first is normally the run's `key_generation`, which
+                # a retry does not change. But a retry may have given this step a new key, as after its compensation.
+                # `record.call` is then empty, and `record.other` is the generation of the new key.
                 first_generation=record.other if record and not record.call else run.key_generation,
                 last_generation=run.generation,
                 path=path,

@@ -69,8 +69,8 @@ class Files:
 
     def read(self, file: File, key: bytes) -> bytes:
         """Return a file's content. Raises `CorruptionError`, which describes ``key``, if it is missing or damaged."""
-        # Each of these calls releases the GIL, which a busy thread would then keep for 5 ms. `short_switches` shortens
-        # that interval.
+        # Opening and reading the file release the GIL, which a busy thread would then keep for 5 ms each time.
+        # `short_switches` shortens that interval.
         with short_switches:
             try:
                 content = self._read(self._folder / str(file.number))
@@ -84,7 +84,8 @@ class Files:
 
     def _read(self, path: Path) -> bytes:
         """Return a file's content, even if the process has no file descriptor left but the spare one."""
-        # During an earlier shortage, another thread may have taken the descriptor that was freed. Reserve a new one.
+        # The spare descriptor may be gone: when this method last closed it, another thread may have taken its place.
+        # Try to reserve a new one.
         if self._spare is None:
             with self._spare_lock:
                 self._keep_spare()
