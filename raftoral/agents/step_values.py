@@ -16,6 +16,8 @@ if one was dropped while another field took its default.
 `EXACT_VALUES.encode` turns an object into the stored form, and `EXACT_VALUES.read` turns that into an object of a given
 type. `tagged` gives data a tag, and `outer_tag` returns it, or "". A tag's first character is its kind, such as
 `RECORD`. `read_argument` converts data to the type that a function declares for a parameter.
+
+The file has the packing and the reading of arguments, then the comparisons, and last the text of a step's result.
 """
 
 from __future__ import annotations
@@ -61,6 +63,8 @@ def pack_arguments(args: Mapping[str, Any]) -> bytes:
     {"order": {"orderId": 7}}, "order": Order(order_id=7)}``.
     """
     stored = {name: EXACT_VALUES.encode(value, name) for name, value in args.items()}
+    # Each argument as raw data: first under its fields' names, and then under the keys that the approver saw. `other`
+    # has the arguments for which the two differ.
     data = {name: _without_classes(each) for name, each in stored.items()}
     shown = {name: _with_shown_keys(data[name], value) for name, value in args.items()}
     other = {
@@ -68,9 +72,9 @@ def pack_arguments(args: Mapping[str, Any]) -> bytes:
     }
     if not other:
         return pack_value(stored)
-    # It is longer than the name of any argument.
+    # The additional field must not collide with an argument, so its name is longer than that of any.
     unused_name = f"~{max(stored, key=len)}"
-    # The last argument marks the first field as `HIDDEN`.
+    # A record has one byte of flags for each field. This one byte marks the first field as `HIDDEN`.
     return pack_value(tagged(f"{RECORD}Arguments", {unused_name: other, **stored}, bytes([HIDDEN])))
 
 
@@ -80,6 +84,7 @@ def read_arguments(function: Callable[..., Any], packed: bytes) -> dict[str, Any
     stored = dict(unpacked)
     # In a record, the first field has the forms that the approver saw; see `pack_arguments`.
     shown = stored.pop(next(iter(stored))) if _is_record(unpacked) else {}
+    # For each argument, the pair (stored form, form that the approver saw), which `_read` takes.
     forms = {name: (each, shown.get(name, _without_classes(each))) for name, each in stored.items()}
     if not binds(function, (), stored):
         # The arguments do not match the signature, so their types are unknown. Either a decorator supplies the missing
@@ -97,7 +102,8 @@ def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> A
     try:
         value = read_argument(function, stored, name)
         # `_keeps` trusts an object of the tool's own class, whose validators do not run again. But a validator in the
-        # annotation, as in `Annotated[Order, AfterValidator(...)]`, does run. So compare the raw data then.
+        # annotation, as in `Annotated[Order, AfterValidator(...)]`, does run. For such a parameter, remove the class
+        # from the data, so that `_keeps` compares its fields.
         is_checked = name in checked_annotations(function)
         if _has_data(value, _without_classes(stored) if is_checked else stored):
             return value
@@ -126,6 +132,7 @@ def _raw_forms(*values: Any) -> Iterator[Any]:
 
 
 def _with_integers(data: Any) -> Any:
+    """Return JSON data with an `int` for each whole number that was written with a fraction, such as 3.0."""
     if isinstance(data, dict):
         return {key: _with_integers(item) for key, item in data.items()}
     if isinstance(data, list):
@@ -150,11 +157,17 @@ def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
     """Return raw ``data`` under the keys that ``shown`` has.
 
     ``named`` and ``shown`` are the same value's JSON without and with aliases, so their keys pair up by position. The
-    values come from ``data``, since a serializer may have masked the others.
+    values come from ``data``, since a serializer may have masked those in the JSON:
+
+        data     {"order_id": 7, "pin": "1234"}
+        named    {"order_id": 7, "pin": "****"}
+        shown    {"orderId": 7, "pin": "****"}
+        result   {"orderId": 7, "pin": "1234"}
     """
     members: Any
     if all(isinstance(each, dict) for each in (data, named, shown)) and len(named) == len(shown):
-        # A dict whose keys are not strings has the original ones in `extra`, so its keys must stay as they are.
+        # A dict whose keys are not strings is stored with text keys, and has the original ones in its attribute
+        # `extra`. The two must keep matching, so only the values are converted here.
         if getattr(data, "extra", None) is not None:
             members = {
                 key: _rekeyed(it, named.get(key), shown.get(key)) for key, it in data.items()
@@ -175,7 +188,8 @@ def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
         # The JSON of a set has another order, so its items cannot be paired up.
         members = [*data] if outer_tag(data) in _SETS else [*map(_rekeyed, data, named, shown)]
     else:
-        # If the approver saw 5.00 for 500 cents, then 5.00 is the amount that belongs to the shown key.
+        # This is a scalar, or the JSON has another shape than the data. The data stays, with one exception. If a
+        # serializer has shown 500 cents as 5.00, then 5.00 is the amount that belongs to the shown key.
         return EXACT_VALUES.encode(shown) if _is_other_number(data, shown) else data
     if isinstance(data, Tagged):
         return tagged(data.tag, members, data.extra)
@@ -201,16 +215,20 @@ def _has_data(value: Any, given: Any) -> bool:
 def _keeps(given: Any, got: Any) -> bool:
     """Return whether ``got`` still has the data of ``given``, from which it was read. Both are in the stored form."""
     given, got = _unwrapped(given), _unwrapped(got)
+    # An object of the same class was rebuilt without validators. Its fields differ only if the class has been edited.
     if _is_record(given) and outer_tag(given) == outer_tag(got):
-        return True  # It was rebuilt without validators, perhaps after an edit of its class.
-    if _is_record(got):  # Its validators may have changed the objects inside it.
+        return True
+    # An object of another class was built, and its validators may have changed the objects inside it. Without their
+    # classes, those do not take the shortcut above.
+    if _is_record(got):
         given = _without_classes(given)
     if isinstance(given, dict) and isinstance(got, dict):
         return _keeps_fields(given, got)
     if not (isinstance(given, list) and isinstance(got, list)):
         return _is_same_scalar(given, got)
     if outer_tag(got) in _SETS:
-        # Order does not count in a set, and duplicates may have merged.
+        # Order does not count in a set, and duplicates may have merged. Equal JSON is the quick test. Otherwise each
+        # given item must be kept by some item of the set, which must not have grown.
         return {*map(to_json, given)} == {*map(to_json, got)} or (
             all(any(_keeps(old, new) for new in got) for old in given) and len(got) <= len(given)
         )
@@ -230,7 +248,7 @@ def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
     if _is_record(got):
         spelled = {_bare(key): key for key in got if key not in given}
         named = {k if k in got else spelled.get(_bare(k), k): item for k, item in given.items()}
-        # Two given keys would go into one field.
+        # Two given keys, such as `orderId` and `order_id`, would go into one field, so one value is lost.
         if len(named) < len(given):
             return False
         given = named
@@ -246,6 +264,7 @@ def _bare(key: str) -> str:
 
 def _is_same_scalar(given: Any, got: Any) -> bool:
     """Return whether two stored scalars mean the same, such as "5" and 5, or a date and its text."""
+    # Equal JSON settles most cases. Bytes are compared below, with the UTF-8 of the other value if that is a text.
     if bytes not in (type(given), type(got)) and to_json(given) == to_json(got):
         return True
     # Values that cannot be converted into each other are different.
@@ -256,6 +275,7 @@ def _is_same_scalar(given: Any, got: Any) -> bool:
         if bytes in (type(old), type(new)):
             old, new = (each.encode() if isinstance(each, str) else each for each in (old, new))
             return bool(old == new)
+        # Convert the given value to the new one's type, such as "2026-01-31" to a date, and compare those.
         return bool(EXACT_VALUES.read(from_json(to_json(given)), type(new)) == new)
     return False
 
@@ -266,6 +286,8 @@ def _is_record(stored: Any) -> bool:
 
 def _unwrapped(stored: Any) -> Any:
     """Return a stored value without the tags of enums and of classes that define their own stored form."""
+    # Stop at plain data, a standard type such as a tuple (`BUILTIN`), a container or time whose class cannot be
+    # restored (`FOREIGN`), or a record.
     while outer_tag(stored)[:1] not in ("", BUILTIN, FOREIGN, RECORD):
         stored = remove_outer_tag(stored)
     return stored
@@ -301,7 +323,7 @@ def result_text(result: object) -> str:
 
 def _known_to_pydantic(value: Any) -> Any:
     """Return data for a value of a class that Pydantic does not know. Models in it keep their serializers."""
-    # A *layout* lists the fields of a class.
+    # A *layout* lists the fields of a class. A class without one is shown as the JSON of its stored form.
     layout = layout_of(type(value))
     if layout is None:
         return json.loads(to_json(EXACT_VALUES.encode(value)))

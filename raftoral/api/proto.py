@@ -169,7 +169,7 @@ def to_message_fields(response: Any, descriptor: Any) -> dict[str, Any]:
     """Convert a response, which is a dataclass, to the keyword arguments of its protobuf message."""
     arguments: dict[str, Any] = {}
     for field in descriptor.fields:
-        # A response may lack a field of its message, as the empty response `Ok` does.
+        # A response may lack a field of its message: `Ok` is sent as the message `Accepted`, but has no `children`.
         value: Any = getattr(response, field.name.removesuffix(JSON_SUFFIX), None)
         # None leaves a field unset. But an item of a stream may itself be null.
         if value is None and not (isinstance(response, StreamItem) and field.name == "value_json"):

@@ -158,7 +158,8 @@ class PeerClocks:
     def _own_offset(self) -> float:
         """Return our wall clock minus our boot time, in milliseconds."""
         # Read the boot time first. A suspend between the two readings then looks like a brief forward jump, which
-        # `update_median` ignores. In the other order, it would look like a step back, which is followed at once.
+        # `update_median` ignores if it is large. In the other order, it would look like a step back, which is always
+        # followed at once.
         boottime = self._boottime()
         return self._clock.wall() - boottime * 1_000
 
@@ -188,8 +189,9 @@ class PeerClocks:
             del self._walls[node]
         self._own = self._own_offset()
         median = median_low([self._own, *self._walls.values()])
-        # Equal clocks must not make the group's time lag by the network's delay. A callback would then be dated before
-        # a signal that the application has committed to its outbox just earlier, and would overtake that signal.
+        # A peer's reading is old when it arrives, so even with equal clocks the median lags by the network's delay. Use
+        # our own clock if the median is only that little behind it. Otherwise, if the application commits a signal to
+        # its database and then completes a callback, the callback could get the earlier time, and overtake the signal.
         median = self._median = self._own if 0 < self._own - median <= TRANSIT_MS else median
         # A step back, or a small step forward, is no jump and is followed at once.
         if median - self._steady <= JUMP_MS:

@@ -10,7 +10,8 @@ Clusters have stored what `pieces_of` returns since release 0.3, so that must no
 that a workflow runs without naming it, such as a method of its input; `Reach` finds that.
 
 A piece is a function, class or module variable. Its *line* is its code normalized to one line of text, which is
-what gets hashed. A *model* is an enum or a class with declared fields.
+what gets hashed. A *model* is an enum or a class with declared fields. `per_project` caches a function's results for
+one project, which is why some functions take a project that they do not use.
 """
 
 from __future__ import annotations
@@ -58,9 +59,13 @@ def pieces_of(read: Sequence[Names]) -> _Digests:
 def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, dict[str, str]]:
     """Return a workflow's pieces including indirect ones, its classes' special methods, its models, and sources.
 
-    In the first result, a model is several pieces (see `raftoral.lint.models`). The second holds a digest of each
-    class's special method names, to detect an added method. The third holds the fields of every model that the
-    workflow can encounter. The fourth maps the name of each piece but the workflow to its source.
+    The four results are:
+
+    1. (name, digest) for each piece. A model counts as one piece for the class and one for each field, so that adding
+       a field with a constant default changes no existing digest (`raftoral.lint.models`).
+    2. (class name, digest of the names of its special methods), which detects an added ``__eq__``, for example.
+    3. The fields of every model that the workflow can encounter.
+    4. The source of each piece but the workflow, by name.
     """
     project, digests = read[0].project, _direct_pieces(read)
     # `reach` has the further `pieces`, the `lines` of other code, and in `specials` each class that the workflow can
@@ -70,12 +75,13 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, d
     # Code that is no piece by itself, such as a class attribute, or a statement that fills a dict of handlers.
     extra_lines = tuple((name, _digest(line)) for name, line in reach.lines)
     sources: dict[str, str] = {}
+    # The first piece is the workflow itself.
     for piece in [*digests][1:]:
         sources[f"{piece.module.name}.{_name(piece)}"] = _source_of_piece(project, piece)
     for name, line in reach.lines:
         sources[name] = f"{sources.get(name, '')}{line}\n"
-    # A class that is a piece needs no such entry: its own digest covers its special methods. The dict is an ordered
-    # set.
+    # The second result. A class that is a piece is left out, since its own digest covers its special methods. The dict
+    # serves as an ordered set.
     specials = {
         (owner.node.name, _digest(" ".join(names))): None
         for owner, names in reach.specials.items()
@@ -83,7 +89,8 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, d
     }
     classes = [*reach.specials, *(piece for piece in digests if isinstance(piece, Class))]
     models = {cls: members for cls in classes if (members := _members(project, cls)) is not None}
-    # How many fields of each model any piece passes by position. "cls" is for `cls(...)`, which may be any model.
+    # `Order(1, 2)` depends on the order of the first two fields, so that order must be hashed too. For each class name,
+    # find the most arguments that any piece passes by position. "cls" is for `cls(...)`, which may be any model.
     positional: Counter[str] = Counter()
     for piece in digests if models else ():
         for name, count in _positional_counts(project, piece).items():
@@ -142,7 +149,10 @@ def _direct_pieces(read: Sequence[Names]) -> dict[Piece, bytes]:
 
 @per_project
 def _named_by_checked(project: Project, function: Function) -> tuple[Piece, ...]:
-    """Return the pieces that a function references, except the functions that the lint follows from it."""
+    """Return the pieces that are named by a function that the lint has checked.
+
+    The functions that its body calls are left out, since the lint has followed those calls, and has listed them itself.
+    """
     names, node = Names.of(project, function), function.node
     # `names.target` resolves a name inside the function. `top` resolves it in the module, where decorators run.
     top = partial(names.top, function.module)
@@ -211,9 +221,13 @@ def _referenced_pieces(
         if node in skipped:
             continue
         if isinstance(node, ast.Call):
+            # In `Compute("price", shop.price)`, an activity is only named, and its code is not replayed. Skip that
+            # argument, so that neither `shop` nor its class becomes a piece.
             for method in _activity_methods(node, resolve, names):
                 skipped.update(ast.walk(method))
         match node:
+            # The node names a piece itself. In the next two cases, `owners` are expressions that may name a class:
+            # `Order` in `Order.LIMIT`, in `Order(...)` and in `class Rush(Order)`.
             case ast.Name() | ast.Attribute() if isinstance(target := resolve(node), kinds):
                 yield target
                 continue
@@ -238,7 +252,8 @@ def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterat
             declared = target.node.args
             parameters = [each.arg for each in (*declared.posonlyargs, *declared.args)]
             is_method = parameters[:1] in (["self"], ["cls"])
-            # The arguments after the method are enough for `self` too.
+            # `Order.total` is read from the class. If the call has as many further arguments as the method has
+            # parameters, the first of them is the instance for `self`.
             fills_every_parameter = len(call.args) - position >= len(parameters)
             passes_instance = isinstance(resolve(argument.value), Class) and fills_every_parameter
             # `role_decorator` finds the decorator that makes a function an activity or a workflow.

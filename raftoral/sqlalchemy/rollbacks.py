@@ -2,7 +2,8 @@
 
 Otherwise the application's next request could run inside our transaction, and commit our writes or lose its own.
 To *discard* a connection is to close it, so that the pool opens another in its place. An *interruption* is a
-cancellation, or a timeout of the caller: the server may still be working on the request.
+cancellation, or a timeout of the caller: the server may still be working on the request. Our transactions are those of
+*steps*, in which an activity (the application's function) writes, and those of *polls*, Raftoral's periodic queries.
 
 After an error, a connection is in one of four states:
 
@@ -70,7 +71,8 @@ class Watch:
             with _ending_failed_commit(connection):
                 yield
             return
-        # A test may run inside one transaction of asyncpg, in which each BEGIN becomes a savepoint.
+        # A test may run inside one transaction of asyncpg, in which each BEGIN becomes a savepoint. That transaction
+        # stays open after our rollback, which is then no reason to discard the connection.
         had_transaction = _reports_transaction(connection)
         try:
             with self._noting_invalidation():
@@ -91,6 +93,7 @@ class Watch:
         invalidate = connection.invalidate
 
         def noted(exception: BaseException | None = None) -> None:
+            # Only the first invalidation shows the cause.
             if not connection.invalidated:
                 self._is_given_up = _is_interruption(exception)
             invalidate(exception)
@@ -107,6 +110,9 @@ class Watch:
     def _clean_up(self, error: BaseException, *, had_transaction: bool) -> None:
         """Roll back after ``error``, and decide which state of the module's table the connection is in."""
         connection = self._connection
+        # `error` has left the whole transaction. If the activity has raised another one, the rollback has replaced
+        # that. If the activity has raised none, `error` comes from our own work around it, such as the BEGIN or the
+        # commit.
         is_from_activity = error is self._activity_error
         has_rollback_raised = self._activity_error is not None and not is_from_activity
         is_interrupted_outside = _is_interruption(error) and not is_from_activity
@@ -115,9 +121,12 @@ class Watch:
             is_dead = connection.invalidated
         else:
             is_dead = not _roll_back(connection)
+        # asyncpg's adapter may have forgotten the transaction, and sent no ROLLBACK. So ask the driver itself.
         is_still_open = _reports_transaction(connection) and not had_transaction
         if self._is_uncertain or is_interrupted_outside or has_rollback_raised or is_still_open:
             discard(connection)
+        # "Given up" in the table: the activity has interrupted its own statement, as with `asyncio.timeout`, and has
+        # raised. Its error then counts, although the connection is gone.
         has_given_up = self._is_given_up and is_from_activity and not _has_continued(error)
         self.has_died = is_dead and not has_given_up
 
@@ -195,7 +204,8 @@ def _has_continued(error: BaseException) -> bool:
 def _is_interruption(error: BaseException | None) -> bool:
     """Return whether an error is a caller's timeout, or no `Exception` at all, like a cancellation."""
     if isinstance(error, TimeoutError):
-        return error.errno is None  # Otherwise the operating system has given the connection up.
+        # With an `errno`, the timeout comes from the operating system, and means that the connection is lost.
+        return error.errno is None
     return error is not None and not isinstance(error, Exception)
 
 
@@ -209,7 +219,11 @@ def _is_disconnect(connection: sa.Connection, error: BaseException) -> bool:
 
 
 def _may_be_starting(connection: sa.Connection, error: BaseException) -> bool:
-    """Return whether an interruption may have left asyncpg's BEGIN in flight. No rollback would be sent for it."""
+    """Return whether an interruption may have left asyncpg's BEGIN in flight.
+
+    SQLAlchemy's adapter sends the BEGIN with the first statement. If that is interrupted, the adapter knows of no
+    transaction, and sends no rollback. But the server may yet open one.
+    """
     is_asyncpg = _asyncpg_of(connection) is not None
     return is_asyncpg and _is_interruption(error) and not _reports_transaction(connection)
 

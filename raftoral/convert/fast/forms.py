@@ -15,7 +15,8 @@ A list that starts with `MARK` is a value with a *tag*, which names its class. A
 a *fingerprint* is the compared form of a call's arguments.
 
 A form comes from the *general path*, the slower converters of `raftoral.convert`, except for the few classes that are
-common enough to gain from a function of their own. Both must give the same bytes.
+common enough to gain from a function of their own. Both must give the same bytes. ``pack_part`` packs a part of a
+value in advance, and msgspec copies those bytes into its output.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ STORED, COMPARED, COPIED, PLAIN, WITHOUT_FLOATS = range(5)
 """The purposes: `Values.encode`, `Values.fingerprint`, `deepcopy`, and plain data, which may be without floats."""
 
 AS_WRITTEN: Final = ENTERING | STRICT | VALIDATING
-"""The mode in which a round trip reads a value that needs no conversion."""
+"""The flags with which `typed` reads a value back: check its class and its validators, and convert nothing."""
 
 DEPTH_MAX: Final = 40
-"""The levels of a snapshot. A part that the general path packs may have the remaining ones."""
+"""How deeply a snapshot may nest. The general path packs a part as if it stood at this depth."""
 
 IMMUTABLE: Final = SCALARS | {Decimal, Money, date, datetime, timedelta}
 _NO_OFFSET: Final = timedelta()
@@ -68,6 +69,7 @@ def stored(value: Any) -> Any:
 def typed(value: Any, kind: Any) -> Any:
     """Like `stored`, but raise unless the value is of the type ``kind`` as it is."""
     form = EXACT_VALUES.encode(value)
+    # Read the stored form back as `kind`. `compare` raises if that gives another value.
     compare(value, reader_of(kind)(form, AS_WRITTEN))
     return pack_part(form, DEPTH_MAX)
 
@@ -82,10 +84,14 @@ def compared_twice(value: Any, omissions: list[Callable[[], None]]) -> Any:
     A call is packed twice: with all fields, and then without those that hold their defaults. If the value has such
     fields, ``omissions`` gets a function that removes them from the returned form.
     """
+    # `normalize` turns the stored form into the compared one, and `whole` makes 3 of 3.0. It omits the fields that hold
+    # their defaults, and appends the objects that lose one to `omitted`.
     written, omitted = write_unverified(value), list[object]()
     short = pack_part(normalize(written, whole=True, left_out=omitted), DEPTH_MAX)
     if not omitted:
         return short
+    # With the argument 0, `normalize` omits no field. Unpack the result into a list or dict, so that `_refill` can
+    # later replace its content in place.
     form = wire.unpack(pack_part(normalize(written, 0, whole=True), DEPTH_MAX))
     omissions.append(partial(_refill, form, wire.unpack(short)))
     return form
@@ -111,6 +117,7 @@ def plain(value: Any) -> Any:
 
 def tagged(tag: str | None, payload: Any, purpose: int) -> Any:
     """Return the form of a tuple or an object, which plain data does not have."""
+    # That is `PLAIN` or `WITHOUT_FLOATS`.
     if purpose >= PLAIN:
         raise Declined
     return (MARK, tag, payload) if purpose == STORED else payload
@@ -123,7 +130,11 @@ def is_own_form(value: Any) -> bool:
 
 # ------------------------------------------------------------------ immutable values
 def of_atoms(kind: Any, members: list[Any] | None) -> tuple[Form, ...]:
-    """Return the `Form` of an immutable class for each purpose. ``members`` are the allowed ones of an enum."""
+    """Return five `Form` functions for an immutable class, an *atom*: one for each purpose, in their order.
+
+    So ``of_atoms(date, None)[STORED]`` gives a date its stored form. For an enum, ``members`` are the allowed members.
+    `_NO_PLAIN` fills the last two places for a class that plain data cannot hold.
+    """
     if members is not None:
         return _of_members(members, stored), _of_members(members, _compared), _same, *_NO_PLAIN
     if kind is date or is_uuid(kind):
@@ -133,6 +144,7 @@ def of_atoms(kind: Any, members: list[Any] | None) -> tuple[Form, ...]:
 
 
 def _of_members(members: list[Any], form: Form) -> Form:
+    """Return a `Form` that looks up an enum member's form, which is computed once. Other values get None."""
     known = {id(each): form(each) for each in members}
     return lambda member: known.get(id(member))
 
@@ -158,33 +170,38 @@ def _compared_float(value: float) -> Any:
 
 
 def _decimal(value: Decimal) -> Any:
+    # NaN, infinity and a text longer than the 34 digits of `EXACT` are left to the general path.
     is_usual = value.is_finite() and len(text := str(value)) <= EXACT.prec
     return Ext(wire.DECIMAL, text.encode()) if is_usual else None
 
 
 def _stored_time(value: datetime) -> Any:
     is_utc = value.tzinfo is UTC
-    # A named zone or a fold is stored too, which the general path does.
+    # A named zone such as Europe/Berlin must be stored with the time, and so must a `fold`, which tells apart the two
+    # occurrences of an hour when clocks go back. Only the general path does that.
     if value.fold or not (is_utc or _has_fixed_offset(value)):
         return None
-    # The extension holds only whole milliseconds in UTC.
+    # The extension holds only whole milliseconds in UTC. Any other time is stored as ISO text, with the tag `MOMENT`.
     if value.microsecond % 1000 or not (is_utc or value.utcoffset() == _NO_OFFSET):
         return MARK, MOMENT, value.isoformat()
     return Ext(wire.TIMESTAMP, _pack_millis(millis_since_epoch(value)))
 
 
 def _compared_time(value: datetime) -> Any:
+    """Return a time as an instant, so that its UTC offset does not count; None for a naive time or a named zone."""
     if value.tzinfo is not UTC:
         if value.tzinfo is None or not _has_fixed_offset(value):
             return None
         value = value.astimezone(UTC)
     instant = Ext(wire.TIMESTAMP, _pack_millis(millis_since_epoch(value)))
+    # The extension holds only milliseconds, so any remaining microseconds go beside it.
     return (instant, micros) if (micros := value.microsecond % 1000) else instant
 
 
 def _has_fixed_offset(value: datetime) -> bool:
     """Return whether a time has no zone, or one that is nothing but an offset in whole seconds."""
     zone = type(value.tzinfo)
+    # Pydantic parses an offset into a class of its own, which is as fixed as `timezone`.
     if not (zone is timezone or zone.__module__ == "pydantic_core._pydantic_core"):
         return value.tzinfo is None
     return not (value.utcoffset() or _NO_OFFSET).microseconds
@@ -194,7 +211,7 @@ def _time_as_read(value: datetime) -> datetime:
     return value if value.tzinfo is UTC else datetime.fromisoformat(value.isoformat())
 
 
-# Each tuple has one function for each purpose, in their order. `_NO_PLAIN` fills the last two places.
+# Each tuple has one function for each purpose: STORED, COMPARED, COPIED, PLAIN and WITHOUT_FLOATS.
 _NO_PLAIN: Final = _decline, _decline
 _OF_ATOMS: Final[dict[type, tuple[Form, ...]]] = {
     int: (_integer, _integer, _same, _integer, _integer),
@@ -204,4 +221,7 @@ _OF_ATOMS: Final[dict[type, tuple[Form, ...]]] = {
 }
 
 AS_READ: Final[dict[type, Form]] = {datetime: _time_as_read}
-"""What a reader makes of a value that has a stored form here, if that is another object."""
+"""For a class whose values may change by being stored and read back, the function that returns the value as read.
+
+A time with Pydantic's class for its offset comes back with a `timezone`, and its copy must have that too.
+"""

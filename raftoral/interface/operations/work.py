@@ -52,7 +52,7 @@ class Work(
     kind: Annotated[str, Kind(_check_kind)]
     data: Annotated[bytes, Kind(_check_data)]
     timeout: Timeout = 0
-    # A server replaces this with the id of the caller's token or certificate.
+    # A server replaces this with the id of the caller's token or certificate, if it has one.
     caller: Annotated[str, arguments.CREDENTIAL] = ""
 
     # The scope `work` alone does not allow delivering an outbox, which reads runs and acts on them.

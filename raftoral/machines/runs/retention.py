@@ -18,6 +18,9 @@ A run that is due is kept for longer in three cases:
 - It is a *hub*, the built-in run that keeps the events for one key of a topic, and that key is in use.
 - It is a child whose parent is live. The parent may be in another group, so the leader looks it up beforehand
   (`raftoral.runtime.control.sweeps.kept_children`), and the command carries the result.
+
+The file has the group's age, then changes of a run's retention, then `forget` with those three cases, and last the
+removal itself, which a user's deletion of a run shares (`delete_now`).
 """
 
 from __future__ import annotations
@@ -89,7 +92,9 @@ def stored_age(reader: Reader) -> Millis:
 
 def has_expiring(reader: Reader) -> bool:
     """Return whether anything is waiting to expire. If not, a `Forget` would do nothing."""
-    # The indexes of all that expires by the group's age, or that `Forget` advances.
+    # In this order: the expiry index, tombstones, generation counters (see `record_survey`), runs whose start message
+    # may still arrive again, runs that need `retain`, notes about deletions, and the chunks of large forks and of large
+    # commands.
     prefixes = (
         keyspace.REMOVABLE,
         keyspace.FREE_IDS,
@@ -121,7 +126,8 @@ def retain(context: CommandContext, command: commands.Retain) -> Result:
             continue
         retention = command.retention
         if runs.oldest_generation(txn, run) < run.generation:
-            retention = max(retention, run.retention)  # A run outlives its earlier generations.
+            # A run must outlive its earlier generations, whose expiry is already fixed.
+            retention = max(retention, run.retention)
         # Removing the run and storing it afresh moves its entry in the expiry index.
         runs.remove(txn, run)
         runs.put(txn, run._replace(retention=retention, id_retention=command.id_retention), None)
@@ -145,7 +151,8 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     Runs that another group still depends on are not in the expiry index: a child whose end has not been reported
     yet, and a run whose start message may arrive again.
     """
-    # Runs whose start message can no longer arrive again enter the expiry index here.
+    # Another group may have started a run by a message, which it resends until that is acknowledged. Were the run
+    # purged before, the message would start it again. This releases the runs for which that can no longer happen.
     send_queue.release_runs(context)
     now = age(context)
     context.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(context.log_time))
@@ -159,6 +166,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     for at, generation, run_id in list(due):
         if budget <= 0:
             break
+        # An invalid entry was left by a deleted run. It is only removed, at the end of this loop's body.
         is_valid = is_valid_expiry(context.txn, at, generation, run_id)
         if is_valid and (unresolved := _with_unresolved_step(context, run_id, generation)):
             _postpone(context.txn, unresolved, now)
@@ -169,7 +177,8 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
             budget -= 1
             continue
         # The leader has looked up the parents: a child is `kept` if an ancestor still needs it, and else `released`. A
-        # child in neither list stays due until the leader has done so. Early commands lack `spares_children`.
+        # child in neither list stays due until the leader has looked it up too. A command of an early release lacks
+        # `spares_children`, and purges children like any other run.
         may_be_spared = is_valid and command.spares_children and run_id not in released
         if may_be_spared and (child := _ended_child(context.txn, run_id, generation)):
             if run_id in kept:
@@ -178,7 +187,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
             continue
         context.txn.delete(keyspace.removable_key(at, generation, run_id))
         budget -= _remove(context, run_id, generation, budget) if is_valid else 1
-    # The rest of the budget goes to the other records that expire: tombstones, the receipts of deletions, and the
+    # The rest of the budget goes to the other records that expire: tombstones, the notes about deletions, and the
     # chunks of large forks and commands whose last chunk never came.
     budget -= purged_runs.release_expired(context.txn, now, max(budget, 0))
     budget -= notes.drop_expired(context.txn, now, max(budget, 0))
@@ -277,7 +286,8 @@ def _remove(context: CommandContext, run_id: RunId, generation: int, limit: int)
     run = runs.find(context.txn, run_id)
     assert run is not None, "an index refers to a missing run"
     if run.generation != generation:
-        # An earlier history goes alone, with the record of the version on which it ended.
+        # This is an earlier generation, so the run stays. Delete that history, and the record of the code with which it
+        # ended. The 1 counts the entry of the expiry index.
         if context.txn.get(code := keyspace.final_code_key(run_id, generation)) is not None:
             context.txn.delete(code)
         return 1 + _delete_prefix(
@@ -304,8 +314,9 @@ def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool 
     # A run that has not completed keeps its subscriptions to topics until now, since it may be retried.
     if run.subscribes:
         subscriptions.end_all(context, run)
-    # A late attempt of a terminated run could still commit its database transaction. The node prevents that by writing
-    # a conflicting row, a *bar*, for which it needs the history (`raftoral.machines.runs.pending_bars`).
+    # A late attempt of a terminated run could still commit its transaction in the application's database. The node
+    # prevents that by writing a conflicting row, a *bar*, for which it needs the history
+    # (`raftoral.machines.runs.pending_bars`). So the event `Forgotten` carries the history that is deleted here.
     may_need_bars = deleted and run.status == runs.TERMINATED
     history = (*runs.history(context.txn, run.id),) if may_need_bars else ()
     _remove_record(context.txn, run, deleted=deleted, keeps_sent=context.supports("inputs_as_sent"))
@@ -331,16 +342,22 @@ def drop_unreadable(txn: Transaction, run: Run) -> None:
     """Delete an ended run whose own keys may be missing. Only the offline recovery of a damaged cluster calls this."""
     _remove_record(txn, run, deleted=True, keeps_sent=True)
     keyspace.clear(txn, prefix := keyspace.run_prefix(run.id))
+    # An unfinished deletion within this run has nothing left to delete.
     if (txn.get(keyspace.PARTIAL_DELETE) or b"").startswith(prefix):
         txn.delete(keyspace.PARTIAL_DELETE)
-    # Its checkpoints and generations are unknown, so search these indexes. Their keys have 16 bytes before the id.
+    # The run has entries in the index for listings, by values that it has stored, and in the expiry index, by its
+    # generations. Neither is known any more, so scan both indexes. Their keys have 16 bytes between the prefix and the
+    # id.
     for index in (keyspace.LISTS, keyspace.REMOVABLE):
         for key in [key for key, _ in txn.scan(index) if key[len(index) + 16 :] == run.id.encode()]:
             txn.delete(key)
 
 
 def continue_deletion(txn: Transaction, limit: int) -> int:
-    """Delete at most ``limit`` keys of the unfinished deletion. If it returns fewer, none is unfinished."""
+    """Delete at most ``limit`` keys of the unfinished deletion, and return their number. Fewer means that it is done.
+
+    A group has at most one unfinished deletion, whose key prefix is stored under ``PARTIAL_DELETE``.
+    """
     unfinished = txn.get(keyspace.PARTIAL_DELETE)
     return 0 if unfinished is None else _delete_prefix(txn, unfinished, limit)
 
