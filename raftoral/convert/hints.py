@@ -83,8 +83,8 @@ class Hints:
         generator, and is the result type itself.
         """
         if function is not None and (written := self.of(function).get("return")):
-            is_bare = typing.get_origin(written) in (typing.Union, UnionType, tuple)
-            if is_bare and len(typing.get_args(written)) == 3:
+            is_union_or_tuple = typing.get_origin(written) in (typing.Union, UnionType, tuple)
+            if is_union_or_tuple and len(typing.get_args(written)) == 3:
                 return written
         return self.third_argument(function)
 
@@ -143,9 +143,13 @@ def _all_or_nothing(owner: Any) -> Resolved:
 def _with_metadata_of_arguments(owner: Any) -> Resolved:
     """Like `resolve`, but a function's ``Page[PositiveInt]`` keeps the limit, which belongs to a field of `Page`."""
     hints, missing = resolve(owner)
-    for name, written in {}.items() if isinstance(owner, type) else WITH_METADATA.of(owner).items():
+    if isinstance(owner, type):
+        return Resolved(hints, missing)
+    for name, written in WITH_METADATA.of(owner).items():
         # `map_leaf_types` removes all metadata, so the two differ if a generic class has some in its arguments.
-        if (kind := without_metadata(written)) != map_leaf_types(kind, lambda leaf: leaf):
+        kind = without_metadata(written)
+        bare = map_leaf_types(kind, lambda leaf: leaf)
+        if kind != bare:
             hints[name] = kind
     return Resolved(hints, missing)
 

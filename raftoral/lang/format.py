@@ -291,34 +291,34 @@ class _Layout:
         tail: list[Doc] = []
         blocks: list[_Block] = []
         before: Tok | None = None
-        clauses = number = 0
-        while number < len(children):
-            child = children[number]
-            end = number + 1
+        clauses = index = 0
+        while index < len(children):
+            child = children[index]
+            end = index + 1
             if tail and isinstance(child, _Piece) and child.rule in ("block", "takes"):
                 break  # after a multi-line header, the opening brace gets its own line
-            is_clause = number > 0 and _rule(child) in _clauses() | _OPTIONS
+            is_clause = index > 0 and _rule(child) in _clauses() | _OPTIONS
             clauses += is_clause
-            if is_clause or (number and _may_break_before(rule, child, children[number - 1])):
+            if is_clause or (index > 0 and _may_break_before(rule, child, children[index - 1])):
                 tail.append(Line())
             else:
                 (tail or parts).append(_space(rule, before, _first(child)))
             if _text(child) in _CLOSING:
-                end = _end_of_bracket(children, number)
-                inner = children[number + 1 : end - 1]
+                end = _end_of_bracket(children, index)
+                inner = children[index + 1 : end - 1]
                 doc = self._bracket(rule, _first(child), inner, _last(children[end - 1]), blocks)
             else:
                 doc = _doc(child)
                 blocks += child.blocks if isinstance(child, _Piece) else []
             (tail or parts).append(doc)
             before = _last(children[end - 1])
-            number = end
+            index = end
         whole: Doc = Cat(parts)
         if tail:
             whole = _with_clauses(rule, parts, tail, clauses)
         # This is the block at which the loop above has stopped, if it did. Its brace moves to a new line if the header
         # breaks.
-        for child in children[number:]:
+        for child in children[index:]:
             assert isinstance(child, _Piece)
             assert isinstance(whole, Group)
             whole.part = Cat([whole.part, Line()])
@@ -343,13 +343,13 @@ class _Layout:
         if not items and not close.lead:
             return Cat([opening, close])
         # The grammar allows no comma after a comprehension that is an argument, as in `sum(x for x in xs)`.
-        comma = rule in LISTS and not any(item.rule == "comp_arg" for item in items)
+        ends_in_comma = rule in LISTS and not any(item.rule == "comp_arg" for item in items)
         parts: list[Doc] = [Line("")]
         for number, item in enumerate(items):
             last = number == len(items) - 1
             parts += [item.doc, _detach_trailing(item.last)]
             if last:
-                parts.append(Broken(",") if comma else "")
+                parts.append(Broken(",") if ends_in_comma else "")
             else:
                 parts.append(",")
             parts.append("" if last else Line())
@@ -386,11 +386,11 @@ class _Layout:
         """Lay out the contents of braces: fields, or statements with one per line."""
         if not inner and not close.lead:
             return Cat([opening, close])
-        fields = rule in FIELDS
-        space: Callable[[bool], Doc] = functools.partial(Line, FIELDS[rule]) if fields else Hard
-        content = self._members(inner, space, close, fold=not fields)
-        group = Group(Cat([opening, Indent(Cat([Line(), content])), Line()]), broken=not fields)
-        if not fields:
+        has_fields = rule in FIELDS
+        space: Callable[[bool], Doc] = functools.partial(Line, FIELDS[rule]) if has_fields else Hard
+        content = self._members(inner, space, close, fold=not has_fields)
+        group = Group(Cat([opening, Indent(Cat([Line(), content])), Line()]), broken=not has_fields)
+        if not has_fields:
             leaf = len(inner) == 1 and isinstance(inner[0], _Piece) and _is_leaf(inner[0])
             blocks.append(_Block(group, close, leaf))
         return Cat([group, close])
@@ -410,8 +410,8 @@ class _Layout:
             if parts:
                 parts.append(space(blank))
             for number, comment in enumerate(first.lead, 1):
-                after = first.lead[number] if number < len(first.lead) else first
-                parts += [comment, Hard(after.blank)]
+                following = first.lead[number] if number < len(first.lead) else first
+                parts += [comment, Hard(following.blank)]
             first.lead = []
             if fold and isinstance(member, _Piece):
                 _allow_one_line_block(member)

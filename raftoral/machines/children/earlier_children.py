@@ -96,12 +96,12 @@ def requested_again(
     for event in (*reopened, *(events[at] for at in cut.dropped)):
         if isinstance(event, ChildRequested) and child_ids.is_own(event, run_id, generation):
             match ends.get(event.path):
-                case ChildEnded(ok=False, value=[name, *_]) if (
-                    name in START_ERRORS and not marks_refusals
-                ):
-                    pass
+                case ChildEnded(ok=False, value=[error_name, *_]):
+                    looks_refused = error_name in START_ERRORS
                 case _:
-                    yield event
+                    looks_refused = False
+            if marks_refusals or not looks_refused:
+                yield event
 
 
 def _repeated(
@@ -194,11 +194,13 @@ def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cu
     # The retries of a run from an early release reuse no ends.
     if runs.rules_of(reader, run).retries_keep_outcomes:
         outcomes.record(scratch, run, events, runs.event_times(reader, run.id), cut)
-    return [
-        event.id
+    awaited = (
+        event
         for event, continues in _repeated(reader, run, events, cut)
-        if continues
-        and not (event.detached or outcomes.find(scratch, run, event.path, outcomes.CHILD))
+        if continues and not event.detached
+    )
+    return [
+        event.id for event in awaited if not outcomes.find(scratch, run, event.path, outcomes.CHILD)
     ]
 
 
