@@ -3,7 +3,8 @@
 A stored value is read as the type that the code declares for it: the result of ``def fetch() -> Order`` as an `Order`.
 So if a release of Raftoral resolves an annotation that an earlier one could not, a replay would get an object where the
 first execution got a `dict`. Each earlier way to resolve annotations therefore remains, as one of the `Hints` near the
-end of this file. `raftoral.replay.rules` selects it by the release that has started the run.
+end of this file. `raftoral.replay.rules` selects it by the release that has started the run. New runs use
+`PER_ANNOTATION`, and `hints_of` and its neighbours are shorthands for that.
 
 `raftoral.convert.annotations` does the resolving. *Metadata* is what `Annotated` adds to a type, such as a limit.
 """
@@ -38,6 +39,7 @@ def describe_type(kind: Any) -> str:
     inner: list[str] = []
     if isinstance(kind, type) and issubclass(kind, Enum):
         inner = [repr(member.value) for member in kind]
+    # `ATOMS` are the basic types, such as `int` and `str`, which have no fields to show.
     elif isinstance(kind, type) and kind not in ATOMS:
         inner = [
             f"{name}: {type_text(hint)}"
@@ -52,9 +54,14 @@ UNRESOLVED: Final[Any] = object()
 
 
 class Hints:
-    """Cached look-ups of declared types. ``read`` resolves the annotations of one function or class."""
+    """Cached look-ups of declared types.
+
+    ``read`` resolves the annotations of one function or class, its *owner*. It returns the types by name (``hints``),
+    and the annotations that it could not resolve (``missing``).
+    """
 
     def __init__(self, read: Callable[[Any], Resolved]) -> None:
+        # `by_callable` and `by_type` cache a function's result for each callable or type that it is given.
         self._read = by_callable(read)
         self.of: Callable[[Any], Mapping[str, Any]] = by_callable(
             lambda owner: self._read(owner).hints
@@ -79,8 +86,8 @@ class Hints:
     def flow_result(self, function: Callable[..., Any] | None) -> Any:
         """Return the result type of a workflow function.
 
-        ``Flow[R]`` is a `Generator`, whose third argument is ``R``. But a union or a tuple of three types is no
-        generator, and is the result type itself.
+        A workflow is annotated ``-> Flow[R]``, an alias of a `Generator` whose third argument is ``R``. But
+        ``-> tuple[A, B, C]`` and ``-> A | B | C`` have three arguments too. Their result is the whole type, not ``C``.
         """
         if function is not None and (written := self.of(function).get("return")):
             is_union_or_tuple = typing.get_origin(written) in (typing.Union, UnionType, tuple)
@@ -89,7 +96,10 @@ class Hints:
         return self.third_argument(function)
 
     def third_argument(self, function: Callable[..., Any] | None) -> Any:
-        """Return the last of three arguments of a return annotation, whether or not it is a generator's."""
+        """Return the last of three arguments of a return annotation, and `Any` if it has another number of them.
+
+        Runs of earlier releases use this in place of `flow_result`, and so read ``tuple[A, B, C]`` as ``C``.
+        """
         if function is None:
             return Any
         parts = typing.get_args(self.of(function).get("return", Any))
@@ -118,11 +128,14 @@ def parts_of(kind: Any, hints: Callable[[Any], Mapping[str, Any]]) -> Iterator[A
     pending = [kind]
     while pending:
         part = underlying_type(pending.pop())
+        # A string, such as a value of a `Literal`, is no type. `seen` keeps each part alive, so that its id is not
+        # reused.
         if id(part) in seen or isinstance(part, str):
             continue
         seen[id(part)] = part
         yield part
         pending += typing.get_args(part)
+        # Go on with the type that a custom conversion stores, or the fields of a class, or `Page` for ``Page[int]``.
         custom = conversion_of(part)
         if custom is not None:
             pending.append(custom.stored)
@@ -141,12 +154,17 @@ def _all_or_nothing(owner: Any) -> Resolved:
 
 
 def _with_metadata_of_arguments(owner: Any) -> Resolved:
-    """Like `resolve`, but a function's ``Page[PositiveInt]`` keeps the limit, which belongs to a field of `Page`."""
+    """Like `resolve`, which drops all metadata, but keep that in the arguments of a function's generic types.
+
+    In ``def fetch() -> Page[PositiveInt]``, `resolve` gives ``Page[int]``. But the limit belongs to a field of `Page`,
+    so this function keeps it. A plain ``-> PositiveInt`` still becomes `int`.
+    """
     hints, missing = resolve(owner)
     if isinstance(owner, type):
         return Resolved(hints, missing)
     for name, written in WITH_METADATA.of(owner).items():
-        # `map_leaf_types` removes all metadata, so the two differ if a generic class has some in its arguments.
+        # `kind` keeps the metadata only in the arguments of generic classes and aliases, and `bare` has none at all. So
+        # they differ in just the case above.
         kind = without_metadata(written)
         bare = map_leaf_types(kind, lambda leaf: leaf)
         if kind != bare:
@@ -180,6 +198,7 @@ def underlying_type(kind: Any) -> Any:
     """Return the underlying type of a `NewType`, a ``type X = ...`` alias or an `Annotated`."""
     if typing.get_origin(kind) is typing.Annotated:
         return underlying_type(kind.__origin__)
+    # A `NewType` has `__supertype__`, and an alias has `__value__`.
     underlying = getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
     return kind if underlying is None else underlying_type(underlying)
 

@@ -14,7 +14,8 @@ parser needs it. There are three passes:
 3. `layout.Printer` chooses the breaks.
 
 In a document, `Cat` concatenates, and a `Group` is printed on one line if it fits. Otherwise it is *broken*: each
-`Line` in it becomes a line break, and its `Broken` texts appear. `Hard` always breaks the line.
+`Line` in it becomes a line break, and its `Broken` texts appear. On one line, `Line()` is a space and `Line("")` is
+nothing. `Hard` always breaks the line.
 """
 
 from __future__ import annotations
@@ -67,15 +68,20 @@ MEMBERS: Final = frozenset({"field", "variant"})
 
 _AFTER_TYPE: Final = frozenset({"for", "if"})
 _AFTER_DEFAULT: Final = _AFTER_TYPE | {"and", "else", "in", "is", "not", "or", "then"}
-"""The names of fields that the parser reads as keywords after a type, and after a default value."""
+"""The names of fields that the parser reads as keywords after a type, and after a default value.
 
-# Rules that are laid out as clauses, like those of `_clauses`.
+In ``{ a: Bool = x, or: Int }``, the comma must stay, or the parser would read ``x or``.
+"""
+
+# A *clause* is an option that follows a statement, such as `timeout 5s`. `_clauses` finds most by the names of their
+# rules. These rules are laid out in the same way.
 _OPTIONS: Final = frozenset(
     {
         "activity_option", "raises", "search", "retention", "compensate", "compensate_send", "compensate_cancel",
     }
 )  # fmt: skip
-# For each rule, the keywords and subrules before which a line may break.
+# For each rule, the keywords and subrules before which a line may break. Here and below, a name such as "slice item" is
+# not in the grammar. `_join_item` gives it to what stands between the brackets or commas of the rule "slice".
 _BREAK_BEFORE: Final[dict[str, set[str]]] = {
     "require_stmt": {"else"},
     "approval_stmt": {"about"},
@@ -107,6 +113,7 @@ _SIMPLE_STATEMENTS: Final = frozenset(
         "unsubscribe_stmt",
     }
 )
+# The level of each binary operator. Any other one is a comparison.
 _PRECEDENCE: Final = {"+": "sum", "-": "sum", "*": "product", "/": "product", "//": "product",
                     "%": "product", "or": "or", "and": "and", "??": "coalesce"}  # fmt: skip
 # The rules of binary operators.
@@ -176,12 +183,13 @@ def _tokens(tree: Tree[Token], text: str) -> dict[int, Tok]:
         tok = Tok(text[start : start + len(token.value)], token.type)
         for comment in _COMMENT.finditer(text, position, start):
             space = text[position : comment.start()]
+            # A comment on the line of the previous token trails that token. Any other leads the next one.
             if last is not None and "\n" not in space:
                 last.trail.append(comment[0].rstrip())
             else:
                 tok.lead.append(Comment(comment[0].rstrip(), space.count("\n") > 1))
             position = comment.end()
-        # Two newlines in a row make a blank line.
+        # Only whitespace is left before the token, so two newlines in it make a blank line.
         tok.blank = text.count("\n", position, start) > 1
         by_offset[start] = last = tok
         position = start + len(token.value)
@@ -233,7 +241,8 @@ class _Layout:
     def document(self, tree: Tree[Token]) -> Doc:
         """Return the document of a whole file."""
         pieces: dict[int, _Piece | None] = {}
-        # Lark yields children before their parents. A node without tokens, such as empty arguments, gets None.
+        # Lark yields children before their parents, so each child's piece is ready. A node without tokens, such as
+        # empty arguments, gets None.
         for node in tree.iter_subtrees():
             children: list[_Child] = []
             for child in node.children:
@@ -264,13 +273,15 @@ class _Layout:
 
     def _lay_out_chain(self, rule: str, children: list[_Child]) -> _Piece:
         """Lay out a chain of operators. If it does not fit, it breaks before each operator."""
+        # `operators` is one token, or the two words of `not in`.
         left, *operators, right = children
         precedence = _PRECEDENCE.get(_text(operators[0]), "comparison")
         head: Doc = _doc(left)
         rest: list[Doc] = []
         may_chain = precedence != "comparison"
         if isinstance(left, _Piece) and left.chain and left.precedence == precedence and may_chain:
-            # Extend the existing chain. Its groups share one list, and only the last group is printed.
+            # `a + b - c` is parsed as `(a + b) - c`. Append `- c` to the list of `a + b`, so that both operators are in
+            # one group. This changes the document of `a + b` too, but that one is not printed.
             head, rest = left.chain
         rest.append(Line())
         for operator in operators:
@@ -290,19 +301,25 @@ class _Layout:
         parts: list[Doc] = []
         tail: list[Doc] = []
         blocks: list[_Block] = []
+        # The last token that has been laid out.
         before: Tok | None = None
         clauses = index = 0
         while index < len(children):
             child = children[index]
             end = index + 1
+            # A body in braces (`takes { ... }` lists a workflow's messages) must not be indented with the clauses
+            # before it. Leave it for the second loop.
             if tail and isinstance(child, _Piece) and child.rule in ("block", "takes"):
-                break  # after a multi-line header, the opening brace gets its own line
+                break
+            # First the separator: a possible break, which starts or continues the `tail`, or else a space or nothing.
+            # No line breaks before the first child. `tail or parts` is the list that is being filled.
             is_clause = index > 0 and _rule(child) in _clauses() | _OPTIONS
             clauses += is_clause
             if is_clause or (index > 0 and _may_break_before(rule, child, children[index - 1])):
                 tail.append(Line())
             else:
                 (tail or parts).append(_space(rule, before, _first(child)))
+            # Then the child. An opening bracket is laid out together with everything up to its closing one.
             if _text(child) in _CLOSING:
                 end = _end_of_bracket(children, index)
                 inner = children[index + 1 : end - 1]
@@ -316,8 +333,8 @@ class _Layout:
         whole: Doc = Cat(parts)
         if tail:
             whole = _with_clauses(rule, parts, tail, clauses)
-        # This is the block at which the loop above has stopped, if it did. Its brace moves to a new line if the header
-        # breaks.
+        # If the loop above has stopped at a body, add that now. The `Line` goes into the header's group, so the body
+        # starts on a new line if the header breaks.
         for child in children[index:]:
             assert isinstance(child, _Piece)
             assert isinstance(whole, Group)
@@ -334,6 +351,7 @@ class _Layout:
         # Braces hold statements or fields, except those of a map, which are laid out like a list.
         if opening.text == "{" and rule not in LISTS:
             return self._braces(rule, opening, inner, close, blocks)
+        # Arguments and parameters arrive as one piece, which `_piece` has already split into items.
         if len(inner) == 1 and isinstance(inner[0], _Piece) and inner[0].items:
             rule, items = inner[0].rule, inner[0].items
         else:
@@ -406,6 +424,8 @@ class _Layout:
         parts: list[Doc] = []
         for member in members:
             first = _first(member)
+            # A member starts at its first leading comment, if it has any. Print those comments here, and take them off
+            # the token, or it would print them again.
             blank = first.lead[0].blank if first.lead else first.blank
             if parts:
                 parts.append(space(blank))
@@ -428,6 +448,7 @@ def _may_break_before(rule: str, child: _Child, before: _Child) -> bool:
     """Return whether a line may break before ``child``."""
     if (_rule(child) or _text(child)) in _BREAK_BEFORE.get(rule, ()):
         return True
+    # The rule "names" is a list of names without brackets, which may break after each comma.
     return rule == "names" and _text(before) == ","
 
 
@@ -436,7 +457,8 @@ def _with_clauses(rule: str, parts: list[Doc], tail: list[Doc], clauses: int) ->
     if rule in _UNGROUPED_RULES:
         return Cat([*parts, *tail])
     if rule.endswith("_def"):
-        # Keep the first possible break apart, so that the clauses can move to the next line together.
+        # `tail[0]` is the break before the first clause. With the rest in a group of their own, the clauses of a
+        # definition first move to the next line together, and get a line each only if they do not fit there.
         tail = [tail[0], Group(Cat(tail[1:]))]
         clauses = 0
     return Group(Cat([*parts, Indent(Cat(tail))]), broken=clauses > 1)
@@ -483,6 +505,7 @@ def _space(rule: str, before: Tok | None, after: Tok) -> str:
     if rule in _TIGHT and before.text != ",":
         return ""
     # A parenthesis sticks to what is called, as in `f(x)`, but not to a keyword or an operator, as in `given (x)`.
+    # NAME and UNAME are the kinds of identifiers. `decode` is a keyword, but is written like a call.
     is_callee = rule == "decode" or before.kind in ("NAME", "UNAME") or before.text in (")", "]")
     return "" if after.text == "(" and is_callee else " "
 

@@ -12,9 +12,16 @@ parent's group sends the `Begin` that starts a child, it reads the record:
     has another call       replaces the child, at a `first_generation` that no earlier child has had
     is missing             is an ordinary one
 
-A generation is the number of one history of a run. Idempotency keys contain it, which is why a new child must not
-repeat one. A child whose recorded end the retry reuses (`raftoral.machines.retry.outcomes`) is not requested at all.
-`raftoral.runtime.control.retry.expired_children` checks for expired children before the retry is accepted.
+A *generation* is the number of one history of a run. Idempotency keys contain it, which is why a new child must not
+repeat one. A retry may also reuse the recorded end of a child, which is then not started at all. `needed` lists the
+other awaited children, so that a retry can be refused beforehand if one of them has expired.
+
+A child whose start was refused has done nothing, and may start after the retry. Its step gets the mark `_NEVER_STARTED`
+in place of a record.
+
+The *policy* of a `Begin` says what to do with an existing child. A retried parent has four: `RESUME` continues it,
+`RESUME_ANEW` does so with new idempotency keys, `RESTART` replaces it, and `REVIVE` continues it only if the parent's
+end had stopped it.
 """
 
 from __future__ import annotations
@@ -60,11 +67,15 @@ class EarlierChild(NamedTuple):
     request: bytes
     since: Index
     has_changed: bool = False
-    """Whether the step made yet another call earlier, whose child may still be the one that has the id."""
+    """Whether an earlier retry has recorded a different call for the step.
+
+    If the step called ``pay(5)``, and ``pay(7)`` after a retry, the existing child may still be that of ``pay(5)``.
+    """
     event: bytes = b""
     """The encoded request, if its input may contain an object such as a Pydantic model.
 
-    The node that executes the run then compares a new request with it (`raftoral.owner.repeated_calls`).
+    A digest is then not enough to recognize the same call. So the node that executes the run compares a new request
+    with this one (`raftoral.owner.repeated_calls`).
     """
 
 
@@ -85,8 +96,8 @@ def requested_again(
     ``cut`` has the positions of the ``events`` that the retry keeps, and of those that it drops. A request is repeated
     if it is dropped, or if it is kept and its end is not.
 
-    ``generation`` is the one in the ids of the run's own children. A fork also has copied requests for the children of
-    its source, which are left out.
+    ``generation`` is the one in the ids of the run's own children. A *fork* starts with a copy of another run's
+    events, so it can have requests for that run's children. Those are left out.
 
     With ``marks_refusals``, the group has stored `_NEVER_STARTED` for each refused start. Runs of old releases have no
     such marks, so there a child whose error looks like a refused start is left out.
@@ -117,7 +128,8 @@ def _repeated(
     return [
         (
             event,
-            # A child that only cleaned up starts anew, and one whose start was refused has nothing to continue.
+            # A step in `cleanup`, such as the release of a lock after the failure, must be done again, so its child
+            # starts anew. A child whose start was refused has nothing to continue.
             event.path not in cut.cleanup
             and reader.get(keyspace.earlier_child_key(run.id, event.path)) != _NEVER_STARTED,
         )
@@ -134,14 +146,17 @@ def store(context: CommandContext, run: Run, events: Sequence[Event], cut: trunc
         if not continues:
             context.txn.delete(key)
             continue
-        # For an unchanged call, keep ``since`` from the earlier retry.
+        # Write a new record if the step has none, or if its call has changed. Otherwise keep ``since`` from the earlier
+        # retry.
         if record is None or record.request != request:
+            # `inputs_as_sent` is the cluster feature that added `has_changed` and `event`. Without it they keep their
+            # defaults, which are not stored, so that replicas of older releases store the same bytes.
             has_changed = record is not None and context.supports("inputs_as_sent")
             record = EarlierChild(request, context.index, has_changed)
-        # Older releases lack the last two fields, and their log entries must store the same bytes here.
         if context.supports("inputs_as_sent"):
             data = encode(event, floats=True)
-            # Only an encrypted request, or one with type tags, can contain a model.
+            # An object is encoded with a tag that names its type, so a request without tags has none. In an encrypted
+            # request the tags cannot be seen.
             record = record._replace(event=data if run.encrypted or is_tagged(data) else b"")
         if record != stored:
             context.txn.put(key, pack_record(trim_defaults(record)))
@@ -158,8 +173,9 @@ def never_started(reader: Reader, run: Run) -> list[str]:
 def did_nothing(reader: Reader, run: Run, request: ChildRequested, *, is_retried: bool) -> bool:
     """Return whether a request has started no child. ``is_retried`` means that a retry has already dropped it."""
     data = reader.get(keyspace.earlier_child_key(run.id, request.path))
-    # That retry has recorded every child that did start, so one without a record did not. This cannot be concluded for
-    # the child of a fork's source, or in a run of an old release.
+    # That retry has recorded each child that had started, and has removed the marks of the refused ones. So no record
+    # means no child. But it records no child of another run, as a fork may have requested. And in a run from before
+    # `retries_undo_end` (see `_repeated`), refusals were only guessed from their errors.
     if data is None and is_retried:
         is_own = child_ids.is_own(request, run.id, run.key_generation)
         return is_own and runs.rules_of(reader, run).retries_undo_end
@@ -282,14 +298,15 @@ def first_generation(reader: Reader, begin: Begin) -> int:
     run = runs.find(reader, RunId(parent.id))
     if run is None or not (begin.policy == commands.RESTART or has_other_call(reader, begin)):
         return 0
-    # ``parent.generation`` stays the same in a retry, so the difference counts the parent's retries.
+    # A retry increases `run.generation`, but not `parent.generation`, which is the one in the ids of the children. So
+    # the difference counts the parent's retries.
     return (run.generation - parent.generation) * GENERATIONS_PER_RETRY
 
 
 def retry_time(reader: Reader, begin: Begin) -> Millis:
     """Return when the parent that sends this start was retried; 0 unless the start may retry a child.
 
-    The child's group compares this with the time at which a user has stopped the child
+    A user may have stopped the child. Its group needs this time to tell whether that was before or after the retry
     (`raftoral.machines.retry.deferred`).
     """
     if begin.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.REVIVE):
@@ -300,7 +317,7 @@ def retry_time(reader: Reader, begin: Begin) -> Millis:
 
 
 def first_starts(reader: Reader) -> dict[str, int]:
-    """Return the number of the oldest unhandled start message for each run that has one.
+    """Return, by run id, the number of the oldest `Begin` that is still in this group's queue of outgoing messages.
 
     Such a child may be missing because it has yet to start, and not because it has expired.
     """
