@@ -41,7 +41,7 @@ except ImportError:
     raise UsageError("tracing needs OpenTelemetry: pip install 'raftoral[otel]'") from None
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from opentelemetry.sdk.trace import SpanProcessor
 
@@ -205,6 +205,12 @@ def context_of(
     )
 
 
+def _innermost_group(path: str, groups: Iterable[str]) -> str:
+    """Return the longest of ``groups`` that a path is inside, as ``both[0]/pay`` is in ``both``; empty if none."""
+    around = (group for group in groups if path.startswith((f"{group}/", f"{group}[")))
+    return max(around, key=len, default="")
+
+
 class _Spans:
     """Builds the spans of one history. They contain names, times and errors, but no values."""
 
@@ -215,8 +221,11 @@ class _Spans:
         ]
         _, first_event = self._events[0]
         self._started: h.RunStarted = first_event
-        self._is_first = not self._started.generation or self._started.at > history.times[0]
-        """Whether no generation precedes this one. A fork starts later than the events that it inherits."""
+        # A *fork* is a new run that begins with a copy of another run's events. So it starts later than the first of
+        # them, and its first generation may have a higher number than 0.
+        is_fork = self._started.at > history.times[0]
+        self._is_first = is_fork or not self._started.generation
+        """Whether no generation of this run precedes this one."""
         self._attempts_of = {
             event.path: event.attempts
             for _, event in self._events
@@ -243,7 +252,8 @@ class _Spans:
 
     def all(self, unfinished: _Unfinished) -> Iterator[ReadableSpan]:
         """Yield the span of the run, then that of each step followed by those of its attempts."""
-        (start, _), (end, last) = self._events[0], self._events[-1]
+        start, _ = self._events[0]
+        end, last = self._events[-1]
         failure = (
             last.value if isinstance(last, h.RunEnded) and last.status != "completed" else None
         )
@@ -254,16 +264,26 @@ class _Spans:
         for path, (group, start, events) in steps.items():
             end, last = events[-1]
             if isinstance(last, _STILL_OPEN):
-                # It lasted until the run was cancelled, its race was decided, or the run ended.
-                closed_at, closing = steps[group].events[-1] if group else self._events[-1]
-                is_closed = isinstance(closing, h.BranchesClosed)
-                cancelled_at = cancellations[bisect_left(cancellations, end) :][:1]
-                end = min([closed_at if is_closed else self._events[-1][0], *cancelled_at])
+                end = self._end_of_open_step(end, steps[group] if group else None, cancellations)
             # An event with `ok=False` has the failure as its `value`, or, for an update, as its `answer`.
             failure = None if getattr(last, "ok", True) else getattr(last, "answer", last.value)
             yield self._span(path.rpartition("/")[2], path, 0, self._id(group), start, end, failure)
             yield from self._attempts(path, start, events)
         yield from self._cut_off(unfinished, steps)
+
+    def _end_of_open_step(self, last_at: int, group: _Step | None, cancellations: list[int]) -> int:
+        """Return when a step ended that has no event for its end, and whose last event was at ``last_at``.
+
+        Suppose that ``pay`` waits for a retry while another branch wins its `Race`. It then ends when that ``group`` is
+        closed. Otherwise it lasts until the run ends. A cancellation of the run may end it before either.
+        """
+        end, _ = self._events[-1]
+        if group is not None:
+            at, last_of_group = group.events[-1]
+            if isinstance(last_of_group, h.BranchesClosed):
+                end = at
+        later_cancellations = cancellations[bisect_left(cancellations, last_at) :]
+        return min([end, *later_cancellations[:1]])
 
     def _cut_off(self, unfinished: _Unfinished, steps: dict[str, _Step]) -> Iterator[ReadableSpan]:
         """Yield the spans of the attempts that the run's end left without an event, and of their steps if missing."""
@@ -274,20 +294,16 @@ class _Spans:
             path = f"{UNDO}{step}{OUTCOME}" if step in self._attempts_of else step
             number = attempt.attempt - self._attempts_of.get(step, 0)
             events = steps[path].events if path in steps else []
-            # Skip an attempt whose outcome the history does record.
-            if (
-                number < 1
-                or path in self._attempts_of
-                or any(
-                    isinstance(event, h.AttemptFailed) and event.attempt >= number
-                    for _, event in events
-                )
+            # Skip the attempt if the history has its outcome: it was one of the original step's attempts, or ``path``
+            # has ended, or this attempt or a later one has failed.
+            is_of_ended_step = number < 1 or path in self._attempts_of
+            if is_of_ended_step or any(
+                isinstance(event, h.AttemptFailed) and event.attempt >= number
+                for _, event in events
             ):
                 continue
             if not events:
-                # The innermost group that encloses the step is its parent.
-                groups = (each for each in steps if path.startswith((f"{each}/", f"{each}[")))
-                parent = self._id(max(groups, key=len, default=""))
+                parent = self._id(_innermost_group(path, steps))
                 yield self._span(path.rpartition("/")[2], path, 0, parent, start, end, failure)
             yield self._span(
                 attempt.activity, step, attempt.attempt, self._id(path), start, end, failure
@@ -319,11 +335,7 @@ class _Spans:
         latest_at, opened_at = {"": self._events[0][0]}, dict[str, int]()
         for at, event in self._events:
             if path := getattr(event, "path", ""):
-                group = max(
-                    (g for g in opened_at if path.startswith((f"{g}/", f"{g}["))),
-                    key=len,
-                    default="",
-                )
+                group = _innermost_group(path, opened_at)
                 # A key for the branch of `group` that the path is in.
                 branch = group and group + path[len(group) + 1 :].partition("/")[0]
                 if not isinstance(event, h.WithoutSpan):
@@ -346,8 +358,10 @@ class _Spans:
         """
         ends = [n for n, (_, each) in enumerate(events[:-1]) if isinstance(each, h.ActivityEnded)]
         if ends:
-            (start, _), *events = events[ends[-1] :]
-        (_, last), last_number = events[-1], 0
+            start, _ = events[ends[-1]]
+            events = events[ends[-1] + 1 :]
+        _, last = events[-1]
+        last_number = 0
         step, before = self._attempted_step(path)
         name = (
             describe_call(last.call).partition("(")[0]

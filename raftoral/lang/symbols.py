@@ -116,17 +116,25 @@ class Index:
             for symbol in self._inputs.get((kind, owner), ()):
                 if symbol.name == name.text:
                     symbol.uses.append(name.span)
-        # Add the uses that the checker has resolved. Find their declarations by the identity of the name's node,
-        # because another file may have the same name at the same offset.
+        self._add_mentions(mentions)
+
+    def _add_mentions(self, mentions: Iterable[Mention]) -> None:
+        """Add the uses that the checker has resolved.
+
+        For ``order.total``, a mention's ``name`` is `total`, and ``among`` has the fields of the order's record by
+        name. Such a field and its symbol share the syntax node of the declared name. They are matched by the identity
+        of that node, because another file may have an equal one: the same name at the same offset.
+        """
         declared = {
             id(symbol.node.name): symbol
             for symbol in (*self.symbols, *self.imported)
             if symbol.kind in _MENTIONED
         }
         for mention in mentions:
-            target = getattr(mention.among.get(mention.name.text), "name", None)
-            if id(target) in declared:
-                declared[id(target)].uses.append(mention.name.span)
+            member = mention.among.get(mention.name.text)
+            declared_name = getattr(member, "name", None)
+            if id(declared_name) in declared:
+                declared[id(declared_name)].uses.append(mention.name.span)
 
     def at(self, offset: int) -> Symbol | None:
         """Return the symbol at an offset, or None."""
@@ -279,8 +287,11 @@ class Index:
     def _use_checkpoint(self, block: ast.Block, name: ast.Ident) -> None:
         """Record a name in a `search` clause as a use of the workflow's checkpoints of that name."""
         for symbol in self.symbols:
-            inside = symbol.scope and block.span.start <= symbol.scope.start <= block.span.end
-            if inside and symbol.kind == "checkpoint" and symbol.name == name.text:
+            if (
+                _is_declared_in(symbol, block)
+                and symbol.kind == "checkpoint"
+                and symbol.name == name.text
+            ):
                 symbol.uses.append(name.span)
 
     def _block(self, block: ast.Block, *declared: tuple[Kind, ast.Ident | None, Any]) -> None:
@@ -389,9 +400,9 @@ class Index:
         """
         here = scope or Span(0, 0)
         match node:
-            case ast.Let(_, name_, type_, value, variable):
+            case ast.Let(_, name_, type_, value, is_var):
                 self._walk((type_, value))
-                self._declare("variable" if variable else "value", name_, node, here)
+                self._declare("variable" if is_var else "value", name_, node, here)
             case ast.Assign(_, name_, value):
                 self._walk(value)
                 self._use(name_.text, name_.span)
@@ -466,16 +477,16 @@ class Index:
                 self._walk((answer, node.where))
                 self._block(block)
                 self._blocks.pop()
-            case ast.For(_, index, variable_, source_, by, fan, block):
+            case ast.For(_, index, variable_, source_, key, parallel, block):
                 self._walk(source_)
                 self._blocks.append({})
                 for name_ in (index, variable_):
                     self._declare("value", name_, node, Span(node.span.start, block.span.end))
-                self._walk(by)
+                self._walk(key)
                 self._block(block)
                 self._blocks.pop()
-                self._walk(fan)
-                self._declare("value", None if fan is None else fan.collect, node, here)
+                self._walk(parallel)
+                self._declare("value", None if parallel is None else parallel.collect, node, here)
             case ast.Catch(_, names, variable_, block):
                 for error_name in names:
                     self._refer(error_name.text, error_name.span, "error")
@@ -550,8 +561,7 @@ class Index:
             member.name: member
             for member in self.symbols
             if member.kind in ("checkpoint", "signal", "update", "callback", "query")
-            and member.scope is not None
-            and block.span.start <= member.scope.start <= block.span.end
+            and _is_declared_in(member, block)
         }
 
     def _comprehension(self, node: ast.Comprehension) -> None:
@@ -562,6 +572,11 @@ class Index:
         self._walk(node.item)
         self._walk(node.condition)
         self._blocks.pop()
+
+
+def _is_declared_in(symbol: Symbol, block: ast.Block) -> bool:
+    """Return whether a symbol is local to a block, or to one that is nested in it."""
+    return symbol.scope is not None and block.span.start <= symbol.scope.start <= block.span.end
 
 
 def _dotted(node: ast.Expr) -> str:
@@ -577,7 +592,9 @@ def _dotted(node: ast.Expr) -> str:
 
 def _type_part(name: ast.Ident) -> tuple[str, Span]:
     """Return the type in a pattern's name, and its span: `Status` of `Status.Open`, `t.Status` of `t.Status.Open`."""
-    text = ".".join(name.text.split(".")[: 1 if name.text[0].isupper() else 2])
+    # A type is capitalized, and an import alias is not.
+    words = 1 if name.text[0].isupper() else 2
+    text = ".".join(name.text.split(".")[:words])
     return text, Span(name.span.start, name.span.start + len(text))
 
 

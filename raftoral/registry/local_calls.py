@@ -54,10 +54,10 @@ def call_diagnostics(
         # The contracts of the workflows that this one starts, and of those that it sends to or awaits.
         contracts = workflow.children | workflow.targets
         for call in checked_calls(unit, workflow):
-            versions = [each for (name, _), each in contracts.items() if name == call.name]
+            namesakes = [each for (name, _), each in contracts.items() if name == call.name]
             # A call that starts no run, such as a signal, has no version. Any contract of that name gives its location.
             contract = next(
-                (each for each in versions if each.version == call.version), versions[0]
+                (each for each in namesakes if each.version == call.version), namesakes[0]
             )
             if contract.definition.block is not None:
                 continue  # The target is defined here with its body, so the compiler has checked the call.
@@ -76,9 +76,9 @@ def call_diagnostics(
         # Subscriptions to topics. Only the registry has the types of their events.
         for call in event_calls(unit) if registry else ():
             span = signal_span(call, workflow)
-            for text in (
-                () if file.allows.covers(CONTRACT_DIFFERS, span) else _compare(call, (), registry)
-            ):
+            if file.allows.covers(CONTRACT_DIFFERS, span):
+                continue
+            for text in _compare(call, units=(), registry=registry):
                 message = f"this signal does not match its topic: {text}"
                 found[message, span] = not isinstance(text, Caution)
     return [
@@ -101,11 +101,11 @@ def project_units(
     units: list[Unit] = []
     for path in map(Path, application.workflows if application else ()):
         for file in rwf_files(path) if path.is_dir() else [path]:
-            imports = import_loader(file)
-            text = load(file.resolve()) if load else getattr(imports(file.name), "text", None)
+            read_source = import_loader(file)
+            text = load(file.resolve()) if load else getattr(read_source(file.name), "text", None)
             # Compile only the files that may define this workflow.
             if text and re.search(rf"\bworkflow\s+{re.escape(name)}\s", text):
-                units += parse_and_check(Source(str(file), text).clean(), imports).units
+                units += parse_and_check(Source(str(file), text).clean(), read_source).units
     return [each for each in units if each.name == name]
 
 
@@ -128,12 +128,11 @@ def _compare(call: Call, units: Sequence[Unit], registry: Registry | None) -> li
                 *differences(call, registry),
             ]
         return differences(call, registry)
-    # The target may exist although it is not here. A cluster keeps the earlier versions of a `.rwf` file. And without a
-    # registry, an unknown name may be a Python workflow.
-    if call.version < max(in_rwf, default=0) or not (registry or in_rwf):
+    # The application lacks the target, but two cases are no mistake. A cluster keeps version 1 of a `.rwf` workflow
+    # after its file has moved on to version 2. And without a registry, an unknown name may be a Python workflow.
+    may_be_still_deployed = call.version < max(in_rwf, default=0)
+    may_be_python = not registry and not in_rwf
+    if may_be_still_deployed or may_be_python:
         return []
-    return [
-        unknown_target(
-            call, [*functions, *((call.name, each) for each in in_rwf)], "the application"
-        )
-    ]
+    known_targets = [*functions, *((call.name, version) for version in in_rwf)]
+    return [unknown_target(call, known_targets, "the application")]

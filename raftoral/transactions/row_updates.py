@@ -57,15 +57,16 @@ def update_all(database: Database, changes: Changes) -> None:
 def _batches(changes: Changes, size: int) -> Iterator[Changes]:
     """Group consecutive receipts that have the same columns. Every other change is alone."""
     batch: Changes = {}
-    columns = None
+    batch_columns: list[str] | None = None
     for id, values in changes.items():
         is_small = len(values.get("payload", b"")) <= SHARED_PAYLOAD_BYTES_MAX
-        # The columns of a change that may share a statement; None for one that may not.
-        shared = [*values] if is_small and values.get("state") == DELIVERED else None
-        if batch and (shared is None or shared != columns or len(batch) == size):
+        may_share = is_small and values.get("state") == DELIVERED
+        columns = [*values] if may_share else None
+        fits_batch = may_share and columns == batch_columns and len(batch) != size
+        if batch and not fits_batch:
             yield batch
             batch = {}
-        batch[id], columns = values, shared
+        batch[id], batch_columns = values, columns
     if batch:
         yield batch
 
@@ -79,16 +80,16 @@ def _update(database: Database, batch: Changes) -> None:
     if text.unfit(database, "outbox", {"error": rows[0].get("error")}):
         rows[0]["error"] = text.in_ascii(rows[0]["error"])
     # `listed` returns the SQL and the parameters of an IN list: "(:id0, :id1)" and {"id0": 41, "id1": 43}.
-    among, parameters = listed("id", [*batch])
-    assignments, conditions = [], [f"id IN {among}", "state <> :state1"]
+    ids, parameters = listed("id", [*batch])
+    assignments, conditions = [], [f"id IN {ids}", "state <> :state1"]
     # A column gets a plain value if all rows agree on it, and otherwise a CASE by id.
-    for name, first in rows[0].items():
+    for name, first_value in rows[0].items():
         if name in _IDENTITY:
             expected, values = listed(name, [row[name] for row in rows])
             parameters |= values
             conditions.append(f"{name} IN {expected}")
-        elif all(row[name] == first for row in rows):
-            parameters[name] = first
+        elif all(row[name] == first_value for row in rows):
+            parameters[name] = first_value
             assignments.append(f"{name} = :{name}")
         else:
             parameters |= {f"{name}{each}": row[name] for each, row in enumerate(rows)}

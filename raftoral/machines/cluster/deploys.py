@@ -47,7 +47,9 @@ def accept_code(txn: Transaction, code: commands.AcceptCode) -> tuple[Result, Se
         # Node ids only grow. So storing the highest one shows later which nodes have joined since.
         # ``is_forced``: the check failed, and an operator overrode it. ``is_added``: the code was deployed while the
         # node was already running.
-        record = accepted.Accepted(code.is_forced, max(present), code.is_added)
+        record = accepted.Accepted(
+            is_forced=code.is_forced, last_node=max(present), is_added=code.is_added
+        )
         accepted.add(txn, code.name, code.digest, code.node, record)
         # Also keep the text of the function, and of the ``helpers`` that it uses, for the versions ``since`` to
         # ``version``.
@@ -63,11 +65,12 @@ def amend(
     definition = _definition(data)
     # Whether the catalog keeps the replaced code. The cluster's *format* says which features all its nodes have, and
     # older releases did not keep it.
-    keep = supports(management.cluster_format(txn), "revisions")
-    changed, refusal = catalog.amend(txn, definition, instead_of, keep=keep)
+    keeps_old_code = supports(management.cluster_format(txn), "revisions")
+    changed, refusal = catalog.amend(txn, definition, instead_of, keep=keeps_old_code)
     if refusal:
         return refused_result("definition_refused", refusal), ()
-    return ok_result(*results.Deployment(changed, index)), (Amended(definition),) if changed else ()
+    events = (Amended(definition),) if changed else ()
+    return ok_result(*results.Deployment(changed, log_index=index)), events
 
 
 def _definition(data: bytes) -> Definition:
@@ -89,15 +92,13 @@ def deploy(
     standing = catalog.Standing()
     # Older releases know no drafts. While the cluster has their format, every version is active at once.
     if supports(management.cluster_format(txn), "standing"):
-        before = catalog.for_new_runs(txn, definition.name)
-        # A draft is needed only for a newer version of Python code, which each node must have itself, and only if there
-        # are other nodes.
-        is_draft = (
-            definition.kind == "python"
-            and before is not None
-            and before.version < definition.version
-            and len(management.staying_nodes(txn)) > 1
-        )
+        current = catalog.for_new_runs(txn, definition.name)
+        # Without an older active version, new runs would have nothing else to start on.
+        replaces_current = current is not None and current.version < definition.version
+        # Each node must have a Python workflow in its own code, whereas the catalog holds all of a `.rwf` workflow.
+        needs_code = definition.kind == "python"
+        # A node that is alone, apart from those that are leaving, has no peer to wait for.
+        is_draft = needs_code and replaces_current and len(management.staying_nodes(txn)) > 1
         standing = catalog.Standing(catalog.DRAFT if is_draft else catalog.ACTIVE, now)
     added, refusal = catalog.add(txn, definition, standing)
     if refusal:
@@ -105,7 +106,8 @@ def deploy(
     if standing.state == catalog.ACTIVE:
         # The catalog may already have this version as a draft, from a deploy without code. `enact` activates that.
         catalog.enact(txn, definition.name, definition.version, now)
-    return ok_result(*results.Deployment(added, index)), (Deployed(definition),) if added else ()
+    events = (Deployed(definition),) if added else ()
+    return ok_result(*results.Deployment(added, log_index=index)), events
 
 
 def deploy_all(
@@ -130,7 +132,7 @@ def deploy_all(
     if refusal:
         return refused_result("definition_refused", refusal), ()
     versions = [[each.name, each.version] for each in added]
-    return ok_result(*results.Deployment(versions, index)), [*map(Deployed, added)]
+    return ok_result(*results.Deployment(versions, log_index=index)), [*map(Deployed, added)]
 
 
 def set_standing(
@@ -141,7 +143,12 @@ def set_standing(
         raise UsageError(f"a version is {', '.join(catalog.STATES)}, not {command.state!r:.20}")
     state = cast("catalog.State", command.state)
     new = catalog.Standing(
-        state, now, command.by, command.note, command.percent, limit=command.limit or ()
+        state,
+        at=now,
+        by=command.by,
+        note=command.note,
+        percent=command.percent,
+        limit=command.limit or (),
     )
     refusal = catalog.set_state(txn, command.name, command.version, new)
     return (refused_result("definition_refused", refusal) if refusal else ok_result()), ()

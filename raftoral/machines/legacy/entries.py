@@ -45,6 +45,12 @@ EVENTS_MAX: Final = 20_000
 BYTES_MAX: Final = 8 * 1024 * 1024
 """Release 0.1.0 terminated a run whose history would exceed either limit."""
 
+# How deeply a command is wrapped. `Many` is a batch of commands, and `Delivered` wraps one from another Raft group.
+# A batch may contain a `Delivered`; wrappers that are nested in any other way are ignored.
+_TOP_LEVEL: Final = 0
+_IN_MANY: Final = 1
+_IN_DELIVERED: Final = 2
+
 _ARRIVALS: Final = (
     commands.Cancel,
     commands.Pause,
@@ -59,7 +65,9 @@ def apply(context: CommandContext, data: bytes, handlers: Handlers) -> None:
     # The conversion sets the group's age, by which runs expire, to its last timestamp. Do so for each entry too.
     context.txn.put(keyspace.AGE, state.age_at(context.now))
     # A new context, so that the handlers use none of today's features.
-    _apply(CommandContext(context.txn, context.index, context.now), data, handlers, depth=0)
+    _apply(
+        CommandContext(context.txn, context.index, context.now), data, handlers, depth=_TOP_LEVEL
+    )
 
 
 def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
@@ -86,13 +94,15 @@ def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int)
 def _dispatch(context: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:
     """Call the current handler of a command, or a function here if the command's behaviour has changed."""
     match command:
-        case commands.Many(many) if depth == 0:
+        case commands.Many(many) if depth == _TOP_LEVEL:
             for each in many:
-                _apply(context, each, handlers, depth=1)
+                _apply(context, each, handlers, depth=_IN_MANY)
         # A message from another group. `accept` returns False for a late duplicate.
-        case commands.Delivered(group, number, low, inner) if depth <= 1:
+        case commands.Delivered(group, number, low, inner) if depth <= _IN_MANY:
             if send_queue.accept(context, group, number, low):
-                _apply(replace(context, origin=(group, number)), inner, handlers, depth=2)
+                _apply(
+                    replace(context, origin=(group, number)), inner, handlers, depth=_IN_DELIVERED
+                )
         case commands.Settle():
             _settle(context, command, handlers)
         case commands.StartRun():
@@ -207,8 +217,12 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
     for due, _, run_id in runs.expiring_histories(txn):
         # The conversion has given every run the default retention, and the group's age equals its clock.
         ended_at = due - commands.RETENTION_MS
-        if oldest and len(oldest) >= limit and ended_at > oldest[-1][0]:
-            break  # Collect all ties first: 0.1.0 broke them by id, this index by generation.
+        # Among runs that ended at the same time, 0.1.0 took the lowest ids, but this index orders them by generation.
+        # So collect all of them, even beyond the limit, and sort below.
+        if oldest and len(oldest) >= limit:
+            previous_ended_at, _ = oldest[-1]
+            if ended_at > previous_ended_at:
+                break
         oldest.append((ended_at, run_id))
     for removed, (ended_at, run_id) in enumerate(sorted(oldest)[: max(limit, 0)]):
         # This run is recent enough, and the group is down to ``keep`` ended runs.
@@ -232,14 +246,23 @@ def _normalize(
     event on behalf of someone other than the run's owner.
     """
     for key, value in [*overlay.writes.items()]:
-        # The key of a run's record is `r/ID/s`, with the byte 1 in place of each slash in the id.
-        if value is not None and key.startswith(b"r/") and key[2:].partition(b"/")[2] == b"s":
-            run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
+        if value is not None and (run_id := _run_with_record_at(key)) is not None:
             _rewrite_run(context, run_id, runs.find(before, run_id), is_arrival=is_arrival)
     for key, value in [*overlay.writes.items()]:
         # Release 0.1.0 did not record the starts of members, and a converted state has no counters at zero.
         if key.startswith(keyspace.STARTS) or state.is_zero_count(key, value):
             overlay.delete(key)
+
+
+def _run_with_record_at(key: bytes) -> RunId | None:
+    """Return the run whose record has this key, or None for any other key.
+
+    Such a key is ``r/ID/s``, with the byte 1 in place of each slash in the id.
+    """
+    escaped_id, _, suffix = key.removeprefix(b"r/").partition(b"/")
+    if not key.startswith(b"r/") or suffix != b"s":
+        return None
+    return RunId(escaped_id.decode().replace("\x01", "/"))
 
 
 def _rewrite_run(

@@ -128,25 +128,24 @@ class RestoredPaths:
 
     def check(self, cached: CachedRun, replay: Replay) -> tuple[Obstacle | None, set[str]]:
         """Return why a run must not continue now, if so, and the paths of the steps and timers that must wait."""
-        park_reason, steps = self._check_steps(cached, replay)
+        steps = self._check_steps(cached, replay)
         # `cached` is what this node keeps in memory for the run, and `core` is the part that decides its next steps.
         core, awaiting_outbox = cached.core, self._deferred_timers(cached, replay)
-        # These rules hold for any restored run, even one without rows: a timer or a signal may have to wait for
-        # messages that the restore has lost. They return a reason to park, and the timers and the signals that must
-        # wait.
-        reason, overdue, signals = restored_timers.check(
-            core, self._port.reader, replay, self._port.reopening()
-        )
-        core.defer_signals(signals)
-        beaten = self._check_timers(cached, replay)
-        # A beaten timer is a more exact reason than the general one for a restored timer, so it replaces that.
-        if park_reason is None and (reason is None or reason.kind is Kind.RESTORED_TIMER):
-            park_reason = beaten.park_reason
+        # `restored_timers` has the rules that need no rows: a timer or a signal may have to wait until an operator has
+        # sent the lost messages again.
+        general = restored_timers.check(core, self._port.reader, replay, self._port.reopening())
+        core.defer_signals(general.signals)
+        timers = self._check_timers(cached, replay)
+        # Several checks may want to park the run. The reason of the steps comes first. That of a beaten timer names the
+        # rows, so it replaces the general reason for a timer, but no other.
+        obstacle, park_reason = general.reason, steps.park_reason
+        if park_reason is None and (obstacle is None or obstacle.kind is Kind.RESTORED_TIMER):
+            park_reason = timers.park_reason
         if park_reason is not None:
-            reason = Obstacle(Kind.RESTORED, park_reason)
-        if reason is None and self._is_blocked_by_outbox(cached, replay, awaiting_outbox):
-            reason = outbox_timers.NOT_REDELIVERED
-        return reason, {*steps, *awaiting_outbox, *overdue, *beaten.deferred}
+            obstacle = Obstacle(Kind.RESTORED, park_reason)
+        if obstacle is None and self._is_blocked_by_outbox(cached, replay, awaiting_outbox):
+            obstacle = outbox_timers.NOT_REDELIVERED
+        return obstacle, {*steps.deferred, *awaiting_outbox, *general.paths, *timers.deferred}
 
     def _check_timers(self, cached: CachedRun, replay: Replay) -> Verdict:
         """Defer the timers that may be beaten, and park the run before one that is. Rows are read once one is due."""
@@ -168,17 +167,17 @@ class RestoredPaths:
         for path, due in timers.items():
             # The rows that beat this timer. If it is due after the restore, all of the lost cluster's rows are earlier.
             # A `created_at` of 0 is unknown.
-            earlier = [
+            beating = [
                 row
                 for row in _conflicts(replay, path, unreached, rows.later)
                 if due > restored_at or 0 < row.created_at < due - skew
             ]
             # Park only when firing this timer is the next thing that the run would do. A resume lets it fire.
-            if earlier and due <= now and restored_timers.is_next_input(core, reader, replay, due):
+            if beating and due <= now and restored_timers.is_next_input(core, reader, replay, due):
                 if restored_timers.is_resumed(reader, core.run, max(restored_at, due)):
                     continue
-                reason = reason or _beaten_reason(cached.id, earlier)
-            if earlier or due > now:
+                reason = reason or _beaten_reason(cached.id, beating)
+            if beating or due > now:
                 deferred.append(path)
         return Verdict(reason, deferred)
 
@@ -186,15 +185,7 @@ class RestoredPaths:
         """Return the timers that wait for the outbox, and have the run processed again after that."""
         if self._redelivery.is_done:
             return []
-        waits = replay.waits.values()
-        # Sleeps, signals that may come through an outbox, and callbacks with a deadline or a heartbeat timeout.
-        paths = [
-            wait.path
-            for wait in waits
-            if isinstance(wait, TimerWait)
-            or (isinstance(wait, SignalWait) and wait.effect.outbox)
-            or (isinstance(wait, CallbackWait) and (wait.due or wait.beat) and not wait.abandoned)
-        ]
+        paths = [wait.path for wait in replay.waits.values() if _must_wait_for_outbox(wait)]
         if self._redelivery.is_overdue:
             # An operator who has resumed the run since a timer was due has decided not to wait for the outbox.
             timers = outbox_timers.due_timers(cached.core, replay, paths)
@@ -356,7 +347,8 @@ class RestoredPaths:
         if run.retried:
             found = [(path, row) for path, row in found if not reuse.was_dropped(reader, run, path)]
         found += rows.children.items()
-        if not (found or rows.later or any(row.stop for row in rows.steps.values())):
+        has_stopped_step = any(row.stop for row in rows.steps.values())
+        if not (found or rows.later or has_stopped_step):
             self._remember_caught_up(rows)
         if run.cancel_asked:
             # A step that the lost cluster has both done and compensated has no effect left, so it does not keep a
@@ -378,18 +370,22 @@ class RestoredPaths:
         for path in paths:
             rows.steps.pop(path, None)
         if any(isinstance(event, ChildRequested) for event in reaching):
+            # A descendant's name starts with the path of the step that has started this run's own child.
             rows.children = {
                 name: row
                 for name, row in rows.children.items()
-                # The prefixes of ``a/b/c`` are ``a``, ``a/b`` and ``a/b/c``. One of them is the path of the run's own
-                # child.
-                if paths.isdisjoint(accumulate(name.split("/"), "{}/{}".format))
+                if paths.isdisjoint(_prefixes(name))
             }
 
     def _remember_caught_up(self, rows: LostRows) -> None:
         self._caught_up[rows.key] = rows.activities, rows.tables
         if len(self._caught_up) > CAUGHT_UP_MAX:
             del self._caught_up[next(iter(self._caught_up))]
+
+
+def _prefixes(path: str) -> Iterator[str]:
+    """Return ``a``, ``a/b`` and ``a/b/c`` for the path ``a/b/c``."""
+    return accumulate(path.split("/"), "{}/{}".format)
 
 
 def _listing_key(run: runs.Run) -> Hashable:
@@ -417,15 +413,33 @@ def _add(run: runs.Run, rows: LostRows, row: ListedRow) -> None:
         # In MariaDB, a step may have a result under one form of its key, and a bar under the other.
         both = rows.steps.get(row.step, row), row
         rows.steps[row.step] = max(both, key=lambda each: (each.generation, each.has_result))
-    # A descendant's row counts only if the run can tell when it has reached it. A retried run cannot, since a retry
-    # keeps no record of the children that it has removed from the history. Nor can a top-level run, if the id was too
-    # long and has lost the names of its ancestors.
-    elif (
-        row.has_result
-        and not run.retried
-        and ("/" in run.id or not child_ids.is_shortened(row.run_id))
-    ):
+    elif row.has_result and _can_tell_when_reached(run, row):
         rows.children[child] = row
+
+
+def _can_tell_when_reached(run: runs.Run, row: ListedRow) -> bool:
+    """Return whether a run's history will show when it has reached a descendant's row.
+
+    Otherwise that row would stay unreached, and park the run although it is on the lost cluster's path.
+    """
+    # A retry keeps no record of the children that it has removed from the history.
+    if run.retried:
+        return False
+    # An id that would be too long is shortened. It still starts with the id of the top-level run, which has no slash,
+    # but no longer names the step of that run from which it descends.
+    is_top_level = "/" not in run.id
+    return not (is_top_level and child_ids.is_shortened(row.run_id))
+
+
+def _must_wait_for_outbox(wait: Wait) -> bool:
+    """Return whether a wait could time out, or end a sleep, ahead of a signal that the outbox has yet to deliver."""
+    if isinstance(wait, SignalWait):
+        # `outbox` is set if this signal may come through an outbox.
+        return bool(wait.effect.outbox)
+    if isinstance(wait, CallbackWait):
+        # `due` is its deadline, and `beat` its heartbeat timeout. No code waits for an `abandoned` callback any more.
+        return bool(wait.due or wait.beat) and not wait.abandoned
+    return isinstance(wait, TimerWait)
 
 
 def _may_change_path(wait: Wait, rows: LostRows) -> bool:
@@ -453,7 +467,7 @@ def _conflicts(
     groups = replay.parallel_groups(path) if unreached else []
     for other, row in unreached:
         step = other.removeprefix(UNDO)
-        are_both_compensations = path.startswith(UNDO) and step != other
+        are_both_compensations = path.startswith(UNDO) and other.startswith(UNDO)
         is_in_parallel_branch = any(
             step.startswith((f"{group}/", f"{group}[")) and not f"{step}/".startswith(f"{branch}/")
             for group, branch in groups
