@@ -8,7 +8,8 @@ killed. These spans bypass the SDK's tracer, so this module applies its settings
 the sampler and the span limits.
 
 A step's *path* is its unique name in its run, such as ``pay`` or ``both[0]/pay``. A run has one history for each
-*generation*; it starts the next when it continues as new or is retried.
+*generation*; it starts the next when it continues as new or is retried. A *group* is a step with concurrent branches,
+such as ``both``. A *stored failure* is the list ``[name, message, details]``.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ if TYPE_CHECKING:
 _SCOPE: Final = InstrumentationScope("raftoral")
 _NANOS_PER_MILLI: Final = 1_000_000
 ATTEMPTS_MAX: Final = 1_000
-"""Attempts that left no event get spans only below this number."""
+"""A step may be attempted without end, and its history omits most of the failures. Such attempts get spans only if
+their number is below this."""
 UNFINISHED_RUNS_MAX: Final = 10_000
 """For how many runs `Tracing` remembers the attempts that have not returned."""
 FLUSH_EVERY: Final = 512
@@ -132,7 +134,8 @@ class Tracing(BufferingInterceptor):
                 sent.add_event("exception", {"exception.type": kind})
                 raise
             finally:
-                # Only now: a node that starts with its first call did not know its cluster before.
+                # The run's span id depends on the cluster's id. A node that is started by this very request knows that
+                # id only afterwards, so the link is added last.
                 run = self._apply_sampler(context_of(message.run, is_remote=True))
                 sent.add_link(run)
         in_run = trace.set_span_in_context(trace.NonRecordingSpan(run))
@@ -147,6 +150,7 @@ class Tracing(BufferingInterceptor):
             yield
             return
         ids = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
+        # `cluster_id` is a context variable that holds a function, which returns the id of the node's cluster.
         key = cluster_id.get()(), attempt.run, attempt.generation
         entry = attempt, time.time_ns() // _NANOS_PER_MILLI
         with self._lock:
@@ -157,7 +161,8 @@ class Tracing(BufferingInterceptor):
                 del self._unfinished[next(iter(self._unfinished))]
         with trace.use_span(trace.NonRecordingSpan(self._apply_sampler(ids))):
             yield
-        # The attempt has returned. Meanwhile, a later attempt may have replaced its entry, or the run's table.
+        # The attempt has returned, so forget it. But meanwhile a later attempt may have replaced its entry, or `steps`
+        # may have been removed from `_unfinished`. So delete only what is still this attempt's own.
         with self._lock:
             if steps.get(attempt.step) is entry:
                 del steps[attempt.step]
@@ -235,7 +240,8 @@ class _Spans:
 
     def _id(self, step: str = "", attempt: int = 0) -> trace.SpanContext:
         """Return the span context of this run, or of one of its steps or attempts."""
-        # Others refer to a run's first span as generation 0, also if its history has a higher number.
+        # A caller or a later generation computes the id of a run's first span with generation 0. A fork's first history
+        # may have a higher number, so its run span must use 0 too.
         generation = 0 if self._is_first and not step else self._started.generation
         return context_of(self._history.run_id, generation, step, attempt)
 
@@ -290,7 +296,8 @@ class _Spans:
         end, _ = self._events[-1]
         failure = ["Interrupted", "the run ended before the outcome was recorded", {}]
         for step, (attempt, start) in unfinished.items():
-            # If the step has ended already, this attempt is a saga's check of its outcome; see `_attempted_step`.
+            # An attempt of a step that has ended may be a saga's check of its outcome (see `_attempted_step`). If
+            # ``pay`` ended after 3 attempts, attempt 4 is number 1 at the path ``undo/pay#outcome``.
             path = f"{UNDO}{step}{OUTCOME}" if step in self._attempts_of else step
             number = attempt.attempt - self._attempts_of.get(step, 0)
             events = steps[path].events if path in steps else []
@@ -302,6 +309,7 @@ class _Spans:
                 for _, event in events
             ):
                 continue
+            # The history does not mention the step at all, so the step's own span is missing too.
             if not events:
                 parent = self._id(_innermost_group(path, steps))
                 yield self._span(path.rpartition("/")[2], path, 0, parent, start, end, failure)
@@ -317,8 +325,10 @@ class _Spans:
         run, parent = self._history.run_id, self._started.parent
         if not self._is_first:
             return context_of(run, is_remote=True)
+        # An overlong child id is shortened to `ROOT/GENERATION/~DIGEST`, which does not name the step. So hang it under
+        # its parent's run span. The ids of its own children have more slashes, and do name their steps.
         if run.count("/") == 2 and child_ids.is_shortened(run):
-            return context_of(parent, is_remote=True)  # A shortened id does not name its step.
+            return context_of(parent, is_remote=True)
         # A child's id is `PARENT/GENERATION/STEP`. Any other run has no parent span.
         generation, _, step = run.removeprefix(f"{parent}/").partition("/")
         if not (step and generation.isdecimal()):
@@ -336,8 +346,10 @@ class _Spans:
         for at, event in self._events:
             if path := getattr(event, "path", ""):
                 group = _innermost_group(path, opened_at)
-                # A key for the branch of `group` that the path is in.
+                # A key that the steps of one branch share: "both0]" for both `both[0]/pay` and `both[0]/ship`, and ""
+                # outside any group.
                 branch = group and group + path[len(group) + 1 :].partition("/")[0]
+                # Some events with a path, such as log lines, get no span. They still move their branch's time on.
                 if not isinstance(event, h.WithoutSpan):
                     start = latest_at.get(branch) or opened_at[group]
                     steps.setdefault(path, _Step(group, start, [])).events.append((at, event))
@@ -363,6 +375,8 @@ class _Spans:
         _, last = events[-1]
         last_number = 0
         step, before = self._attempted_step(path)
+        # An attempt's span is named after the activity, such as `charge` of the call `charge(42)`. Only the event that
+        # ends the step is used for that.
         name = (
             describe_call(last.call).partition("(")[0]
             if isinstance(last, h.ActivityEnded)
@@ -379,12 +393,14 @@ class _Spans:
                 # After an operator's decision, the next attempt starts then.
                 start = at if isinstance(event, h.StepResolved) else start
                 continue
-            # The numbers that were skipped. The history records the first `FAILURES_MAX` failures, so a gap among those
-            # is an interrupted attempt. Later failures may just have been left out.
+            # Suppose that the events go from attempt 2 to attempt 5. Attempts 3 and 4 then get spans too. A history
+            # records each failure up to number `FAILURES_MAX`, so a gap below that means an interrupted attempt. Above
+            # it, the failure may just have been left out.
             for lost in range(last_number + 1, min(number, ATTEMPTS_MAX)):
                 kind = "Interrupted" if lost <= h.FAILURES_MAX else "NotRecorded"
                 unknown = [kind, "the history does not record how this attempt ended", {}]
                 yield self._span(name, step, before + lost, self._id(path), start, at, unknown)
+            # Two events may carry the same attempt number. That attempt gets one span.
             if number != last_number:
                 yield self._span(name, step, before + number, self._id(path), start, at, failure)
             last_number = number

@@ -6,6 +6,10 @@ for a file with type errors. The exception is a member, such as `total` in ``ord
 
 Nodes that declare or use names are handled explicitly. All others are traversed generically, so a new kind of node
 usually needs no change here. The patterns below match a node's fields by position; the first is its span.
+
+Some of the language's words: an *input* is a parameter, and a *checkpoint* a variable that the run's history records.
+A *value* is a name that cannot be assigned, as after `let`, and a *result* names what a step returns. A workflow
+without a block only declares one that is deployed separately; its ``takes`` lists the messages that it accepts.
 """
 
 from __future__ import annotations
@@ -65,6 +69,8 @@ class Symbol:
     @property
     def is_exported(self) -> bool:
         """Whether a file that imports the declaration can refer to it."""
+        # An importer sees the top-level definitions, except for the file's own imports. It also reaches members through
+        # them, such as a record's fields or a workflow's signals.
         return self.kind in _MENTIONED or (self.scope is None and self.kind != "file")
 
 
@@ -88,6 +94,7 @@ class Index:
             if symbol.is_exported
         ]
         """The symbols of the imported files, with their uses in this one."""
+        # Each import's alias, with the path by which `trees` knows that file.
         aliases = [
             (i.name.text, path_of("", i.path)) for i in file.items if isinstance(i, ast.Import)
         ]
@@ -112,6 +119,7 @@ class Index:
                 self._define(kind, item.name, item)  # type: ignore[union-attr]
         for item in file.items:
             self._item(item)
+        # All parameters are known by now, so link `total` in the call `pay(total: 5)` to that parameter of `pay`.
         for kind, owner, name in self._named_arguments:
             for symbol in self._inputs.get((kind, owner), ()):
                 if symbol.name == name.text:
@@ -160,11 +168,14 @@ class Index:
         After ``catch A, B as e``, the use ``e.code`` refers to a field of both errors, so both are renamed together.
         """
         edits = dict.fromkeys(symbol.uses, name)
+        # The symbol is the variable of ``Lost(why)``.
         if isinstance(symbol.node, ast.FieldPattern):
             edits[symbol.span] = f"{symbol.name}: {name}"
         for other in self.symbols if symbol.kind == "field" else ():
+            # The symbol is a field, and `other` is the variable that shares its word in a pattern.
             if isinstance(other.node, ast.FieldPattern) and other.span in edits:
                 edits[other.span] = f"{name}: {symbol.name}"
+            # `other` is a field that shares a use with it, as after ``catch A, B as e``.
             elif other.kind == "field" and edits.keys() & other.uses:
                 edits = dict.fromkeys(other.uses, name) | edits
         return dict(sorted(edits.items()))
@@ -176,6 +187,7 @@ class Index:
             for symbol in self.symbols
             if symbol.scope is None or (symbol.scope.start <= offset <= symbol.scope.end)
         ]
+        # Local symbols come before top-level ones, and within each, the one that is declared last comes first.
         return sorted(in_scope, key=lambda symbol: (symbol.scope is None, -symbol.span.start))
 
     # -------------------------------------------------------------- declarations and uses
@@ -248,6 +260,7 @@ class Index:
 
     # -------------------------------------------------------------- traversal
     def _item(self, item: ast.Item) -> None:
+        """Index the inside of a top-level definition, whose own name `_define` has added already."""
         match item:
             case ast.WorkflowDef(_, _, _, params, result, raises, search, block):
                 self._body(item, params, block or item.takes)
@@ -272,6 +285,7 @@ class Index:
 
     def _body(self, item: Any, params: tuple[ast.Param, ...], block: ast.Block | None) -> None:
         """Index the parameters and the block of a workflow or a function."""
+        # A definition's own span covers only its header, and its parameters are visible in the block too.
         whole = Span(item.span.start, item.span.end if block is None else block.span.end)
         self._blocks.append({})
         for param in params:
@@ -285,7 +299,10 @@ class Index:
         self._blocks.pop()
 
     def _use_checkpoint(self, block: ast.Block, name: ast.Ident) -> None:
-        """Record a name in a `search` clause as a use of the workflow's checkpoints of that name."""
+        """Record a name in a `search` clause, which lists the checkpoints by which runs can be filtered.
+
+        The clause is in the workflow's header, where none of them is in scope, so `_use` would not find them.
+        """
         for symbol in self.symbols:
             if (
                 _is_declared_in(symbol, block)
@@ -305,12 +322,14 @@ class Index:
         self._blocks.pop()
 
     def _children(self, node: Any, scope: Span | None = None) -> None:
+        """Index each field of a syntax node. The nodes are dataclasses, so `__match_args__` names their fields."""
         for name in getattr(type(node), "__match_args__", ()):
             self._walk(getattr(node, name), scope)
 
     def _walk(self, node: Any, scope: Span | None = None) -> None:
         """Index the declarations and uses in a node. ``scope`` is the span of the enclosing block."""
         match node:
+            # A `Span` is a tuple too, but holds no nodes.
             case tuple() if not isinstance(node, Span):
                 for child in node:
                     self._walk(child, scope)
@@ -342,7 +361,8 @@ class Index:
             case ast.TypeRef(span, name, arguments):
                 self._refer(name, Span(span.start, span.start + len(name)), *_TYPES)
                 self._walk(arguments)
-            # A test counts calls with ``calls(mail.send)``, or with ``calls(mail.send(to: "ann"))``.
+            # A test counts the calls of an activity with ``calls(mail.send)``, or with ``calls(mail.send(to: "ann"))``.
+            # Here `mail.send` is that activity's name, and no member of a variable `mail`.
             case ast.Call(_, ast.Name(_, "calls"), args):
                 for arg in args:
                     called = arg.value
@@ -375,7 +395,8 @@ class Index:
             case ast.ShapePattern(_, name_, fields):
                 self._refer(*_type_part(name_), *_TYPES)
                 for field_pattern in fields or ():
-                    # `Done(output)`: both a field and a binding
+                    # In `Done(output)`, one word names the field and declares a variable. In `Done(output: x)`, the
+                    # spans differ, and only the pattern `x` declares anything.
                     if field_pattern.pattern.span == field_pattern.name.span:
                         self._declare("value", field_pattern.name, field_pattern, here)
                     else:
@@ -425,6 +446,8 @@ class Index:
             case ast.RunTarget(_, workflow, _, run_id):
                 self._refer(workflow.text, workflow.span, "workflow")
                 self._walk(run_id)
+            # ``send x = order(id).approve(args) with start (inputs)``: `start` has the inputs with which that run is
+            # started if necessary.
             case ast.Send(_, name_, type_, target, _, args, start):
                 self._walk((type_, target, args, node.timeout))
                 self._arguments("workflow", target.workflow.text, start.args if start else ())
@@ -442,7 +465,8 @@ class Index:
             case ast.AnswerStmt(_, name_, _, value):
                 self._use(name_.text, name_.span)
                 self._walk(value)
-            case ast.Restart(_, args, _):  # Its named arguments are the workflow's own inputs.
+            # This starts the workflow anew, so its named arguments are the workflow's own inputs.
+            case ast.Restart(_, args, _):
                 for arg in args:
                     if arg.name is not None:
                         self._use(arg.name.text, arg.name.span)
@@ -470,6 +494,7 @@ class Index:
         """Index a statement or an arm that contains blocks. Returns False for other nodes."""
         here = scope or Span(0, 0)
         match node:
+            # ``on approve as vote { ... }`` in a `race`. The name `vote` is visible in this arm only.
             case ast.OnArm(_, source, name_, answer, block):
                 self._use(source.text, source.span)
                 self._blocks.append({})
@@ -486,6 +511,7 @@ class Index:
                 self._block(block)
                 self._blocks.pop()
                 self._walk(parallel)
+                # ``parallel collect xs`` names the list of all results, which is visible after the loop.
                 self._declare("value", None if parallel is None else parallel.collect, node, here)
             case ast.Catch(_, names, variable_, block):
                 for error_name in names:
@@ -515,6 +541,7 @@ class Index:
                 self._refer(name_.text, name_.span, "workflow")
                 self._blocks.append(self._test_scope(name_.text))
                 for step in steps:
+                    # ``given (total: 5)`` sets the inputs of the tested workflow.
                     if isinstance(step, ast.Given):
                         self._arguments("workflow", name_.text, step.args)
                     else:

@@ -5,8 +5,13 @@ invoice.rwf takes an ``amount``, a deploy is refused. The author should see that
 this module finds each target in the project's own files and registry, and turns the differences into warnings at the
 contract. `raftoral.registry.child_calls` compares one call.
 
-A `Read` is a checked file, and a `Unit` one compiled workflow in it. Most differences would make a deploy fail, and
-their warnings have ``is_slip`` set. A `Caution` is a difference that would not.
+A signal that subscribes to a *topic*, a stream of published events, is compared with that topic's type in the same way.
+
+A `Read` is a checked file, and a `Unit` one compiled workflow in it. The *registry* has the application's Python
+workflows and topics. A call's *target* is the name and the version that it calls; version 0 means that it names none.
+
+Each difference is a string. Most would make a deploy fail, and their warnings have ``is_slip`` set. One that would not
+is a `Caution`, a subclass of `str`.
 """
 
 from __future__ import annotations
@@ -50,6 +55,7 @@ def call_diagnostics(
     found: dict[tuple[str, Span], bool] = {}
     # The targets, as (name, version), for which a comment silences this warning.
     allowed = file.allowed(CONTRACT_DIFFERS)
+    # `workflow` is the checker's view of the same workflow as `unit`, and has the places in the source.
     for unit, workflow in zip(file.units, file.workflows, strict=False):
         # The contracts of the workflows that this one starts, and of those that it sends to or awaits.
         contracts = workflow.children | workflow.targets
@@ -59,15 +65,17 @@ def call_diagnostics(
             contract = next(
                 (each for each in namesakes if each.version == call.version), namesakes[0]
             )
+            # This is the workflow itself with its body, and no mere contract, so the compiler has checked the call.
             if contract.definition.block is not None:
-                continue  # The target is defined here with its body, so the compiler has checked the call.
+                continue
             if call.target in allowed:
                 continue
             units = [
                 *(each for each in file.units if each.name == call.name),
                 *units_named(call.name),
             ]
-            # `origin` is the file that declares the contract. If that is an imported one, warn at the import.
+            # `origin` stands for the file that declares the contract, and `definitions` for this file. A warning must
+            # point into this file, so for an imported contract it goes to the `import` line.
             is_imported = contract.origin is not workflow.definitions
             span = file.import_span(contract.origin.path) if is_imported else contract.name.span
             for text in _compare(call, units, registry):
@@ -96,12 +104,15 @@ def project_units(
     """
     try:
         application = find_application(folder)
-    except UsageError:  # The commands that need the table report that.
+    except UsageError:
+        # The pyproject.toml is invalid. That is no problem of the file that is being checked.
         return []
     units: list[Unit] = []
     for path in map(Path, application.workflows if application else ()):
         for file in rwf_files(path) if path.is_dir() else [path]:
             read_source = import_loader(file)
+            # `read_source` reads from the file's folder, so it can read the file itself too. It returns None if that
+            # fails.
             text = load(file.resolve()) if load else getattr(read_source(file.name), "text", None)
             # Compile only the files that may define this workflow.
             if text and re.search(rf"\bworkflow\s+{re.escape(name)}\s", text):
@@ -118,9 +129,11 @@ def _compare(call: Call, units: Sequence[Unit], registry: Registry | None) -> li
     if call.version in in_rwf:
         return differences(call, in_rwf[call.version])
     if registry and call.target in functions:
-        # One Python function may serve several versions. `declared` has its own, newest number.
+        # One Python function may serve several versions, such as 3 to 40. `declared` is that function under its own
+        # number, 40.
         function = functions[call.target].declared
-        # A new cluster gets only a limited number of the earlier versions (`versions_of`), and this one is too old.
+        # A new cluster gets that version and at most `VERSIONS_MAX` below it. A call of an even older one may work on a
+        # cluster that has had it all along, but would fail on a new one.
         if call.version not in (function.version, *earlier_served.versions_of(function)):
             gap = f"a new cluster gets only the {earlier_served.VERSIONS_MAX} versions below the newest"
             return [

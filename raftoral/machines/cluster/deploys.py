@@ -9,6 +9,12 @@ for the node that applies it. A version reaches the catalog in one of two ways:
 - `deploy_all`: a user deploys several definitions at once, possibly for only a percentage of the new runs.
 
 A version's *standing* is its state (draft, active, retiring or removed), with that percentage and who has set it.
+`set_standing` changes it. Two commands change a version's code and keep its number: `amend` replaces the stored
+definition, and `accept_code` lets one node run an edited Python function.
+
+In each function, ``txn`` is the group's state, ``index`` the command's position in the Raft log, and ``now`` its time.
+The cluster's *format* is a number that says which features the releases of all its nodes have. Replicas must not
+diverge, so a feature is used only once the format `supports` it.
 """
 
 from __future__ import annotations
@@ -44,15 +50,15 @@ def accept_code(txn: Transaction, code: commands.AcceptCode) -> tuple[Result, Se
     """
     present = [each.id for each in management.nodes(txn)]
     if code.node in present:
-        # Node ids only grow. So storing the highest one shows later which nodes have joined since.
-        # ``is_forced``: the check failed, and an operator overrode it. ``is_added``: the code was deployed while the
-        # node was already running.
+        # Node ids only grow, so `last_node` shows later which nodes have joined after this code was accepted.
+        # ``is_forced`` means that the replay check failed, and an operator overrode it. ``is_added`` means that the
+        # application deployed the code while the node was already running. ``digest`` identifies the code.
         record = accepted.Accepted(
             is_forced=code.is_forced, last_node=max(present), is_added=code.is_added
         )
         accepted.add(txn, code.name, code.digest, code.node, record)
-        # Also keep the text of the function, and of the ``helpers`` that it uses, for the versions ``since`` to
-        # ``version``.
+        # Also keep the source text of the function, and of the functions, classes and constants that it uses
+        # (``helpers``). One function may serve several versions: those from ``since`` to ``version``.
         source = accepted.Source(code.since, code.version, code.source, code.helpers)
         accepted.put_source(txn, code.name, source)
     return ok_result(), ()
@@ -63,9 +69,10 @@ def amend(
 ) -> tuple[Result, Sequence[Event]]:
     """Replace a deployed version's code with the definition in ``data``, if its code hash is ``instead_of``."""
     definition = _definition(data)
-    # Whether the catalog keeps the replaced code. The cluster's *format* says which features all its nodes have, and
-    # older releases did not keep it.
+    # The catalog keeps replaced `.rwf` code as a *revision*, unless some node may have a release that does not.
     keeps_old_code = supports(management.cluster_format(txn), "revisions")
+    # The proposer has checked the new code against the code with the hash ``instead_of``. If another amendment has come
+    # in between, that check is void, and this one is refused.
     changed, refusal = catalog.amend(txn, definition, instead_of, keep=keeps_old_code)
     if refusal:
         return refused_result("definition_refused", refusal), ()
@@ -74,6 +81,7 @@ def amend(
 
 
 def _definition(data: bytes) -> Definition:
+    """Decode a command's definition. Bad bytes are the proposer's mistake, and no corruption of this node's data."""
     try:
         return Definition.decode(data)
     except CorruptionError as error:
@@ -90,7 +98,8 @@ def deploy(
     """
     definition = _definition(data)
     standing = catalog.Standing()
-    # Older releases know no drafts. While the cluster has their format, every version is active at once.
+    # Older releases know no drafts. While the cluster has their format, a version gets the default standing above,
+    # which is active.
     if supports(management.cluster_format(txn), "standing"):
         current = catalog.for_new_runs(txn, definition.name)
         # Without an older active version, new runs would have nothing else to start on.
@@ -104,7 +113,9 @@ def deploy(
     if refusal:
         return refused_result("definition_refused", refusal), ()
     if standing.state == catalog.ACTIVE:
-        # The catalog may already have this version as a draft, from a deploy without code. `enact` activates that.
+        # Suppose that a user has deployed this Python version with `deploy_all`, before any node had its code. The
+        # catalog then has it as a draft already, and `enact` activates that. It leaves a version in any other state
+        # alone.
         catalog.enact(txn, definition.name, definition.version, now)
     events = (Deployed(definition),) if added else ()
     return ok_result(*results.Deployment(added, log_index=index)), events
@@ -114,11 +125,13 @@ def deploy_all(
     txn: Transaction, index: Index, now: Millis, command: commands.DeployAll
 ) -> tuple[Result, Sequence[Event]]:
     """Add all definitions of one deploy, or none."""
-    # Before a deploy, the runs of a deployed version are replayed on each new definition. ``checked_against`` has the
-    # code hash of that version for each definition, and ``checks`` the summaries of the replays.
+    # Before it proposes version 2, the deployer may replay the runs of version 1 on it. ``checked_against`` then has
+    # the code hash of version 1, so that the catalog can refuse if other code was deployed meanwhile. ``checks`` has a
+    # summary of that replay. Each list has one item for each definition, or is empty.
     if command.checked_against and len(command.definitions) != len(command.checked_against):
         raise UsageError("either all definitions were checked against what is deployed, or none")
-    # ``limit`` is the failure rate at which a version that is on trial is rolled back.
+    # A version that gets only ``percent`` of the new runs is on trial. ``limit``, if set, is the failure rate at which
+    # it is rolled back.
     standing = catalog.Standing(
         at=now, by=command.by, note=command.note, percent=command.percent, limit=command.limit or ()
     )

@@ -10,6 +10,8 @@ a command touched is then stored as `state.convert_execution` would store it.
 
 A run's *owner* is the node that executes it, and appends events with `Settle`. An *arrival* is an event that any other
 command appends, such as a cancellation. A *generation* is one history of a run; a retry starts the next.
+The state is that of one Raft *group*. Groups send each other numbered *messages*, which wait in the sender's
+`send_queue` until they are acknowledged.
 """
 
 from __future__ import annotations
@@ -62,16 +64,17 @@ _ARRIVALS: Final = (
 
 def apply(context: CommandContext, data: bytes, handlers: Handlers) -> None:
     """Apply one entry. There is no result, because its proposer was stopped for the migration."""
-    # The conversion sets the group's age, by which runs expire, to its last timestamp. Do so for each entry too.
+    # Runs expire by the group's *age*, a clock that 0.1.0 did not have. Member A's conversion set it to the time of
+    # entry 100. Member B must end up with the same value, so set it to the time of each entry.
     context.txn.put(keyspace.AGE, state.age_at(context.now))
-    # A new context, so that the handlers use none of today's features.
+    # A context also says which newer features the cluster has enabled. A new one has none, so the handlers use none.
     _apply(
         CommandContext(context.txn, context.index, context.now), data, handlers, depth=_TOP_LEVEL
     )
 
 
 def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
-    """Apply a command, or nothing if it is refused. ``depth`` is 1 inside `Many` and 2 inside `Delivered`."""
+    """Apply a command, or nothing if it is refused. ``depth`` says how deeply it is wrapped."""
     # Release 0.1.0 refused such a command without any change, and nobody waits for the refusal.
     with suppress(Refused, UsageError, CorruptionError, ReleaseTooOld):
         # The overlay collects the command's writes. They are dropped if it is refused, and otherwise corrected first.
@@ -79,13 +82,14 @@ def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int)
         nested = replace(context, txn=overlay)
         command = None
         match unpack_record(data):
-            # Today's `Forget` has the same tag but other fields, so this one cannot be decoded as a command.
+            # `Forget` purges ended runs. Today's command of that name has other fields, so `commands.decode` cannot
+            # read the old one.
             case ["forget", int(before), int(keep), int(limit)]:
                 _forget(nested, before, keep, limit)
             case _:
                 command = commands.decode(data)
                 _dispatch(nested, command, handlers, depth)
-        # The commands inside these two have been normalized by their own call of `_apply`.
+        # These two only wrap other commands, whose writes the nested calls of `_apply` have corrected already.
         if not isinstance(command, commands.Many | commands.Delivered):
             _normalize(nested, overlay, context.txn, is_arrival=isinstance(command, _ARRIVALS))
         overlay.copy_to(context.txn)
@@ -97,7 +101,8 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
         case commands.Many(many) if depth == _TOP_LEVEL:
             for each in many:
                 _apply(context, each, handlers, depth=_IN_MANY)
-        # A message from another group. `accept` returns False for a late duplicate.
+        # Message ``number`` from another group, whose messages below ``low`` have all been handled. `accept` returns
+        # False for a late duplicate.
         case commands.Delivered(group, number, low, inner) if depth <= _IN_MANY:
             if send_queue.accept(context, group, number, low):
                 _apply(
@@ -110,7 +115,8 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
         case commands.RetryRun():
             retrying.retry(context, command)
         case commands.Adopt(events=events):
-            # A fork. Check its limit on the old encoding of the events, whose size may differ from the new one.
+            # This starts a *fork*, a run that begins with a copy of another's events. 0.1.0 measured them in its own
+            # encoding, so check the limit before they are converted.
             if sum(map(len, events)) <= FORK_BYTES_MAX:
                 handlers[commands.Adopt](
                     context, replace(command, events=[*map(legacy.upgrade_event, events)])
@@ -128,11 +134,15 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
 
 
 def _settle(context: CommandContext, command: commands.Settle, handlers: Handlers) -> None:
-    """Append an owner's events. The command's ``chain`` is a digest of the history in its old encoding."""
+    """Append an owner's events, unless they were made for another history than the stored one.
+
+    The command's ``chain`` is a digest of the history that the owner knew, in the encoding of 0.1.0. The stored history
+    is converted and has another digest. So the check is made here, and today's handler gets the digest that it expects.
+    """
     run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or not run.owner or not command.events:
         return
-    # The events come from a former owner, or were made for a shorter history.
+    # ``epoch`` grows with each change of owner, and ``base`` is the length of the history that the owner knew.
     if (command.epoch, command.base) != (run.epoch, run.length):
         return
     # `downgrade_event` and `upgrade_event` convert an event to and from the encoding of 0.1.0.
@@ -163,17 +173,23 @@ def _termination_event() -> history.RunEnded:
 
 def _is_handled_as_today(existing: runs.Run, command: commands.StartRun) -> bool:
     """Return whether release 0.1.0 treated a child's start on an existing run as later releases do."""
-    # The case that has changed is an ended child, and a request from another parent with the same id. Even then, a
-    # repeated request and these two policies have the same effect as today.
+    # Nothing has changed if the existing child is live, or if the same parent asks again.
     if existing.live or existing.parent == command.parent:
         return True
+    # Otherwise the child has ended, and a new parent asks for its id. Three cases are still the same as today: the
+    # request is a duplicate, the policy rejects an id that is in use, or the policy restarts a run that did not
+    # complete.
     is_repeated = bool(command.request) and command.request == existing.request
     retries_failure = command.policy == commands.RETRY_FAILED and existing.status != runs.COMPLETED
     return is_repeated or command.policy == commands.REJECT or retries_failure
 
 
 def _start(context: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
-    """Start a run. In 0.1.0, a new parent with a reused id joined an ended child instead of replacing it."""
+    """Start a run, or *join* an existing child: give the parent that child's outcome instead of starting another.
+
+    Suppose that ``order-1`` has ended, and so has its child. A new run with the id ``order-1`` then starts a child with
+    the same id as the old one. Today that replaces the old child. 0.1.0 joined it if the input was the same.
+    """
     existing, parent = runs.find(context.txn, command.run_id), parent_of(command.parent)
     if existing is None or parent is None or _is_handled_as_today(existing, command):
         handlers[commands.StartRun](context, command)
@@ -182,9 +198,13 @@ def _start(context: CommandContext, command: commands.StartRun, handlers: Handle
 
 
 def _acknowledge(context: CommandContext, number: int) -> None:
-    """Remove a handled message. Release 0.1.0 closed the child even if its parent had requested it again."""
+    """Remove a message that another group has handled.
+
+    Suppose that a parent ends while the message that starts its child (`Begin`) is under way. The message's ``then``
+    says how to stop the child once it has started. Today that stop is skipped if the parent was retried, and wants the
+    child again. Release 0.1.0 always sent it.
+    """
     message = send_queue.find(context.txn, number)
-    # ``then`` says how to stop (close) the child once it has started.
     if isinstance(message, send_queue.Begin) and message.then:
         send_queue.drop(context.txn, number)
         send_queue.close(context, number, message.run_id, message.then)
@@ -193,7 +213,11 @@ def _acknowledge(context: CommandContext, number: int) -> None:
 
 
 def _fire(context: CommandContext, command: commands.Fired) -> None:
-    """Fire a schedule. Release 0.1.0 treated a late firing as punctual, unless it was later than ``catch_up``."""
+    """Fire a schedule that was due at ``command.at``.
+
+    Release 0.1.0 treated a late firing as punctual, unless it was late by more than the schedule's ``catch_up`` window.
+    A window of 0 means no limit.
+    """
     existing = schedules.find(context.txn, command.schedule)
     if existing is not None and command.at <= context.now:
         # Today's handler sees a punctual firing if it is given the due time as the current time.
@@ -206,7 +230,8 @@ def _fire(context: CommandContext, command: commands.Fired) -> None:
 def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None:
     """Purge up to ``limit`` runs that ended before the time ``before`` or are not among the ``keep`` newest."""
     txn = context.txn
-    # Runs whose start message can no longer arrive again enter the expiry index.
+    # A run that another group's message has started is kept while a duplicate of that message could start it again. Add
+    # those for which that danger has passed to the *expiry index*, which orders ended runs by when they expire.
     send_queue.release_runs(context)
     # By how many the ended runs exceed ``keep``.
     surplus = (
@@ -215,7 +240,8 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
     # Each item is the time at which a run ended, and its id.
     oldest: list[tuple[int, RunId]] = []
     for due, _, run_id in runs.expiring_histories(txn):
-        # The conversion has given every run the default retention, and the group's age equals its clock.
+        # The index has the age at which a run expires. Every converted run has the default retention, and the age
+        # equals the time (see `apply`), so this is when the run ended.
         ended_at = due - commands.RETENTION_MS
         # Among runs that ended at the same time, 0.1.0 took the lowest ids, but this index orders them by generation.
         # So collect all of them, even beyond the limit, and sort below.
@@ -249,7 +275,8 @@ def _normalize(
         if value is not None and (run_id := _run_with_record_at(key)) is not None:
             _rewrite_run(context, run_id, runs.find(before, run_id), is_arrival=is_arrival)
     for key, value in [*overlay.writes.items()]:
-        # Release 0.1.0 did not record the starts of members, and a converted state has no counters at zero.
+        # Today's handlers record when a member node has started (`STARTS`), which 0.1.0 did not. They may also leave a
+        # counter at zero, which the conversion omits.
         if key.startswith(keyspace.STARTS) or state.is_zero_count(key, value):
             overlay.delete(key)
 
@@ -275,12 +302,14 @@ def _rewrite_run(
     txn = context.txn
     run = runs.find(txn, run_id)
     assert run is not None, "it was just written"
-    # Delete the earlier history, and its entry in the expiry index.
+    # The command has started a new generation. Today's handler has kept the earlier history, and entered it in the
+    # expiry index under its end plus its retention. Undo both. If that generation was live, it has ended just now.
     if old is not None and old.generation != run.generation:
         keyspace.clear(txn, keyspace.history_prefix(run_id, old.generation))
         ended_age = context.now if old.live else old.ended_age
         txn.delete(keyspace.removable_key(ended_age + old.retention, old.generation, run_id))
     events = _events(txn, run_id)
+    # Has this arrival appended an event, and so taken the history over the limits, as measured in the old encoding?
     if (
         is_arrival
         and old is not None
@@ -291,7 +320,8 @@ def _rewrite_run(
         run = run._replace(length=old.length, cancel_asked=old.cancel_asked)
         run = end_run(context, run, _termination_event())
         events = _events(txn, run_id)
-    # Delete the `HistoryFull` that `_events` has left out, if there is one.
+    # Today's handlers may append the event `HistoryFull`, which 0.1.0 did not have. `_events` has left it out, so if
+    # there is one, it is stored just after `events`.
     txn.delete(keyspace.event_key(run_id, run.generation, len(events)))
     for key, value in state.encode_run(run, events):
         if txn.get(key) != value:

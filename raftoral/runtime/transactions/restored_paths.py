@@ -12,16 +12,17 @@ its result or with a *bar*: its failure, which keeps any late attempt from commi
 before it takes such a step. A row is *unreached* if it has a result, and the run has not come to its step, like that of
 `ship`. The run is *parked* (blocked for an operator) rather than contradict the rows:
 
-- While a row is unreached, a transactional step without a row does not start, and only a cancelled run ends. The lost
-  cluster cannot have got past such a step, so the unreached row is from another path. That does not follow between
-  parallel branches, or between compensations.
+- While a row is unreached, a transactional step without a row does not start. If the lost cluster had taken `refund`
+  on its way to `ship`, then `refund` would have a row too. So `ship` is on another path. (This does not follow if the
+  two are in parallel branches, or are both compensations.) Nor does the run end, unless it was cancelled.
 - A timer is *beaten* if an unreached row is from before it was due, since the timer cannot have led to that row. It
   then fires only after a resume.
 - A step that the lost cluster has cancelled or terminated does not start, because its bar would report that as a
   failure.
 
-Timers also wait until the application's outbox has delivered its signals again (`redelivery`). `restored_sagas` handles
-the steps that the lost cluster has compensated.
+This module also holds timers back for the *outbox*, a table in the application's database from which signals are sent.
+After a restore, the outbox delivers its signals again, and no timer may overtake them. If that takes too long, the
+outbox is *overdue*, and a run whose timer is due is parked.
 
 A *wait* is something that the run's code is blocked on, such as a timer, a signal, or an activity (`ComputeWait`).
 Its *path* names it within its run. The path of a compensation is that of its step after `UNDO`, as in ``undo/ship``.
@@ -61,6 +62,7 @@ CAUGHT_UP_MAX: Final = 20_000
 """For how many runs a group remembers that they have reached all their rows, so that a reload needs no listing."""
 
 NAMED_MAX: Final = 5
+"""How many steps the reason for parking names."""
 
 CLOCK_SKEW_MS: Final = 1_000
 """By how much a row must precede a timer, since its time is from the clock of the process that wrote it."""
@@ -95,7 +97,7 @@ class LostRows:
     steps: dict[str, ListedRow] = field(default_factory=dict)
     """The run's own rows, by path."""
     children: dict[str, ListedRow] = field(default_factory=dict)
-    """One result of each descendant, by its id after the run's own id and generation."""
+    """One row with a result for each descendant of the run. That of the child ``order-7/0/pay`` is under ``pay``."""
     later: ListedRow | None = None
     """A result from a later *generation* of the run: a history that a retry or `ContinueAsNew` has started. The lost
     cluster has got that far, so a step without a row in this generation is on another path."""
@@ -150,23 +152,27 @@ class RestoredPaths:
     def _check_timers(self, cached: CachedRun, replay: Replay) -> Verdict:
         """Defer the timers that may be beaten, and park the run before one that is. Rows are read once one is due."""
         core, reader = cached.core, self._port.reader
-        # Rows are listed through a transactional activity of the run, so a run that has called none has no listing.
-        # `replay.called` has a finished step for each activity that it has called.
+        # A node reaches the application's database only through a transactional activity, so the rows of a run that has
+        # called none cannot be listed. `replay.called` has a finished step for each activity that it has called.
         if not any(map(self._fences.is_transactional, (replay.called or {}).values())):
             return Verdict()
-        # The due time of each timer, by path. Only timers that had the same due time in the lost cluster count.
+        # The due time of each timer, by path. A timer that has started anew since the restore is left out: it was due
+        # at another time in the lost cluster, so the times of the rows say nothing about it.
         timers, now = restored_timers.with_first_due(core, reader, replay), core.now()
+        # None is due yet. Defer them all, so that none fires before this check has looked at the rows.
         if not timers or min(timers.values()) > now:
             return Verdict(deferred=timers)
         if (rows := self._rows_of(cached, replay, waits=[])) is None:
             return Verdict(_LISTING, timers)
-        # Timers are on the run's own clock, and rows on the wall clock. `skew` converts a due time, with a margin.
+        # Timers are on the run's own clock, which is ahead of the wall clock if the group's time was set back. So
+        # convert the time of the restore to the run's clock. Rows have the wall clock's time, for which a due time is
+        # `due - skew`, with a margin.
         restored_at = restored_runs.lost_until(reader) - core.run.clock_offset
         skew = runs.clock_ahead(reader, core.run) + CLOCK_SKEW_MS
         unreached, reason, deferred = self._unreached(cached, replay, rows), None, []
         for path, due in timers.items():
-            # The rows that beat this timer. If it is due after the restore, all of the lost cluster's rows are earlier.
-            # A `created_at` of 0 is unknown.
+            # A row beats the timer if it was written before the timer was due. That holds for all rows if the timer is
+            # due after the restore. Otherwise the row's time decides, unless that is unknown (0).
             beating = [
                 row
                 for row in _conflicts(replay, path, unreached, rows.later)
@@ -177,6 +183,7 @@ class RestoredPaths:
                 if restored_timers.is_resumed(reader, core.run, max(restored_at, due)):
                     continue
                 reason = reason or _beaten_reason(cached.id, beating)
+            # A timer that is not due yet is deferred too, and is checked again when it is due.
             if beating or due > now:
                 deferred.append(path)
         return Verdict(reason, deferred)
@@ -190,12 +197,14 @@ class RestoredPaths:
             # An operator who has resumed the run since a timer was due has decided not to wait for the outbox.
             timers = outbox_timers.due_timers(cached.core, replay, paths)
             resumed = {path for path, due in timers.items() if due <= cached.core.run.resumed_at}
-            # That also ends the wait of all runs for the outboxes of workers. But until a restored cluster is reopened,
-            # runs need a resume anyway, so there it counts only for its own run.
+            # Such a resume also shows that the operator has given up on the outboxes that workers deliver, so no run
+            # waits for those any longer. The exception is a restored cluster that is still *closed*: until it is
+            # reopened, every timer needs a resume anyway, so this one says nothing about other runs.
             if resumed and not self._port.reopening().is_closed:
                 self._redelivery.give_up_on_workers()
             paths = [path for path in paths if path not in resumed]
         if paths:
+            # One callback serves all waiting runs, so only the first registers it.
             if not self._awaiting_outbox:
                 self._redelivery.when_done(self._on_outbox_delivered)
             self._awaiting_outbox[cached.id] = None
@@ -204,7 +213,8 @@ class RestoredPaths:
     def _is_blocked_by_outbox(self, cached: CachedRun, replay: Replay, paths: list[str]) -> bool:
         """Return whether the outbox is overdue, and the run's next input would be one of the timers in ``paths``."""
         core = cached.core
-        # `fault` is the reason for parking that the run's node has reported, if any.
+        # `fault` is the stored reason for which the run is parked. A run that is parked for the outbox stays so, even
+        # if this node has not waited long enough to find the outbox overdue.
         is_parked_for_outbox = core.run.fault == outbox_timers.NOT_REDELIVERED.text
         if not (self._redelivery.is_overdue or is_parked_for_outbox):
             return False
@@ -265,7 +275,8 @@ class RestoredPaths:
         }
         deferred = {*stopped, *conflicts}
         others = [wait for wait in replay.waits.values() if wait.path not in deferred]
-        # The other steps may yet reach those rows, or have the deferred ones cancelled.
+        # Do not park while another step has a row, since it may lead on to the unreached ones. Nor while one is being
+        # cancelled, since the deferred steps may be cancelled next.
         if conflicts and not any(_may_change_path(wait, rows) for wait in others):
             path, found = next(iter(conflicts.items()))
             return Verdict(_path_reason(run.id, found, f"start step `{path}`"), deferred)
@@ -276,9 +287,11 @@ class RestoredPaths:
 
     def _ends_by_itself(self, run_id: RunId, wait: Wait) -> bool:
         """Return whether a wait will end without further input."""
+        # A wait for a message ends by its timeout (`within`), or if the message is in the run's mailbox already.
         if isinstance(wait, SignalWait | UpdateWait):
             has_timeout = isinstance(wait, SignalWait) and wait.effect.within is not None
             return has_timeout or mailboxes.arrival(self._port.reader, run_id, wait) is not None
+        # A callback needs someone to complete it, unless it has a deadline. Any other wait is taken to end.
         return not isinstance(wait, CallbackWait) or wait.due is not None
 
     # -------------------------------------------------------------- listing
@@ -288,6 +301,7 @@ class RestoredPaths:
         """Return a run's rows in the tables of all its activities so far, or None while they are being listed."""
         key, rows = _listing_key(cached.core.run), cached.lost_rows
         if rows is None or rows.key != key:
+            # If the run had reached all its rows before it was dropped from memory, do not list those tables again.
             activities, tables = self._caught_up.get(key, ((), ()))
             rows = cached.lost_rows = LostRows(key, {*activities}, {*tables})
         if rows.is_listing:
@@ -307,8 +321,8 @@ class RestoredPaths:
         """Add the rows from the key ``after`` on, in the table of the activity that ``called`` waits for."""
 
         def on_response(response: Any) -> None:
-            # The page arrives in the details of a failure. None means that the activity could not list it, which is
-            # logged.
+            # The listing is a special call of the activity, which returns a page of rows in the details of a failure.
+            # None means that it could not list them. The activity then counts as listed, without further rows.
             if response is not None:
                 page = Listing.from_details(failure_details(response))
                 self._table_of[called.effect.call.activity] = page.table
@@ -328,6 +342,7 @@ class RestoredPaths:
                 self._unreached(cached, replay, rows)
             self._on_progress([cached.id])
 
+        # The query names the oldest generation of interest, where to continue, and the tables that are listed already.
         query = ListQuery(cached.core.run.key_generation, after, sorted(rows.tables))
         self._fences.list_rows(cached, called, [*query], on_response)
 
@@ -347,6 +362,7 @@ class RestoredPaths:
         if run.retried:
             found = [(path, row) for path, row in found if not reuse.was_dropped(reader, run, path)]
         found += rows.children.items()
+        # If no row is left that could hold the run back, it needs no further listing of these tables.
         has_stopped_step = any(row.stop for row in rows.steps.values())
         if not (found or rows.later or has_stopped_step):
             self._remember_caught_up(rows)
@@ -403,14 +419,17 @@ def _add(run: runs.Run, rows: LostRows, row: ListedRow) -> None:
     if row.run_id != run.id:
         # A descendant's id is the run's id, its generation and a path, as in ``order-7/0/pay``.
         number, _, child = row.run_id.removeprefix(f"{run.id}/").partition("/")
+        # An id of any other form gets -1, and is dropped below.
         generation = int(number) if number.isdecimal() else -1
     if generation > run.generation:
         rows.later = row if row.has_result else rows.later
-    # `key_generation` is the oldest generation whose keys the run still uses.
+    # A retry starts a generation but keeps the earlier rows in use, whereas `ContinueAsNew` starts afresh.
+    # `key_generation` is the oldest generation whose rows are still in use.
     elif generation < run.key_generation:
         pass
     elif not child:
-        # In MariaDB, a step may have a result under one form of its key, and a bar under the other.
+        # If a step has two rows, keep that of the later generation, and then a result rather than a bar. (In MariaDB, a
+        # step's key has two forms, so it can have both.)
         both = rows.steps.get(row.step, row), row
         rows.steps[row.step] = max(both, key=lambda each: (each.generation, each.has_result))
     elif row.has_result and _can_tell_when_reached(run, row):
@@ -463,7 +482,8 @@ def _conflicts(
     replay: Replay, path: str, unreached: list[tuple[str, ListedRow]], later: ListedRow | None
 ) -> Iterator[ListedRow]:
     """Yield the unreached rows that show that the lost cluster did not take the step or timer at ``path``."""
-    # For each group of parallel branches around ``path``: the group's path, and that of the branch with ``path``.
+    # For each group of parallel branches around ``path``: the group's path, and that of the branch with ``path``. For
+    # ``both[0]/pay`` these are ``both`` and ``both[0]``, and a row of ``both[1]/ship`` is in a parallel branch.
     groups = replay.parallel_groups(path) if unreached else []
     for other, row in unreached:
         step = other.removeprefix(UNDO)
