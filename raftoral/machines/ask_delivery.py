@@ -123,13 +123,14 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
     # The sending group, and the number of this message in that group's send queue. A withdrawal is a message of its
     # own, and ``ask.withdraws`` is then the number of the ask that it takes back.
     group, number = context.origin
+    ask_number = ask.withdraws or number
     try:
         check_slot(context.txn, ask.run_id, fenced=True)
     except Refused:
         # The target's id belongs to another group now, and this refusal would make the sender deliver the message
         # there. But if the ask was already handled here, it must not take effect there too, and its withdrawal must
         # find it here. So such a message is not refused.
-        if not send_queue.has_receipt(context.txn, group, ask.withdraws or number):
+        if not send_queue.has_receipt(context.txn, group, ask_number):
             raise
     # A copy of a message that was handled before.
     if not send_queue.record_receipt(context.txn, group, number):
@@ -141,7 +142,7 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
         ask.sender,
         ask.path,
         ask.encrypted,
-        number=ask.withdraws or number,
+        number=ask_number,
     )
     if ask.withdraws:
         _withdraw(context, waiter, group, apply, awaits=ask.awaits)

@@ -84,7 +84,8 @@ def note_start(context: CommandContext, command: commands.NoteChildStart) -> Res
     if asked > parent.asked:
         return ok_result(SUPERSEDED)
     # A late report that the child is parked must not reopen a call that is final.
-    if (state, asked) != (_STARTS, parent.asked):
+    is_final = state == _STARTS and asked == parent.asked
+    if not is_final:
         state = _REFUSED if command.is_refused else _STARTS
         context.txn.put(key, pack_record([state, parent.asked, parent.awaited]))
     return ok_result("noted")

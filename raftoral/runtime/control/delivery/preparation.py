@@ -94,12 +94,16 @@ class Preparation(Generic[T]):
             # It is behind a delayed message to the same run.
             if self._delay_if_behind(run_id, number):
                 continue
-            # It has had no attempt yet.
-            if number in self._postponed or number not in self._delayed.get(run_id, ()):
+            was_attempted = (
+                number in self._delayed.get(run_id, ()) and number not in self._postponed
+            )
+            if not was_attempted:
                 fresh.append(number)
                 self.forget(run_id, number)
+                continue
+            task = self._delayed[run_id][number]
             # It has been prepared in the background.
-            elif (prepared := _result(task := self._delayed[run_id][number])) is not None:
+            if (prepared := _result(task)) is not None:
                 ready[number] = prepared
                 self.forget(run_id, number)
             # It needs another attempt in the background. Otherwise such an attempt is still running.
@@ -146,7 +150,8 @@ class Preparation(Generic[T]):
                 log.debug(text, run_id, error)
             else:
                 log.warning(text, run_id, error, exc_info=not isinstance(error, CodecFailed))
-            self._has_reported |= not is_routine
+            if not is_routine:
+                self._has_reported = True
             return None
 
     def forget(self, run_id: str, number: int) -> None:
@@ -159,7 +164,8 @@ class Preparation(Generic[T]):
         if not self._delayed[run_id]:
             del self._delayed[run_id]
         # Once nothing is delayed, the next failure is logged as a warning again.
-        self._has_reported &= bool(self._delayed)
+        if not self._delayed:
+            self._has_reported = False
 
     def close(self) -> None:
         """Cancel the background tasks."""

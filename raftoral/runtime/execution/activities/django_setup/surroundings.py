@@ -173,6 +173,10 @@ class Surroundings:
                 set_script_prefix(prefix)
         for activate in _activations:
             activate()
+        self._lend_caches()
+
+    def _lend_caches(self) -> None:
+        """Put an idle set of cache backends, or else a new one, into the attempt's context."""
         self._backends: dict[str, Any] = {}
         if (caches := getattr(sys.modules.get("django.core.cache"), "caches", None)) is None:
             return
@@ -219,7 +223,10 @@ def _as_before(backend: Any, before: dict[str, Any]) -> Any:
         if before.get(key) is None and not _is_option(backend, key)
     }
     wanted = before | created
-    if wanted.keys() == now.keys() and all(now[key] is value for key, value in wanted.items()):
+    is_unchanged = wanted.keys() == now.keys() and all(
+        now[key] is value for key, value in wanted.items()
+    )
+    if is_unchanged:
         return backend
     clean = copy(backend)
     clean.__dict__ = wanted
