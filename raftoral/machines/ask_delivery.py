@@ -12,7 +12,10 @@ stores a *receipt* for the number of each message that it has handled, and ignor
 the other kind of duplicate: after a retry or a recovery, the same step sends its ask again under a new number.
 
 A signal or a cancellation gets its reply at once. An update, or an ask for a live run's result, leaves a *waiter*,
-which gets the reply later (`raftoral.machines.asks.waiters`).
+which gets the reply later (`raftoral.machines.asks.waiters`). If the sender's step is cancelled first, it sends a
+*withdrawal*, a message that takes the ask back.
+
+`deliver` runs in the target's group. The three functions before it build the command that an ask carries.
 """
 
 from __future__ import annotations
@@ -79,8 +82,8 @@ def command_for(
         return commands.SignalWithStart(
             *message, start.encode(), pinned=bool(request.version)
         ).encode()
-    # ``sent`` is usually a digest of the payload. With the id in its place, a repeated ask counts as the same update
-    # even if its payload differs.
+    # The target refuses an update whose id it knows with another ``sent``, which is usually a digest of the payload.
+    # Passing the id instead makes a repeated ask count as the same update, even if its payload differs.
     sent = request.id.encode()
     if start is None:
         return commands.Update(*message, sent).encode()
@@ -99,7 +102,8 @@ def subscription_command(
     """
     if start is None:
         return commands.RemoveSubscriber(ask.run_id, ask.sender).encode()
-    # A renewal requests an existing subscription again. No step waits for it, so it has no step's path.
+    # A subscriber may request its existing subscription again. No step waits for such a *renewal*, so it has a fixed
+    # path in place of a step's.
     is_renewal = ask.path == subscriptions.RENEWAL_PATH
     since_ms = max(0, since) if type(since) is int else 0
     return commands.AddSubscriber(
@@ -127,14 +131,15 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
     try:
         check_slot(context.txn, ask.run_id, fenced=True)
     except Refused:
-        # The target's id belongs to another group now, and this refusal would make the sender deliver the message
-        # there. But if the ask was already handled here, it must not take effect there too, and its withdrawal must
-        # find it here. So such a message is not refused.
+        # Suppose that this group has handled message 41, and then the target's id has passed to a newly added group.
+        # Refusing a copy of 41 would send it to that group, where it would take effect again. A withdrawal of 41 must
+        # be handled here too. So refuse only if the ask has no receipt here.
         if not send_queue.has_receipt(context.txn, group, ask_number):
             raise
     # A copy of a message that was handled before.
     if not send_queue.record_receipt(context.txn, group, number):
         return ok_result("seen")
+    # Who gets the reply. This is stored only if the reply has to wait.
     waiter = Waiter(
         ask.run_id,
         ask.verb,
@@ -148,8 +153,9 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
         _withdraw(context, waiter, group, apply, awaits=ask.awaits)
     elif _follow_earlier(context, waiter, apply):
         pass  # The same step has sent this ask before, under another number.
-    # ``ask.failure`` is the packed error. Unpacking it only checks that it is well-formed.
-    elif ask.failure:  # The sender's leader has found the payload invalid.
+    elif ask.failure:
+        # The sender's leader has found the payload invalid, and has sent the packed error instead of a command. It goes
+        # back as the reply. Unpacking it only checks that it is well-formed.
         unpack_value(ask.failure)
         waiters.reply(
             context, waiter, ok=False, value=ask.failure, outcome=AttemptOutcome.NOT_STARTED
@@ -196,8 +202,9 @@ def _conclude(context: CommandContext, waiter: Waiter, result: Result) -> None:
             raise Refused("unavailable", message)
         waiters.fail(context, waiter, _ERROR_NAMES.get(code, "InvalidInput"), message)
     elif waiter.verb != "update":
-        # A signal that arrives just after a timer has fired may be reported as too late, if the run then completes
-        # without reading it. This sender is about to be told of a success, so clear that mark.
+        # Suppose that a cart's timer has just fired, and the run is about to complete without reading this signal. The
+        # signal is marked, so that its sender can be told that it came too late. But this sender is told of a success
+        # here, which must stay true, so clear the mark.
         if mail.is_after_timer(result):
             mail.acknowledge_signal(context.txn, waiter.target, waiter.id)
         waiters.reply(context, waiter, ok=True, value=_PACKED_NONE)
@@ -214,6 +221,8 @@ def _await_end(context: CommandContext, waiter: Waiter) -> None:
         code, message = purged_runs.missing_run_error(context.txn, waiter.target)
         waiters.fail(context, waiter, _ERROR_NAMES[code], message)
     elif run.live:
+        # A signal can start the target again when it completes. An ask from before that signal gets the old run's
+        # result, and a later one the new run's, so note the log index.
         waiters.add(context.txn, waiter._replace(log_index=context.index))
     else:
         end = history.decode(runs.last_event(context.txn, run))
@@ -235,9 +244,11 @@ def _withdraw(
     has_overtaken_ask = send_queue.record_receipt(context.txn, group, waiter.number)
     if stored is not None and stored.number > waiter.number:
         return  # The sender was retried, and has asked again.
-    # Even so, the same step may have delivered its update earlier, under another message number.
+    # An ask that was overtaken has not been delivered. But before a retry, the same step may have delivered it under
+    # another message number, and `_follow_earlier` then replies for that one.
     never_arrived = has_overtaken_ask and not _follow_earlier(context, waiter, apply)
     is_withdrawn = never_arrived or mail.withdraw_update(context, waiter.target, waiter.id)
+    # If the sender awaits a reply and the update was already read, the waiter stays until the response.
     if not awaits:
         waiters.remove(context.txn, waiter)
     elif is_withdrawn:

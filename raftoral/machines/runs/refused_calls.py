@@ -53,7 +53,8 @@ def paths(reader: Reader, run: Run) -> list[str]:
     """Return the steps of a live run whose calls were refused, and still wait."""
     prefix = keyspace.refused_child_key(run.id, "")
     notes = {key[len(prefix) :].decode(): unpack_record(data) for key, data in reader.scan(prefix)}
-    # An awaited child without a record in its parent has ended, or is no longer awaited.
+    # A note can outlive the wait: if the parent awaited the child and no longer has a record of it, the child has ended
+    # or was given up. A child that was never awaited needs no record.
     of_children = [
         path
         for path, (state, _, is_awaited) in notes.items()
@@ -73,14 +74,14 @@ def note_start(context: CommandContext, command: commands.NoteChildStart) -> Res
     if parent is None or not parent.path:
         raise UsageError("a note is about the child of a step")
     run = runs.find(context.txn, RunId(parent.id))
-    # The parent has ended, or has continued as new since it made the request.
-    # ``key_generation`` changes when a run continues as new, and the request names the one that it had.
+    # Nothing can be corrected if the parent has ended, or has continued as new since its request. The latter changes
+    # its ``key_generation``, of which the request has a copy.
     if run is None or not run.live or run.key_generation != parent.generation:
         return ok_result("dropped")
     key = keyspace.refused_child_key(run.id, parent.path)
     data = context.txn.get(key)
     state, asked, _ = ("", 0, False) if data is None else unpack_record(data)
-    # The parent has made a newer request.
+    # The note has a later log index, so the parent has corrected the call that this report is about.
     if asked > parent.asked:
         return ok_result(SUPERSEDED)
     # A late report that the child is parked must not reopen a call that is final.
@@ -97,7 +98,8 @@ def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
     The run has no *owner*, no node that executes it, because the corrected code fails to replay the old calls.
     """
     run = runs.find(context.txn, command.run_id)
-    # `chain` is the hash of the history for which the corrections were made.
+    # The corrections were computed for one history, whose hash is `chain`. They are stale if that has changed, or if a
+    # node has started to execute the run since.
     if run is None or not run.live or run.owner or run.chain != command.chain:
         return refused_result("stale", "the run has gone on, or has an owner")
     events, refused = runs.history(context.txn, run.id), paths(context.txn, run)
@@ -109,10 +111,9 @@ def correct(context: CommandContext, command: commands.CorrectCalls) -> Result:
     for call in map(_decoded_call, command.events):
         if isinstance(call, ChildRequested):
             _request_again(context, run, call)
-    # The epoch is a fencing token, so a new one rejects what was proposed for the old history. The members that have
-    # declined the run may try again.
-    # `without_fault` clears any bug that had blocked the run. ``owner_losses``, the times at which it has lost an
-    # owner, is copied into the record in full.
+    # The epoch is a fencing token, so a new one rejects what was proposed for the old history. The nodes that could not
+    # replay that history (`refused_by`) may try again, and `without_fault` clears the error that blocked the run. The
+    # times at which the run lost an owner are partly derived from the old epoch, so they are stored in full.
     new = without_fault(context, run)._replace(
         epoch=Epoch(context.index),
         refused_by=(),
@@ -154,6 +155,7 @@ def _request_again(context: CommandContext, run: Run, call: ChildRequested) -> N
     )
     note = pack_record([_CORRECTED, parent.asked, parent.awaited])
     context.txn.put(keyspace.refused_child_key(run.id, call.path), note)
+    # The parent accepts a child's end only for the request with this log index, so update its record too.
     if (child := children.find(context.txn, run.id, call.path)) is not None:
         renewed = replace(child, asked=parent.asked)
         context.txn.put(keyspace.child_key(run.id, call.path), renewed.encode())

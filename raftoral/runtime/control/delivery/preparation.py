@@ -51,7 +51,7 @@ class Preparation(Generic[T]):
         self._delayed: dict[str, dict[int, Attempt[T] | None]] = {}
         """The delayed messages, as ``{target run: {number: task}}``. The task is None until one has been started."""
         self._postponed: set[int] = set()
-        """The delayed messages that have had no attempt of their own, since they only wait behind earlier ones."""
+        """The delayed messages that only wait behind an earlier one, like message 13 above. None of them has failed."""
         self._has_reported = False
         """Whether a failure was logged since `_delayed` was last empty. Thousands may fail for one cause."""
 
@@ -88,12 +88,14 @@ class Preparation(Generic[T]):
                 task.add_done_callback(partial(report, number))
 
         ready: dict[int, T] = {}
-        # The messages that get their first attempt in this call.
+        # Sort the messages into those that are ready, those to attempt in this call (`fresh`), and those that stay
+        # delayed.
         fresh: list[int] = []
         for number, run_id in targets.items():
-            # It is behind a delayed message to the same run.
+            # It must not overtake a delayed message to the same run.
             if self._delay_if_behind(run_id, number):
                 continue
+            # A new message is attempted in this call, and so is one that was only waiting behind another.
             was_attempted = (
                 number in self._delayed.get(run_id, ()) and number not in self._postponed
             )
@@ -106,7 +108,7 @@ class Preparation(Generic[T]):
             if (prepared := _result(task)) is not None:
                 ready[number] = prepared
                 self.forget(run_id, number)
-            # It needs another attempt in the background. Otherwise such an attempt is still running.
+            # Its last attempt has failed, so start another in the background. If one is still running, let it run.
             elif task is None or task.done():
                 delay(number, asyncio.create_task(retry(number)))
         results, unfinished = await _attempt_all(attempt, fresh)
@@ -114,8 +116,9 @@ class Preparation(Generic[T]):
             if (prepared := results.get(number)) is not None:
                 ready[number] = prepared
             else:
+                # A slow attempt continues in the background. A failed one leaves no task; the next call starts one.
                 delay(number, unfinished.get(number))
-        # Check the order again: an earlier message to the same run may just have been delayed.
+        # Check the order again. In the module's example, message 13 is ready, but message 11 has only now failed.
         return [
             ready[each] for each in sorted(ready) if not self._delay_if_behind(targets[each], each)
         ]
@@ -142,8 +145,9 @@ class Preparation(Generic[T]):
         try:
             return await prepare(number)
         except Exception as error:
-            # A group that is unavailable for a moment needs no warning. A failure of encryption does, but without a
-            # traceback.
+            # Log one warning until the queue recovers, and none for a group that is unavailable for a moment.
+            # `CodecFailed`, as for a missing encryption key, is a kind of `Unavailable` too. It does get the warning,
+            # but needs no traceback.
             is_routine = isinstance(error, Unavailable) and not isinstance(error, CodecFailed)
             text = "a message to run %s is delayed, and others may be: %s"
             if is_routine or self._has_reported:
@@ -195,7 +199,8 @@ async def _attempt_all(
                 results[number] = await attempt(number)
                 if clock() - started_at > SEQUENTIAL_S:
                     break
-    # The rest get tasks, including one whose attempt the timeout above has cancelled.
+    # The loop has left some messages if it ran out of time. Attempt those concurrently, including one whose attempt the
+    # timeout has cancelled.
     tasks = {each: asyncio.create_task(attempt(each)) for each in numbers[len(results) :]}
     if tasks:
         try:

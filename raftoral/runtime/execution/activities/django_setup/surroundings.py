@@ -1,7 +1,7 @@
 """Gives an attempt of an activity what a management command finds after `django.setup()` and its checks.
 
-An attempt starts with an empty context, and perhaps before the process has served any request. Three things would then
-differ from a view or a command:
+An *attempt* is one execution of an activity. It starts with no context variables set, and perhaps before the process
+has served any request. Three things would then differ from a view or a command:
 
 - Signal receivers in modules that only the URLconf or the template tags import would not be connected, so
   ``order.save()`` would skip them. `import_project` imports those modules, as Django's system checks do.
@@ -53,8 +53,8 @@ def import_project() -> None:
     from django.apps import apps
 
     if not is_imported and apps.ready:
-        # Set the flag first, so that no attempt waits for this import. One of those modules may itself wait for a run,
-        # which would be a deadlock.
+        # Set the flag first, so that attempts go ahead during this import. A module may wait for a workflow's result as
+        # it is imported. If that workflow's attempts waited for the import, neither would finish.
         is_imported = True
         try:
             _import_modules()
@@ -121,12 +121,14 @@ def _import_modules() -> None:
 def _import_urls() -> None:
     from django.urls import get_resolver
 
+    # Reading this property imports the URLconf.
     _ = get_resolver().urlconf_module
 
 
 def _import_template_tags() -> None:
     from django.template import engines
 
+    # Creating the template engines imports the tag libraries of all apps.
     engines.all()
 
 
@@ -137,6 +139,7 @@ def record() -> None:
     from django.urls import get_script_prefix, get_urlconf, set_script_prefix, set_urlconf
     from django.utils import timezone, translation
 
+    # Note each value that differs from what an empty context would have.
     _activations.clear()
     if (prefix := get_script_prefix()) != "/":
         _activations.append(partial(set_script_prefix, prefix))
@@ -153,6 +156,7 @@ def record() -> None:
         and (zone := timezone.get_current_timezone()) != timezone.get_default_timezone()
     ):
         _activations.append(partial(timezone.activate, zone))
+    # The set-up may also have changed a backend, as by `cache.key_prefix = ...`. New backends get the same attributes.
     for alias in caches:
         with suppress(Exception):  # The attempt that uses a misconfigured cache gets the error.
             backend = caches[alias]
@@ -166,6 +170,7 @@ class Surroundings:
     __slots__ = ("_attributes", "_backends", "_settings")
 
     def __enter__(self) -> None:
+        # `django.setup()` sets this prefix only in its own context. Without it, `reverse()` would give wrong URLs.
         if prefix := sys.modules["django.conf"].settings.FORCE_SCRIPT_NAME:
             from django.urls import get_script_prefix, set_script_prefix
 
@@ -178,13 +183,14 @@ class Surroundings:
     def _lend_caches(self) -> None:
         """Put an idle set of cache backends, or else a new one, into the attempt's context."""
         self._backends: dict[str, Any] = {}
+        # There is nothing to lend if the process has not imported Django's caches.
         if (caches := getattr(sys.modules.get("django.core.cache"), "caches", None)) is None:
             return
         self._settings: object = None
-        # No set may be idle. Then a new one is built below.
         with suppress(IndexError):
             self._settings, self._backends = _idle_caches.pop()
-        if self._settings is not caches.settings:  # A test may have overridden them.
+        # Build a set if none was idle, or if it is from other settings, as after a test's `override_settings`.
+        if self._settings is not caches.settings:
             self._settings, self._backends = caches.settings, _create_backends(caches)
         for alias, backend in self._backends.items():
             caches[alias] = backend
@@ -216,7 +222,8 @@ def _as_before(backend: Any, before: dict[str, Any]) -> Any:
     since the code that has changed it may keep using it.
     """
     now = vars(backend)
-    # What the backend has set up on first use, such as its client. That is worth keeping.
+    # Find what the backend has set up on first use, such as its client: the attributes that were absent or None before,
+    # and are private or cached properties. Those are worth keeping.
     created = {
         key: value
         for key, value in now.items()
