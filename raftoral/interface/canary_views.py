@@ -183,8 +183,9 @@ def pinned_callers(
     shares = {f"{each.name}@{each.version}": each.share for each in views if each.name == name}
     for caller in callers:
         for called in caller.calls:
-            # Skip the workflow's calls of itself. Calls of other workflows are not in `shares`, and so are skipped too.
-            if caller.name == name or (share := shares.get(called, 100)) == 100:
+            if caller.name == name or called not in shares:
+                continue
+            if (share := shares[called]) == 100:
                 continue
             relation = (
                 f"always calls {called}, regardless of its share"

@@ -43,6 +43,7 @@ OWN_ATTRIBUTES: Final = frozenset(
 
 _ALWAYS_OURS: Final = OWN_ATTRIBUTES | {"args", "add_note", "with_traceback", "_declared"}
 """The attributes that are never looked up in the application's classes."""
+_MISSING: Final = object()
 _ROOTS: Final = (Exception, BaseException, object)
 _INTERPRETED: Final = (BaseExceptionGroup, StopIteration, NonDeterminismError)
 """Classes that a failure must not get, because Python or Raftoral's interpreter treats their instances specially."""
@@ -129,15 +130,15 @@ def _member(error: _DeclaredFailure, name: str) -> Any:
         name in annotated_fields(kind) or name in vars(kind).get("__static_attributes__", ())
         for kind in kinds
     )
-    # This function itself is the sentinel for "not found".
-    member = next((vars(kind)[name] for kind in kinds if name in vars(kind)), _member)
-    if is_of_instance or isinstance(member, MemberDescriptorType | GetSetDescriptorType):
+    member = next((vars(kind)[name] for kind in kinds if name in vars(kind)), _MISSING)
+    is_slot = isinstance(member, MemberDescriptorType | GetSetDescriptorType)
+    if is_of_instance or is_slot:
         raise AttributeError(
             f"`{name}` was not stored with this {error.name}. Only annotated attributes are stored, so annotate it in "
             "the class, or let the activity raise an error of your own that does. For a failure that is already "
             f"stored, write `getattr(error, {name!r}, None)`"
         )
-    if member is _member:
+    if member is _MISSING:
         if name in dir(WorkflowFailed):
             return object.__getattribute__(error, name)
         raise AttributeError(f"{error.name!r} object has no attribute {name!r}")
@@ -195,19 +196,8 @@ def _matching(
         return []  # Otherwise `except ValueError` would catch a `CardDeclined(ValueError)` after all.
     is_match = matches_any([pattern], error.name, error.classes, exact=True)
     root: type | None = getattr(pattern, "kind", None)
-    if root is None:  # It is declared by its name.
-        if not is_match:
-            return []
-        named = [it for it in _named_subclasses(Exception, stored) if _is_among(it, stored)]
-        # The failure has only a name, as from `WorkflowFailed("Declined")`. Any loaded class of that name stands for
-        # it.
-        if error.name not in _bare_names(stored):
-            named += _classes_called(error.name.rpartition(".")[2])
-        return [
-            kind
-            for kind in named
-            if matches_any([pattern], kind.__name__, [*map(class_name, kind.__mro__)], exact=True)
-        ]
+    if root is None:
+        return _matching_by_name(pattern, error, stored) if is_match else []
     below = [*_named_subclasses(root, stored)]
     # The modules cannot be compared then, so the bare names must do.
     if has_moved:
@@ -217,6 +207,20 @@ def _matching(
     return [
         root,
         *(it for it in below if _is_among(it, stored) or _was_stored(it, stored, has_base=True)),
+    ]
+
+
+def _matching_by_name(pattern: str, error: WorkflowFailed, stored: Collection[str]) -> list[type]:
+    """Like `_matching`, for a ``pattern`` that matches the failure and is only a name, as in ``raises="Declined"``."""
+    named = [it for it in _named_subclasses(Exception, stored) if _is_among(it, stored)]
+    # `WorkflowFailed("Declined")` has a name that is none of its classes. Any loaded class of that name stands for it.
+    if error.name not in _bare_names(stored):
+        named += _classes_called(error.name.rpartition(".")[2])
+    # Keep the declared class and its subclasses, but not its bases.
+    return [
+        kind
+        for kind in named
+        if matches_any([pattern], kind.__name__, [*map(class_name, kind.__mro__)], exact=True)
     ]
 
 

@@ -13,7 +13,7 @@ from collections import Counter
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.registry import definition
 from raftoral.replay.display.rewording import reword
@@ -47,6 +47,11 @@ class Line(NamedTuple):
     style: str = ""
 
 
+_LISTED_MAX: Final = 10
+"""How many waits, or notes of one kind, are listed at the end of a history."""
+_REASONS_MAX: Final = 5
+
+
 def sanitize_lines(lines: Iterable[Line | str]) -> Iterator[Line]:
     """Split output into single lines and escape control characters, so a history cannot control the terminal."""
     for item in lines:
@@ -66,7 +71,9 @@ def format_statement(trace: Trace, stop: Stop) -> str:
     """
     lines = trace.code.lines(stop.file)
     text = "".join(lines[stop.line - 1 : stop.line]).strip()
-    later = map(str.strip, lines[stop.line :]) if text.startswith("@") else ()
+    if not text.startswith("@"):
+        return text
+    later = map(str.strip, lines[stop.line :])
     return next((each for each in later if each.startswith(("def ", "async def "))), text)
 
 
@@ -104,7 +111,8 @@ def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
     # `ir` is the stored description of the recorded code. Without it there is nothing more to compare.
     if not (code.kind == view.kind == "python" and view.ir):
         return False
-    return not definition.describe_changes(replace(code, source=view.source, ir=view.ir), code)
+    recorded = replace(code, source=view.source, ir=view.ir)
+    return not definition.describe_changes(recorded, code)
 
 
 def describe_draft(draft: Draft) -> Iterator[Line | str]:
@@ -149,9 +157,10 @@ def describe_unknown(session: Session) -> Iterator[Line]:
     """Yield why a node may act differently from the current history."""
     run, reasons = session.run, []
     recorded = run.histories[0]
-    # The run is live on a cluster.
-    if run.attached and not recorded.has_ended:
-        reasons = [*dict.fromkeys([*run.unknown, *doubts(recorded, run.root, run.state)])][:5]
+    is_live_on_cluster = run.attached and not recorded.has_ended
+    if is_live_on_cluster:
+        distinct = dict.fromkeys([*run.unknown, *doubts(recorded, run.root, run.state)])
+        reasons = [*distinct][:_REASONS_MAX]
     for name in ignored_queues(recorded, run.root, run.state, session.sources):
         reasons.append(f"the queue {name} may be full, and the debugger ignores it")
     # Only a fork, which has a parent, or a local run predicts anything.
@@ -164,11 +173,17 @@ def describe_unknown(session: Session) -> Iterator[Line]:
     yield from (Line(f"cannot know what the node would do: {each}", "note") for each in reasons)
     broken = [each for each in session.sources.other_drafts if each.problem and not each.codes]
     # A file that does not load matters only if some child lacks its code.
-    if broken and any(each.trace.child_stops.keys() - each.children for _, each in run.root.tree()):
+    if broken and any(_lacks_child(each) for _, each in run.root.tree()):
         yield from (
             Line(f"the workflows of {e.path} cannot run: {e.problem}", "error") for e in broken
         )
     yield from _describe_mismatches(session)
+
+
+def _lacks_child(history: History) -> bool:
+    """Return whether a run has requested a child for which the debugger has no history."""
+    requested = history.trace.child_stops.keys()
+    return bool(requested - history.children)
 
 
 def _describe_mismatches(session: Session) -> Iterator[Line]:
@@ -180,9 +195,10 @@ def _describe_mismatches(session: Session) -> Iterator[Line]:
 def describe_stop(session: Session, before: Stop | None = None) -> Iterator[Line | str]:
     """Yield the current position, the reason for stopping, and the variables changed since ``before``."""
     trace, stop = session.trace, session.trace.stops[session.focus]
-    for number, point in session.hit if session.focus == session.at else ():
-        message = point.hits(trace)[session.at]
-        yield Line(f"{point.kind} {number}, {point}{message and ': '}{message}", "note")
+    if session.focus == session.at:
+        for number, point in session.hit:
+            message = point.hits(trace)[session.at]
+            yield Line(f"{point.kind} {number}, {point}{message and ': '}{message}", "note")
     child = "/".join(strip_restarts(session.run.route))
     generation = session.run.current.started.generation
     labels = [f"child {child}"] if child else []
@@ -230,29 +246,37 @@ def describe_ending(history: History) -> Iterator[Line]:
     # The run has not started, so it waits for nothing else.
     if history.controls.is_delayed:
         return
-    for step in [*dict.fromkeys(history.undelivered)][:10]:
-        yield Line(f"not delivered: {step}, which does not run in this session", "note")
-    yield from (Line(f"set aside: {each}", "note") for each in history.set_aside[:10])
-    yield from (Line(each, "note") for each in [*dict.fromkeys(history.version_notes)][:10])
+    yield from _describe_fork_notes(history)
     if NEXT in history.children and history.has_continued and not history.is_local:
         yield Line(
             f"the end of generation {history.started.generation}: {trace.describe(-1)}", "note"
         )
     yield from _describe_waits(history)
-    trace = history.newest.trace
-    if not trace.waits and not trace.bugs:
-        elapsed = (
-            f" after {format_elapsed(history, history.newest.times[-1])[1:]}"
-            if history.is_local
-            else ""
-        )
-        yield Line(f"the end{elapsed}: {trace.describe(-1)}", "note")
-        # A recorded run stops at continue-as-new by design. A local run stops there only at the limit.
-        is_at_limit = history.is_local or len(history.newest_route()) >= DEPTH_MAX
-        if history.newest.has_continued and is_at_limit:
-            yield Line("the debugger has reached its limit on generations", "note")
-        if isinstance(last := trace.events[-1], RunEnded) and last.status != "completed":
-            yield from _format_traceback(as_error(last.value).traceback)
+    if not history.newest.trace.waits and not history.newest.trace.bugs:
+        yield from _describe_outcome(history)
+
+
+def _describe_fork_notes(history: History) -> Iterator[Line]:
+    """Yield what the user should know about how the debugger has run a fork or a local run."""
+    for step in [*dict.fromkeys(history.undelivered)][:_LISTED_MAX]:
+        yield Line(f"not delivered: {step}, which does not run in this session", "note")
+    for signal in history.set_aside[:_LISTED_MAX]:
+        yield Line(f"set aside: {signal}", "note")
+    for note in [*dict.fromkeys(history.version_notes)][:_LISTED_MAX]:
+        yield Line(note, "note")
+
+
+def _describe_outcome(history: History) -> Iterator[Line]:
+    """Yield how the last generation of a run has ended, with the traceback of its error if it has one."""
+    trace, elapsed = history.newest.trace, ""
+    if history.is_local:
+        elapsed = f" after {format_elapsed(history, history.newest.times[-1]).removeprefix('+')}"
+    yield Line(f"the end{elapsed}: {trace.describe(-1)}", "note")
+    is_at_limit = history.is_local or len(history.newest_route()) >= DEPTH_MAX
+    if history.newest.has_continued and is_at_limit:
+        yield Line("the debugger has reached its limit on generations", "note")
+    if isinstance(last := trace.events[-1], RunEnded) and last.status != "completed":
+        yield from _format_traceback(as_error(last.value).traceback)
 
 
 def describe_pause(
@@ -285,15 +309,15 @@ def _describe_waits(history: History) -> Iterator[Line]:
             (f"{_run_label(route)} waits for {text}", [by_path[path] for path in paths])
             for text, paths in waits_in_source(awaited, trace.code.notation)
         ]
-    for text, members in waits[:10]:
+    for text, members in waits[:_LISTED_MAX]:
         yield Line(text, "note")
-        for step in members[:10]:
+        for step in members[:_LISTED_MAX]:
             name = step.name or step.wait.path
             if name not in hinted and (advice := suggest_commands(step, is_first=step is first)):
                 hinted.add(name)
                 yield Line(f"  {advice}")
-    if len(waits) > 10:
-        yield Line(f"and for {len(waits) - 10} more steps", "note")
+    if len(waits) > _LISTED_MAX:
+        yield Line(f"and for {len(waits) - _LISTED_MAX} more steps", "note")
 
 
 def _run_label(route: tuple[str, ...]) -> str:

@@ -140,7 +140,8 @@ def blame_failure(
     history = _History(events, compensated)
     matching = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
     # If no step has the run's error, the code has raised its own. Blame the last thing that went wrong.
-    last = history.deciding_failure(matching) if matching else history.last_failure_or_timeout()
+    is_own_error = not matching
+    last = history.last_failure_or_timeout() if is_own_error else history.deciding_failure(matching)
     # Nothing went wrong that could be a cause. The failures must still be classified as handled or not.
     if last is None:
         return history.blame(
@@ -151,10 +152,10 @@ def blame_failure(
         """Return whether an event may be a further cause, concurrent with ``last`` or before it."""
         if are_concurrent(history.lanes[at], history.lanes[last]):
             # Any failure in a concurrent branch counts. A timeout counts only if the run's error is the code's own.
-            return is_failure(events[at]) or (not matching and history.is_timeout(at))
+            return is_failure(events[at]) or (is_own_error and history.is_timeout(at))
         # An earlier failure counts if it has the same name as `last`, or if the run's error is the code's own.
-        has_same_name = not matching or failure_name(events[at]) == failure_name(events[last])
-        return at < last and is_failure(events[at]) and has_same_name
+        may_be_cause = is_own_error or failure_name(events[at]) == failure_name(events[last])
+        return at < last and is_failure(events[at]) and may_be_cause
 
     return history.blame(len(events), last, {*matching}, is_related)
 

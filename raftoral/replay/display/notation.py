@@ -61,8 +61,8 @@ class Notation:
     def is_timeout(self, path: str) -> bool:
         """Return whether the timer at a step's ``path`` is a timeout: the branch ``after`` of an unnamed race."""
         # The path is like `race#0/after/sleep#0`. The padding lets a shorter one be unpacked too.
-        *outer, branch, _ = "", "", *path.split("/")
-        return branch == "after" and outer[-1].startswith("race#")
+        *_, group, branch, _timer = "", "", *path.split("/")
+        return branch == "after" and group.startswith("race#")
 
 
 STORED: Final = Notation()
@@ -130,9 +130,9 @@ def _format_python(value: Any) -> Iterator[str]:
         )
     # An object that is stored as a list, such as a named tuple. `extra` has the fields' flags, then their names.
     elif sign == tagged.RECORD and isinstance(value, tagged.TaggedList):
-        yield from _format_items(
-            f"{name}(", _format_fields(zip(value.extra[1:], value, strict=False)), ")"
-        )
+        field_names = value.extra[1:]
+        fields = zip(field_names, value, strict=False)
+        yield from _format_items(f"{name}(", _format_fields(fields), ")")
     elif tag == "$tuple":
         yield from _format_items("(", map(_format_python, value), ",)" if len(value) == 1 else ")")
     elif tag == "$set":

@@ -42,12 +42,11 @@ def traceback_of(error: BaseException) -> str:
     # There is no cause, no frame of the application, and no traceback from an earlier failure.
     if len(chain) == 1 and not frames[0] and not _stored_traceback(error):
         return ""
-    blocks = [
-        "\n\n".join(filter(None, [_format_exception(link.error, own, share), link.relation]))
-        for link, own, share in zip(
-            chain, frames, _allocate_frames([*map(len, frames)]), strict=True
-        )
-    ]
+    shares = _allocate_frames([len(each) for each in frames])
+    blocks = []
+    for link, own, share in zip(chain, frames, shares, strict=True):
+        parts = _format_exception(link.error, own, share), link.relation
+        blocks.append("\n\n".join(part for part in parts if part))
     if omitted > 0:
         blocks.insert(-1, f"[{omitted} more exceptions]")
     # As in Python, the first cause comes first.
@@ -83,7 +82,8 @@ def _walk_chain(error: BaseException, *, contexts: bool = True) -> list[_Link]:
     links: dict[int, _Link] = {}
     stack = [_Link(error, "")]
     while stack and len(links) < _SEARCHED_MAX:
-        current = (link := stack.pop()).error
+        link = stack.pop()
+        current = link.error
         if id(current) in links:
             continue
         links[id(current)] = link
@@ -100,8 +100,10 @@ def _allocate_frames(lengths: list[int]) -> list[int]:
     """Divide `FRAMES_MAX` evenly among tracebacks of these lengths."""
     # Shortest first, so that the frames that a short traceback does not need go to the longer ones.
     shares, left = [0] * len(lengths), FRAMES_MAX
-    for done, index in enumerate(sorted(range(len(lengths)), key=lengths.__getitem__)):
-        shares[index] = min(lengths[index], left // (len(lengths) - done))
+    shortest_first = sorted(range(len(lengths)), key=lengths.__getitem__)
+    for done, index in enumerate(shortest_first):
+        even_share = left // (len(lengths) - done)
+        shares[index] = min(lengths[index], even_share)
         left -= shares[index]
     return shares
 
@@ -111,7 +113,8 @@ def _format_exception(error: BaseException, frames: list[Frame], frames_max: int
     lines = [f'  File "{frame.file}", line {frame.line}, in {frame.function}' for frame in frames]
     if len(lines) > frames_max:
         # Keep the outermost frame and the innermost ones.
-        lines[1 : len(lines) - frames_max + 1] = [f"  [{len(lines) - frames_max} more frames]"]
+        omitted = len(lines) - frames_max
+        lines[1 : 1 + omitted] = [f"  [{omitted} more frames]"]
     if lines:
         lines.insert(0, "Traceback (most recent call last):")
     if earlier := _stored_traceback(error):

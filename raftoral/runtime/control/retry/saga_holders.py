@@ -89,9 +89,10 @@ class SagaHolders:
             yield
         except RaftoralError as error:
             # After `Unavailable`, the fork may have started, so it keeps the steps. After any other error it has not.
-            for each in () if isinstance(error, Unavailable) else passed:
-                with suppress(RaftoralError):
-                    await self._pass(each, _NO_HOLDER, former=fork_id)
+            if not isinstance(error, Unavailable):
+                for each in passed:
+                    with suppress(RaftoralError):
+                        await self._pass(each, _NO_HOLDER, former=fork_id)
             raise
 
     async def why_taken(self, run: RunView) -> str:
@@ -133,12 +134,10 @@ class SagaHolders:
 
         Raises `UsageError` if a holder on the way was not discarded. ``seen`` has the runs that the search has passed.
         """
-        # Group the steps by the run that they were passed to. None stands for those whose chain ends here.
-        holders, by_holder = await self._read(run.id) if steps else {}, defaultdict(list)
+        holders = await self._read(run.id) if steps else {}
+        by_holder: defaultdict[Holder | None, list[str]] = defaultdict(list)
         for path in steps:
             holder = holders.get(path)
-            # A chain also ends at a record that names the receiver, as after an earlier attempt of this request. And it
-            # leads back to one of its runs if a retry was interrupted while it took the steps back.
             is_last = holder is None or holder.id == receiver or holder.id in seen
             by_holder[None if is_last else holder].append(path)
         ends = []
@@ -172,7 +171,9 @@ class SagaHolders:
     async def _pass(self, end: _ChainEnd, holder: Holder, former: str = "") -> None:
         """Record the holder of some steps. The group refuses if they have another holder than that or ``former``."""
         run = end.run
-        command = PassSteps(RunId(run.id), run.generation, end.steps, *holder, former)
+        command = PassSteps(
+            RunId(run.id), run.generation, end.steps, holder.id, holder.generation, former
+        )
         await self.routing.propose_for_run(command.run_id, command.encode())
 
     @rerouted
