@@ -4,6 +4,10 @@ A canary is a version that receives a percentage (its *share*) of the new runs. 
 
 A run is *parked* if it is stuck until its code is fixed or a node can continue it. It is *held* if a step has failed
 and waits for an operator's decision. Both count against a canary. The *verdict* is the result of the comparison.
+
+The last three functions explain why new runs may not follow the shares: a node lacks a version's code, or another
+workflow calls one fixed version. ``order@3`` is version 3 of the workflow `order`. `Public` marks a field that holds no
+secret data.
 """
 
 from __future__ import annotations
@@ -94,12 +98,13 @@ class ComparisonView:
 def verdict_line(view: ComparisonView) -> str:
     """Format the verdict of a comparison."""
     canary = view.canary
-    # The cluster has acted on this verdict, so show the reason that it stored then.
+    # The cluster has rolled the canary back. The counts may have changed since, so show the reason that it stored then.
     if view.rolled_back_at and view.verdict == "beyond":
         at = instant_of(view.rolled_back_at)
         return f"rolled back at {at:%Y-%m-%d %H:%M:%S} UTC: {view.rollback}"
     if view.max_failed is None:
         return "no failure limit is set; `--max-failed` sets one"
+    # It can be too early for two reasons: too few runs, or a rate above the limit that may still be chance.
     if view.verdict == "too_early" and canary.counted < view.min_runs:
         return f"too early: the limit applies from {view.min_runs:,} runs, and there are {canary.counted:,}"
     failures, limit = _failures_text(canary), f"the limit of {view.max_failed:g} %"
@@ -110,8 +115,8 @@ def verdict_line(view: ComparisonView) -> str:
     if view.verdict == "outage":
         return f"{line}. There is no rollback, since {baseline} fails too: {_failures_text(view.baseline)}"
     if view.verdict == "beyond" and canary.failure_percent <= view.max_failed:
-        # The rate over all runs is within the limit only because many are still live. Those that have come far enough
-        # fail, so say why the verdict differs from the percentage.
+        # Suppose that the limit is 10 %, and of 100 runs 5 have failed at a late step, while 95 have not got that far.
+        # The verdict can be "beyond" although the line shows 5 %, so it needs an explanation.
         line += f". Runs fail where those of {baseline} complete"
     return f"{line}. It was rolled back" if view.rolled_back else line
 
@@ -156,10 +161,10 @@ def skipped_versions(views: Sequence[DefinitionView]) -> Iterator[str]:
     for view in views:
         by_name.setdefault(view.name, {})[view.version] = view
     for name, versions in by_name.items():
-        # Early releases report no shares. Every version would then look skipped.
+        # `share` is what the responding node really gives a version, and `planned_shares` what it should get. Early
+        # releases report no shares, and every version would then look skipped.
         has_shares = any(each.share for each in versions.values())
         for version, share in planned_shares(versions.values(), name).items():
-            # The version should get new runs, but the responding node gives it none.
             if has_shares and share and not versions[version].share:
                 yield (
                     f"{name}@{version} is active, but this node has older code. It takes new runs "
@@ -173,16 +178,19 @@ def pinned_callers(
 ) -> Iterator[str]:
     """Yield a line for each workflow that calls a version of ``name`` whose share is below 100 %.
 
-    A `.rwf` workflow is bound to the versions that it calls. If `order@3` calls `payment@2`, a rollback of `payment@2`
-    does not stop those calls, and the operator must be told. By default, ``callers`` are the versions with a share.
+    A workflow in Raftoral's own language, `.rwf`, is bound to the versions that it calls. If `order@3` calls
+    `payment@2`, a rollback of `payment@2` does not stop those calls, and the operator must be told. By default,
+    ``callers`` are the versions with a share.
     """
     if callers is None:
-        # None: the number of live runs is unknown. A view lists `calls` only if its version has a share.
+        # A view lists `calls` only if its version has a share. None stands for the caller's number of live runs, which
+        # is unknown here.
         callers = (CallerView(each.name, each.version, None, each.calls) for each in views)
     has_share = {(each.name, each.version) for each in views if each.share}
     shares = {f"{each.name}@{each.version}": each.share for each in views if each.name == name}
     for caller in callers:
         for called in caller.calls:
+            # Only calls from other workflows to this one matter.
             if caller.name == name or called not in shares:
                 continue
             if (share := shares[called]) == 100:
@@ -192,6 +200,7 @@ def pinned_callers(
                 if share
                 else f"still calls {called}"
             )
+            # A new version of the caller helps only for new runs, so suggest it only if the caller still gets some.
             if (caller.name, caller.version) in has_share:
                 relation += ": deploy a new version of it to change that"
             yield f"{caller} {relation}"

@@ -11,6 +11,9 @@ after `BaseException`, so their constructors and hooks never run, and they are n
 
 `as_declared` is the entry point. It finds the loaded classes for the stored names (`_matching`), and makes a class with
 them (`_class_for`). `_DeclaredFailure` then serves the stored attributes, such as ``error.code``.
+
+Throughout, ``stored`` is the set of qualified names that the history has for the exception's class and its bases, such
+as ``{"shop.pay.CardDeclined", "builtins.ValueError", ...}``. A *bare name* is one without its module.
 """
 
 from __future__ import annotations
@@ -65,13 +68,14 @@ class _DeclaredFailure(WorkflowFailed, metaclass=_ChosenOrder):
     _declared: tuple[type, ...]
     """The classes that catch it, each before its bases."""
 
-    # `object` comes after the application's classes. A frozen dataclass, for one, overrides all of these.
+    # Our method resolution order puts `object` after the application's classes, so their special methods would win over
+    # its own. A frozen dataclass, for one, compares fields and forbids assignment. So pin the ordinary behaviour here.
     __eq__, __ne__, __hash__ = object.__eq__, object.__ne__, object.__hash__
     __setattr__, __delattr__ = BaseException.__setattr__, BaseException.__delattr__
     __format__ = object.__format__
 
     def __init_subclass__(cls) -> None:
-        """Keep the class out of the registries that the application's hook may fill."""
+        """Do nothing, and so hide an application's ``__init_subclass__``, which might register our class somewhere."""
 
     def __bool__(self) -> bool:
         # The application's class may define `__len__` or `__bool__`, which could need attributes that were not stored.
@@ -86,6 +90,7 @@ class _DeclaredFailure(WorkflowFailed, metaclass=_ChosenOrder):
         """Look an attribute up among our own, then among the stored fields, then in the application's classes."""
         if name[:2] == "__" or name in _ALWAYS_OURS or name in vars(self):
             return super().__getattribute__(name)
+        # `details` has the stored fields. Convert each only once, and keep it in the instance.
         if name in self.details:
             return vars(self).setdefault(name, _field(self, name))
         return _member(self, name)
@@ -131,6 +136,7 @@ def _member(error: _DeclaredFailure, name: str) -> Any:
         for kind in kinds
     )
     member = next((vars(kind)[name] for kind in kinds if name in vars(kind)), _MISSING)
+    # Slots and the attributes of C classes, such as `OSError.errno`, are in the class but have a value per instance.
     is_slot = isinstance(member, MemberDescriptorType | GetSetDescriptorType)
     if is_of_instance or is_slot:
         raise AttributeError(
@@ -142,9 +148,10 @@ def _member(error: _DeclaredFailure, name: str) -> Any:
         if name in dir(WorkflowFailed):
             return object.__getattribute__(error, name)
         raise AttributeError(f"{error.name!r} object has no attribute {name!r}")
+    # `error.classes` starts with the exception's own class. Suppose that this is `CardExpired`, but only its base
+    # `Declined` is loaded here. `CardExpired` may override the member, and a replay in a process that has loaded it
+    # would then get another value. So refuse to answer.
     own_class = error.classes[0].rpartition(".")[2] if error.classes else error.name
-    # The exception's own class is not loaded here, only a base of it. It may override the member, and then a replay in
-    # a process that has loaded it would get another value.
     if all(kind.__name__ != own_class for kind in kinds):
         raise AttributeError(
             f"`{name}` cannot be read, since this error is a {error.classes[0] if error.classes else own_class}, and "
@@ -158,12 +165,14 @@ def _member(error: _DeclaredFailure, name: str) -> Any:
 def as_declared(error: WorkflowFailed, raises: Sequence[str], *, is_listed: bool) -> WorkflowFailed:
     """Return a step's failure as an instance of the classes in ``raises`` that match it, and of their subclasses.
 
-    ``is_listed`` says that only a declared error can have failed the step. That is not so for a ``best_effort`` step,
-    for a child, or if an operator has resolved the step.
+    ``is_listed`` says that the error must have matched ``raises`` when it was stored. That is usual, since other errors
+    make a step wait for an operator. It is not so for a ``best_effort`` step, for a child, or if an operator has
+    resolved the step.
     """
-    # The qualified names of the exception's class and bases, also under the other names that their modules have.
+    # A file that runs as a script has two module names. `with_aliases` adds the names of its classes under the other
+    # one.
     stored = {*with_aliases(error.classes)}
-    # If the error must be a declared one, and yet no declaration matches its stored names, its class has moved.
+    # If the error matched `raises` when it was stored, but does not match it today, an edit has moved its class.
     is_known = matches_any(raises, error.name, error.classes, exact=True)
     classes = [
         kind
@@ -193,15 +202,19 @@ def _matching(
     class. ``has_moved`` says that an edit must have moved the failure's class to another module.
     """
     if pattern.removeprefix("builtins.") in ("Exception", "BaseException"):
-        return []  # Otherwise `except ValueError` would catch a `CardDeclined(ValueError)` after all.
+        # Every class of the failure is a subclass of these, so `except ValueError` would catch a
+        # `CardDeclined(ValueError)` after all.
+        return []
     is_match = matches_any([pattern], error.name, error.classes, exact=True)
     root: type | None = getattr(pattern, "kind", None)
     if root is None:
         return _matching_by_name(pattern, error, stored) if is_match else []
+    # `root` is the declared class. These are its subclasses that the failure may have had, judging by bare names.
     below = [*_named_subclasses(root, stored)]
-    # The modules cannot be compared then, so the bare names must do.
+    # The stored modules are out of date, so the bare names must do.
     if has_moved:
         return [root, *below] if below or root.__name__ in _bare_names(stored) else []
+    # The failure must have one of these classes, either under its present name or under the one before a move.
     if not (is_match or any(_was_stored(kind, stored, has_base=False) for kind in (root, *below))):
         return []
     return [
@@ -242,9 +255,11 @@ def _was_stored(kind: type, stored: Collection[str], has_base: bool) -> bool:
     (``has_base``).
     """
     for name in exact_class_names([*stored]):
+        # A name is `shop.pay.Declined`, or `shop.models:Order.DoesNotExist` for a nested class.
         module, _, qualified = name.partition(":") if ":" in name else name.rpartition(".")
         if qualified != kind.__qualname__:
             continue
+        # Look up what the stored name refers to today, without importing anything.
         found: Any = sys.modules.get(module)
         for part in qualified.split("."):
             found = None if found is None else stored_attribute(found, part)
@@ -278,8 +293,9 @@ def _named_subclasses(root: type, stored: Collection[str]) -> Iterator[type]:
 
 
 def _is_among(kind: type, stored: Collection[str]) -> bool:
-    """Return whether a class is a stored one. Failures of older runs may not tell nested classes apart."""
-    # A nested class is stored as `shop.models:Order.DoesNotExist`.
+    """Return whether a class is a stored one."""
+    # A nested class is stored under its exact name, `shop.models:Order.DoesNotExist`. Older failures have only
+    # `shop.models.DoesNotExist`, so without any exact name, compare in that form.
     has_nested = any(":" in name for name in stored)
     return (exact_class_name(kind) if has_nested else class_name(kind)) in stored
 
@@ -333,6 +349,7 @@ def _new_class(name: str, classes: Sequence[type]) -> type[_DeclaredFailure] | N
                 (_DeclaredFailure,) if layout is None else (_DeclaredFailure, layout),
                 {"_declared": tuple(classes), "__module__": __name__},
             )
+            # Make a trial instance. The base's `__new__` may raise, or return an instance of another class.
             if type(kind(name)) is kind:
                 return kind
     return None

@@ -5,6 +5,10 @@ A *stop* is a point where the debugger can pause: a statement, an event, a raise
 child run; `NEXT` in it leads to a run's next *generation*, after continue-as-new. A *fork* is an in-memory copy of a
 history with a change applied, and a *local run* is one started in the debugger. A bug *parks* a run until its code is
 fixed.
+
+A `History` holds one generation of one run, and its `Trace` has the stops that a replay of it has found. In a
+`Session`, ``run.histories[0]`` is the history as it was recorded, ``run.root`` is the selected one, which may be a
+fork, and ``run.current`` is the child or generation in it that the user is looking at.
 """
 
 from __future__ import annotations
@@ -50,6 +54,7 @@ class Line(NamedTuple):
 _LISTED_MAX: Final = 10
 """How many waits, or notes of one kind, are listed at the end of a history."""
 _REASONS_MAX: Final = 5
+"""How many doubts about a live run `describe_unknown` lists."""
 
 
 def sanitize_lines(lines: Iterable[Line | str]) -> Iterator[Line]:
@@ -104,7 +109,8 @@ def describe_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Ite
 def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
     """Return whether a node would accept ``code`` as the run's code.
 
-    Equal code hashes suffice. Releases hash Python code differently, so on a mismatch its definitions are compared.
+    Equal hashes suffice. But the run may have been recorded by a release of Raftoral that hashes the same Python code
+    differently. So if the hashes differ, the recorded code is compared with ``code`` directly.
     """
     if code.meaning_hash == view.meaning_hash:
         return True
@@ -117,6 +123,7 @@ def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
 
 def describe_draft(draft: Draft) -> Iterator[Line | str]:
     """Yield a summary of a draft's workflows, and a hint on starting a run."""
+    # How each workflow of the file is called, with its parameters.
     calls = [each.call_text(each.definition.name, each.inputs()) for each in draft.codes]
     yield f"{draft.path}: {', '.join(dict.fromkeys(calls)) or 'no workflow yet'}"
     starts = "`new NAME(ARGUMENTS)` starts a run; " if calls else ""
@@ -159,11 +166,15 @@ def describe_unknown(session: Session) -> Iterator[Line]:
     recorded = run.histories[0]
     is_live_on_cluster = run.attached and not recorded.has_ended
     if is_live_on_cluster:
+        # `unknown` has what could not be read from the cluster. `doubts` yields the rules of a node that a fork does
+        # not follow.
         distinct = dict.fromkeys([*run.unknown, *doubts(recorded, run.root, run.state)])
         reasons = [*distinct][:_REASONS_MAX]
     for name in ignored_queues(recorded, run.root, run.state, session.sources):
         reasons.append(f"the queue {name} may be full, and the debugger ignores it")
-    # Only a fork, which has a parent, or a local run predicts anything.
+    # A recorded history shows what a node did. Only a fork (a history with a `parent`) or a local run has events that
+    # the debugger has predicted. A node records more events than it does, and so may reach the limit on a history's
+    # length sooner.
     predicted = run.root.tree() if run.root.parent or run.root.is_local else ()
     if any(may_be_full(each) for _, each in predicted):
         reasons.append(
@@ -172,7 +183,7 @@ def describe_unknown(session: Session) -> Iterator[Line]:
         )
     yield from (Line(f"cannot know what the node would do: {each}", "note") for each in reasons)
     broken = [each for each in session.sources.other_drafts if each.problem and not each.codes]
-    # A file that does not load matters only if some child lacks its code.
+    # A file that does not load matters only if a child could not be run: that child's code may be in the file.
     if broken and any(_lacks_child(each) for _, each in run.root.tree()):
         yield from (
             Line(f"the workflows of {e.path} cannot run: {e.problem}", "error") for e in broken
@@ -195,6 +206,8 @@ def _describe_mismatches(session: Session) -> Iterator[Line]:
 def describe_stop(session: Session, before: Stop | None = None) -> Iterator[Line | str]:
     """Yield the current position, the reason for stopping, and the variables changed since ``before``."""
     trace, stop = session.trace, session.trace.stops[session.focus]
+    # Name the breakpoints that ended the last move. They belong to the current stop (`at`), so leave them out if the
+    # user has selected another frame (`focus`).
     if session.focus == session.at:
         for number, point in session.hit:
             message = point.hits(trace)[session.at]
@@ -202,6 +215,7 @@ def describe_stop(session: Session, before: Stop | None = None) -> Iterator[Line
     child = "/".join(strip_restarts(session.run.route))
     generation = session.run.current.started.generation
     labels = [f"child {child}"] if child else []
+    # Show the generation only if the user has gone past a continue-as-new to get here.
     if NEXT in session.run.route and generation > 0:
         labels.append(f"generation {generation}")
     yield Line(
@@ -247,6 +261,7 @@ def describe_ending(history: History) -> Iterator[Line]:
     if history.controls.is_delayed:
         return
     yield from _describe_fork_notes(history)
+    # What follows is about the newest generation. If the history goes on in later ones, first say how this one ended.
     if NEXT in history.children and history.has_continued and not history.is_local:
         yield Line(
             f"the end of generation {history.started.generation}: {trace.describe(-1)}", "note"
@@ -258,10 +273,13 @@ def describe_ending(history: History) -> Iterator[Line]:
 
 def _describe_fork_notes(history: History) -> Iterator[Line]:
     """Yield what the user should know about how the debugger has run a fork or a local run."""
+    # Messages to runs that the debugger is not running.
     for step in [*dict.fromkeys(history.undelivered)][:_LISTED_MAX]:
         yield Line(f"not delivered: {step}, which does not run in this session", "note")
+    # Signals whose payloads were invalid.
     for signal in history.set_aside[:_LISTED_MAX]:
         yield Line(f"set aside: {signal}", "note")
+    # Remarks on which version of its workflow a child was started with.
     for note in [*dict.fromkeys(history.version_notes)][:_LISTED_MAX]:
         yield Line(note, "note")
 
@@ -272,6 +290,8 @@ def _describe_outcome(history: History) -> Iterator[Line]:
     if history.is_local:
         elapsed = f" after {format_elapsed(history, history.newest.times[-1]).removeprefix('+')}"
     yield Line(f"the end{elapsed}: {trace.describe(-1)}", "note")
+    # If the last event is a continue-as-new, the next generation is missing. That is normal for a recorded run. But the
+    # debugger runs the generations of a local run itself, and stops only at its limit.
     is_at_limit = history.is_local or len(history.newest_route()) >= DEPTH_MAX
     if history.newest.has_continued and is_at_limit:
         yield Line("the debugger has reached its limit on generations", "note")
@@ -297,7 +317,7 @@ def _describe_waits(history: History) -> Iterator[Line]:
     The output is limited to ten waits, with one hint per step name.
     """
     steps, hinted = [*pending_steps(history)], set()
-    # The step that `answer` selects by default.
+    # The command `answer` gives a step its result. Without an argument it selects this step, whose hint can be shorter.
     first = next((each for each in steps if each.needs_result), None)
     # Each line with the steps that it describes. A step and its timeout share one line.
     waits: list[tuple[str, list[PendingStep]]] = []

@@ -17,7 +17,11 @@ Whatever follows the failure that ended the run is clean-up, not progress.
 
 ``at`` is always a position in the history. ``compensated`` holds the paths of undone steps. An event's *lane* is
 ``(group, branch, group, branch, ...)`` for the branches that enclose it. The *rules* of a run are flags for the
-behaviour of the release that started it.
+behaviour of the release that started it. A failed step is *in doubt* if it may have taken effect all the same, as when
+a response was lost. The run's error is the code's *own* if no step has failed with it.
+
+Several scans ask whether something has happened after an event, other than in a concurrent branch. They run backwards,
+and add the lanes that they pass to a `LaterEvents`, whose ``has_event_after(lane)`` gives the answer.
 """
 
 from __future__ import annotations
@@ -86,9 +90,11 @@ def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cu
     if not thorough:
         # `repeated` is the path of the one step to attempt again.
         repeated, cut_at = _failed_step(events, last)
-        # No step has the run's error, so the code itself has raised it.
+        # The cut is at the last event if no step has the run's error. The code has raised it, so cut where the run
+        # began to undo its steps.
         if cut_at == len(events) - 1 and last.status == "failed":
             cut_at = truncation.start_of_compensations(events)
+        # A step that was compensated must be done again, so the cut moves back before such steps.
         return truncation.cut_at_position(
             events, truncation.move_before_compensated(events, cut_at), {repeated}
         )
@@ -177,14 +183,15 @@ def ordinary_events(
     if not causes:
         return {*range(stopped_at)}
     history, last = _History(events, compensated), max(causes)
-    # `LaterEvents` collects the lanes that a scan has passed. `has_event_after(lane)` says whether one of them is in
-    # sequence with `lane`, rather than concurrent. The first scan runs forwards, and the second backwards.
+    # First find the events that follow no cause. This scan runs forwards, so here `has_event_after` finds earlier
+    # events.
     earlier_causes, unaffected = LaterEvents(), []
     for at, lane in enumerate(history.lanes):
         if at in causes:
             earlier_causes.add(lane)
         elif not earlier_causes.has_event_after(lane):
             unaffected.append(at)
+    # Then, backwards, keep those among them that come before the last cause or before some progress.
     progress, ordinary = LaterEvents(), set[int]()
     for at in reversed(unaffected):
         if history.has_effect(events[at]):
@@ -221,7 +228,7 @@ class _History:
         for event, lane in zip(self._events, self.lanes, strict=True):
             if is_cancellation(event):
                 races.update(lane[_GROUPS])
-            # That is the end of a step, a received message or a fired timer.
+            # `BranchProgress` is the end of a step, a received message or a fired timer.
             elif isinstance(event, BranchProgress):
                 for group, branch in zip(lane[_GROUPS], lane[_BRANCHES], strict=True):
                     active[group].add(branch)
@@ -264,6 +271,7 @@ class _History:
     def has_effect(self, event: Event) -> bool:
         """Return whether an event is progress that is visible outside the run and was not compensated."""
         match event:
+            # Clean-up, such as the release of a lock in `finally`, is no fallback for a failure.
             case ActivityEnded(path) | ChildEnded(path) | ChildRequested(path) if (
                 path in self._cleanup
             ):
@@ -271,21 +279,26 @@ class _History:
             # A path that starts with `UNDO` is that of a compensation.
             case ActivityEnded(path, ok=True):
                 return not path.startswith(UNDO) and path not in self._compensated
+            # A child has completed, or the run has exchanged something with the outside. An *update* is a request to a
+            # run that gets a response.
             case ChildEnded(ok=True) | CallbackEnded(ok=True) | UpdateAnswered(ok=True):
                 return True
             case UpdateAccepted() | UpdateResponded(cleanup=False):
                 return True
             case _:
+                # Nobody waits for a `detached` child, so its start is what counts.
                 return isinstance(event, SignalReceived) or (
                     isinstance(event, ChildRequested) and event.detached
                 )
 
     def _must_not_repeat(self, event: Event) -> bool:
         """Return whether an event is the failure of an ``at_most_once`` step that may have taken effect."""
-        # An `at_most_once` step records `AttemptClaimed` before each attempt. But a step in a queue records it too,
-        # before its first attempt, and no event says which kind a step is. `was_at_most_once` guesses that.
+        # An `at_most_once` step records `AttemptClaimed` before each attempt, so a step without one is not such a step.
         if not (isinstance(event, ActivityEnded) and event.path in self._started_attempts):
             return False
+        # A step in a queue records a claim too, but only before its first attempt, and no event says which kind a step
+        # is. So guess `at_most_once` if there was only one attempt, if the step failed because its attempt was
+        # interrupted, or if its last attempt was claimed too.
         was_at_most_once = (
             event.attempts <= 1
             or failure_name(event) == "Interrupted"
@@ -300,7 +313,11 @@ class _History:
         return applies and self._started_attempts[event.path] == event.attempts
 
     def deciding_failure(self, matching: Sequence[int]) -> int:
-        """Return which of several equal failures ended the run: the last one whose branch was not cancelled."""
+        """Return which of several equal failures ended the run: the last one whose branch was not cancelled.
+
+        Suppose that two concurrent branches get `Declined`. One catches it and goes on, and the other fails, which
+        cancels the first. So a failure that a cancellation follows in its own branch has not ended the run.
+        """
         wanted, cancellations = {*matching}, LaterEvents()
         for at in reversed(range(len(self._events))):
             if at in wanted and not cancellations.has_event_after(self.lanes[at]):
@@ -341,8 +358,8 @@ class _History:
             if at == last:
                 causes.add(at)
             elif is_failure(event):
-                # A failure is superseded if a fallback has followed it. That is any later progress, and also a later
-                # step with an unknown outcome, unless this step's outcome is unknown too.
+                # A failure is superseded if a fallback has followed it. That is any later progress. It is also a later
+                # step in doubt, which may have done the work, unless this step is in doubt too.
                 is_superseded = progress.has_event_after(lane) or (
                     in_doubt.has_event_after(lane) and not _is_in_doubt(event)
                 )
@@ -362,7 +379,8 @@ class _History:
                 and is_related(at)
             ):
                 causes.add(at)
-            # Then count the event for the earlier ones. What follows `last` in its own branch is no progress.
+            # The event is classified. The rest decides whether it counts as a fallback for earlier failures. It does
+            # not if the run was already ending: after it was stopped, or after `last` in the same branch.
             is_cleanup = (
                 last is not None and at > last and not are_concurrent(lane, self.lanes[last])
             )
@@ -382,7 +400,10 @@ def _is_in_doubt(event: StepEnd) -> bool:
 
 
 def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
-    """Return the path of the step to repeat (empty if none), and the position to cut at."""
+    """Return the last step that has failed with the run's error, and the position to cut at to repeat it.
+
+    Without such a step the path is empty. The position is then where the run was stopped, or else its last event.
+    """
     end = len(events) - 1
     if last.status != "failed":
         return "", truncation.stop_position(events)
@@ -397,7 +418,8 @@ def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
         ):
             continue
         if isinstance(event, CallbackEnded):
-            # Its token has been used and its deadline may have passed, so it must be opened again.
+            # A callback is a step that an outside system ends, with a token that it got when the step was opened. That
+            # token is used up and the deadline may have passed, so cut before the opening.
             opened = (
                 position
                 for position, other in enumerate(events)
@@ -411,8 +433,9 @@ def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
 def _matches_encrypted(failure: Value, end: Value) -> bool:
     """Return whether a plain ``failure`` has the same name as the encrypted error ``end``.
 
-    A failure that the Raft group has written itself is plain even in an encrypted run, so the bytes of the two cannot
-    be equal. `sealed_in` finds the ciphertext of an encrypted value.
+    In an encrypted run, the node that executes it encrypts each failure. But a failure that the replicated state
+    machine writes itself is plain, so its bytes cannot equal those of the run's error. A stored failure is a list, and
+    `sealed_in` finds the ciphertext in it.
     """
     if not (isinstance(failure, list) and isinstance(end, list)):
         return False

@@ -4,7 +4,16 @@ Everything that shows a value to a person goes through a `Notation`. `raftoral.r
 for a definition.
 
 A stored value is plain data with an optional *tag* that names its original Python type. Tags such as ``$tuple``
-stand for built-in types, and ``@Name`` for an object stored as its fields (`raftoral.values.tagged`).
+stand for built-in types, and ``@Name`` for an object stored as its fields (`raftoral.values.tagged`). For example:
+
+    stored as                 with the tag   `PYTHON` shows
+    [1, 2]                    $tuple         (1, 2)
+    {"id": "c-1"}             @Claim         Claim(id='c-1')
+    "theft"                   #Kind          Kind('theft')
+
+A tagged list or map is an instance of a subclass, `TaggedList` or `TaggedMap`, whose attribute ``extra`` has what else
+is needed to restore the original. A value may be huge, so the formatters yield *fragments* of text, and stop as soon as
+the line is full.
 """
 
 from __future__ import annotations
@@ -34,7 +43,8 @@ ARGUMENT_WIDTH: Final = 40
 class Notation:
     """Formats values as they are stored, whatever the language.
 
-    This is the notation of text that programs read, such as ``waiting_for``, so its output must not change.
+    This is the notation of text that programs read, such as a run's ``waiting_for`` in the API, so its output must not
+    change. It ignores a value's ``role`` and ``name``, with which a subclass can look up the declared type.
     """
 
     for_display = False
@@ -60,7 +70,8 @@ class Notation:
 
     def is_timeout(self, path: str) -> bool:
         """Return whether the timer at a step's ``path`` is a timeout: the branch ``after`` of an unnamed race."""
-        # The path is like `race#0/after/sleep#0`. The padding lets a shorter one be unpacked too.
+        # A race between some work and a time limit has its timer at a path like `race#0/after/sleep#0`. The two empty
+        # strings let a path with fewer than three parts be unpacked too.
         *_, group, branch, _timer = "", "", *path.split("/")
         return branch == "after" and group.startswith("race#")
 
@@ -79,7 +90,8 @@ class PythonNotation(Notation):
 
     def value(self, value: Any, role: Role = "any", name: str = "", columns: int = 0) -> str:
         """Format a value; see `Notation.value`."""
-        # These maps are keyword arguments or fields, and are shown as `(name=value, ...)`.
+        # An input is stored as a map of arguments, and an error's fields as a map too. Show those as `(name=value,
+        # ...)`, unless a tag names a class for them.
         has_names = role in ("input", "child input", "error") and type(value) in _MAPS
         # An input may have a tag that lists the arguments which equal their defaults. It names no type, so drop it.
         if tagged.outer_tag(value).startswith(tagged.DEFAULTS):
@@ -111,7 +123,7 @@ def _format_python(value: Any) -> Iterator[str]:
     tag = tagged.outer_tag(value)
     # For the tag `@Claim`, the sign is `@` and the name is `Claim`.
     sign, name = tag[:1], tag[1:].partition(":")[0]
-    # Values that are stored as text, such as decimals.
+    # Values that are stored as text, such as decimals and dates. Only a string (`$text`) gets quotes.
     if tag in tagged.TEXT_PARSERS or tag in ("$date", "$time"):
         text = str(tagged.payload_of(value))
         yield f"'{text}'" if tag == "$text" else text
@@ -121,15 +133,17 @@ def _format_python(value: Any) -> Iterator[str]:
     # A `timedelta`.
     elif tag == tagged.SPAN:
         yield f"timedelta(microseconds={tagged.payload_of(value)})"
+    # A JSON number with a fraction.
     elif tag == tagged.NUMBER:
         yield str(tagged.payload_of(value))
-    # An object that is stored as the map of its fields. Private and excluded fields are marked as `HIDDEN`.
+    # An object that is stored as the map of its fields. Leave out its private and excluded fields (`HIDDEN`).
     elif sign == tagged.RECORD and isinstance(value, dict):
         yield from _format_items(
             f"{name}(", _format_fields(tagged.omit_marked(value, tagged.HIDDEN)), ")"
         )
-    # An object that is stored as a list, such as a named tuple. `extra` has the fields' flags, then their names.
+    # An object that is stored as a list, such as a named tuple.
     elif sign == tagged.RECORD and isinstance(value, tagged.TaggedList):
+        # The first item of `extra` has flags, which are not shown.
         field_names = value.extra[1:]
         fields = zip(field_names, value, strict=False)
         yield from _format_items(f"{name}(", _format_fields(fields), ")")
@@ -150,7 +164,11 @@ def _format_python(value: Any) -> Iterator[str]:
 
 
 def _format_keys(value: dict[str, Any]) -> Iterator[str]:
-    """Yield the keys of a map. A map whose keys were not strings stores the originals, or their common tag."""
+    """Yield the keys of a map in Python syntax.
+
+    Stored keys are strings, so ``{1: "a"}`` is stored as ``{"1": "a"}``. Its ``extra`` then has either the list of the
+    original keys, or one tag that applies to all keys.
+    """
     keys = getattr(value, "extra", None)
     if isinstance(keys, str):
         keys = [tagged.tagged(keys, key) for key in value]

@@ -1,6 +1,12 @@
 """Format the traceback that a failure stores: its causes and the application's frames, in Python's layout.
 
 It contains no locals, source lines or library frames, and its size is bounded.
+
+An exception's *chain* is the exception itself, followed by its cause or context and, for a group, its members, and so
+on recursively. A `WorkflowFailed` is how workflow code gets the failure of a step. It brings the traceback that was
+stored for that step, which is shown before the frames through which the workflow has raised it again.
+
+`causes_of`, `members_of` and `message_of` give other modules the same parts of an exception.
 """
 
 from __future__ import annotations
@@ -11,11 +17,13 @@ from raftoral.errors import WorkflowFailed
 from raftoral.replay.errors.frames import Frame, entry_package, own_frames
 
 FRAMES_MAX: Final = 20
+"""How many frames are shown, for all exceptions of a chain together."""
 ERRORS_MAX: Final = 10
-"""How many exceptions of a chain or group are shown: the outermost ones and the first cause."""
+"""How many exceptions of a chain or group are shown."""
 
 MESSAGE_MAX: Final = 500
 TRACEBACK_MAX: Final = 8_000
+"""The limits, in characters, of one exception's message and of the whole text."""
 
 _SEARCHED_MAX: Final = 200
 """How many related exceptions are collected at most."""
@@ -34,9 +42,12 @@ class _Link(NamedTuple):
 
 def traceback_of(error: BaseException) -> str:
     """Return an exception's traceback; empty if it would add nothing to the name and message."""
+    # `package` is that of the function which Raftoral has called. Its frames count as the application's, even if it is
+    # installed like a library.
     chain, package = _walk_chain(error), entry_package(error)
     omitted = len(chain) - ERRORS_MAX
     if omitted > 0:
+        # Keep the outermost exceptions and the last of the chain, which is usually the root cause.
         chain = [*chain[: ERRORS_MAX - 1], chain[-1]]
     frames = [own_frames(link.error, package) for link in chain]
     # There is no cause, no frame of the application, and no traceback from an earlier failure.
@@ -48,11 +59,12 @@ def traceback_of(error: BaseException) -> str:
         parts = _format_exception(link.error, own, share), link.relation
         blocks.append("\n\n".join(part for part in parts if part))
     if omitted > 0:
+        # The gap is just before the last exception of the chain.
         blocks.insert(-1, f"[{omitted} more exceptions]")
-    # As in Python, the first cause comes first.
+    # As in Python, the root cause comes first.
     text = "\n\n".join(reversed(blocks))
     if len(text) > TRACEBACK_MAX:
-        # Leave room for the `[...]` and its line breaks.
+        # Cut out the middle. Each half gives up 4 characters, for the `[...]` and its line breaks.
         half = TRACEBACK_MAX // 2 - 4
         text = f"{text[:half]}\n[...]\n{text[-half:]}"
     # Replace lone surrogates, which cannot be stored.
@@ -117,6 +129,7 @@ def _format_exception(error: BaseException, frames: list[Frame], frames_max: int
         lines[1 : 1 + omitted] = [f"  [{omitted} more frames]"]
     if lines:
         lines.insert(0, "Traceback (most recent call last):")
+    # A step's failure: first show where the step has failed, and then where the workflow code has passed the error on.
     if earlier := _stored_traceback(error):
         if not lines:
             return earlier
@@ -132,12 +145,12 @@ def _stored_traceback(error: BaseException) -> str:
 def _last_line(error: BaseException) -> str:
     """Return the ``Name: message`` line that ends a traceback."""
     message = message_of(error)[:MESSAGE_MAX]
-    # Its text already starts with the name of the failure.
+    # The text of a `WorkflowFailed` already starts with the name of the failure.
     if isinstance(error, WorkflowFailed):
         return message
     kind = type(error)
     name = kind.__name__
-    # As in Python's own tracebacks, built-in classes and those of the script (`__main__`) have no module.
+    # As in Python's own tracebacks, built-in classes and those of the script (`__main__`) are shown without a module.
     if kind.__module__ != "builtins" and not kind.__module__.startswith("__"):
         name = f"{kind.__module__}.{name}"
     return f"{name}: {message}" if message else name

@@ -1,5 +1,8 @@
 """Passes the right to compensate a step to a fork, or back to a run that is retried.
 
+A *fork* is a new run that starts from a copy of another's history. To *compensate* a step is to undo it, as a refund
+undoes a charge.
+
 An order is terminated after its charge, and forked twice. Both forks would have a copy of the charge, and cancelling
 both would refund it twice. So only one run at a time may compensate a step: its *holder*. Each run records to which
 fork it has passed a step (`raftoral.machines.starts.saga_holders`), and those records form a chain:
@@ -10,7 +13,8 @@ A further fork of order-7, or its retry, can take the charge only if every later
 terminated before it undid anything. The runs may be in different Raft groups, so this module follows the chain from
 outside, and changes its last record with the command `PassSteps`.
 
-A record, a `Holder`, names the fork and its *generation*: the number of the history in which it got the step.
+A run gets a new history each time it is retried or continues as new, and its *generation* numbers those histories. A
+record, a `Holder`, names the fork and the generation in which it got the step.
 """
 
 from __future__ import annotations
@@ -67,6 +71,7 @@ class SagaHolders:
     has_undone: Callable[[RunView], Awaitable[bool]]
 
     def __post_init__(self) -> None:
+        # Let other nodes call `_read_here`, for the runs whose groups they do not have.
         self._method = self.routing.serve_plain("run.saga_holders", self._read_here)
 
     @asynccontextmanager
@@ -118,11 +123,13 @@ class SagaHolders:
     async def take_back(self, run: RunView) -> None:
         """Make a run that is about to be retried the holder of its steps again."""
         own = await self._read(run.id)
-        # First make the last run of each chain point at this run, so that no fork can take the steps from there. Then
-        # delete this run's own records, which forbid its retry.
+        # Take the chain order-7 -> fork-a, and a retry of order-7. First record in fork-a that the steps go to order-7,
+        # so that no fork of fork-a can take them. The retry will begin the next generation of order-7.
         for each in await self._follow(run, [*own], run.id):
             if each.run.id != run.id:
                 await self._pass(each, Holder(run.id, run.generation + 1))
+        # Then delete the records of order-7 itself, which forbid its retry. One command can name only one former
+        # holder.
         for former in {each.id for each in own.values()}:
             steps = [path for path, each in own.items() if each.id == former]
             await self._pass(_ChainEnd(run, steps), _NO_HOLDER, former=former)
@@ -135,9 +142,13 @@ class SagaHolders:
         Raises `UsageError` if a holder on the way was not discarded. ``seen`` has the runs that the search has passed.
         """
         holders = await self._read(run.id) if steps else {}
+        # The steps, by the run that they were passed to. None stands for those whose chain ends at this run.
         by_holder: defaultdict[Holder | None, list[str]] = defaultdict(list)
         for path in steps:
             holder = holders.get(path)
+            # The chain ends here in three cases. The step was never passed on. Or the receiver has it already, from an
+            # earlier attempt of this request. Or the record leads back into the chain, because `take_back` was
+            # interrupted between its two parts.
             is_last = holder is None or holder.id == receiver or holder.id in seen
             by_holder[None if is_last else holder].append(path)
         ends = []
@@ -158,8 +169,8 @@ class SagaHolders:
         except ResultExpired:
             advice = _GONE
         else:
-            # A holder with a later generation has been retried or has continued as new, so its history shows too
-            # little.
+            # `has_undone` judges by the holder's current history. If the holder has begun another since it got the
+            # step, it may have undone the step in the earlier one.
             is_untouched = run.generation == holder.generation
             if is_untouched and run.status == runs.TERMINATED and not await self.has_undone(run):
                 return run
@@ -169,7 +180,11 @@ class SagaHolders:
         raise UsageError(f"{saga_holders.explain(path, holder.id)}. {advice}")
 
     async def _pass(self, end: _ChainEnd, holder: Holder, former: str = "") -> None:
-        """Record the holder of some steps. The group refuses if they have another holder than that or ``former``."""
+        """Record in ``end.run`` that its steps have gone to ``holder``.
+
+        The Raft group refuses if a step's record names a run other than ``holder`` or ``former``. So of two concurrent
+        forks, only one gets the step.
+        """
         run = end.run
         command = PassSteps(
             RunId(run.id), run.generation, end.steps, holder.id, holder.generation, former
@@ -179,13 +194,14 @@ class SagaHolders:
     @rerouted
     async def _read(self, run_id: str) -> dict[str, Holder]:
         """Return the holders that a run has recorded, by the path of the step."""
-        # The cluster's format has no such records until its upgrade is finished.
+        # A cluster that is still being upgraded from a release without this feature has no such records.
         if not self.routing.supports("saga_holders"):
             return {}
         rows = await self._method.on_group(await self.routing.find_group(run_id), run_id)
         return {path: Holder(*holder) for path, *holder in rows}
 
     async def _read_here(self, run_id: str) -> list[list[Any]]:
+        """Serve `_read` on a member of the run's group. Each row is ``[path, holder's id, generation]``."""
         checked_id, routing = runs.check_known_id(run_id), self.routing
         group = await routing.find_group(checked_id)
         routing.check_here([group])
