@@ -7,7 +7,7 @@ A run races the signal ``withdrawn`` against a manager's approval:
 
 The approval is a *contender*: something that would end a pending step. So is a timer that is due, or any other message.
 The other branches of its race are its *rivals*. The contender must wait while a rival may have an earlier message,
-which can be in three places:
+which can be in four places:
 
 1. In a *source*: the outbox, or a topic (a publish-subscribe channel). The contender waits until each source has
    delivered all that it had at the contender's time. The outbox is asked first, since it also feeds topics.
@@ -15,6 +15,8 @@ which can be in three places:
    message first (`raftoral.owner.mailboxes`).
 3. In the mailbox, while the rival is still busy with the steps before its wait (`raftoral.replay.rivalry`). The
    contender waits for those steps. A timer does not, since its purpose is to limit how long they take.
+4. Already read, by a rival that can end with it, but is still stopping the losers of an inner race. The contender waits
+   until they have stopped.
 
 This module only answers whether a contender must wait; `raftoral.owner.advancing` delays it.
 
@@ -113,6 +115,8 @@ class Barrier(NamedTuple):
         # `rivals.open` are the inlets at which the rivals wait now, and `rivals.ahead` those that they have yet to
         # reach.
         if earlier_at(reader, run, replay, rivals.ahead, arrival):
+            return Behind.STEP
+        if mailboxes.any_before(reader, run, rivals.deciding, arrival.at):
             return Behind.STEP
         # A rival is still subscribing to a topic, which may then deliver an earlier event.
         if rivals.is_subscribing:

@@ -23,10 +23,12 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftoral.machines.records import runs
 from raftoral.machines.runs import callback_results, mail
 from raftoral.replay import rivalry
-from raftoral.replay.inlets import CALLBACK, SIGNAL
+from raftoral.replay.inlets import CALLBACK, SIGNAL, UPDATE
 from raftoral.replay.waits import (
+    CallbackWait,
     SignalWait,
     UpdateWait,
 )
@@ -36,8 +38,10 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral.kv import Reader
+    from raftoral.machines.records.runs import Run
     from raftoral.replay.inlets import Inlet
     from raftoral.replay.interpreter import Replay
+    from raftoral.replay.messages import Messages
     from raftoral.replay.rivalry import MessageWait
 
 OPEN_TAKES: Final = 2
@@ -76,6 +80,29 @@ def arrival_at(reader: Reader, run_id: RunId, inlet: Inlet) -> mail.Arrival | No
         kind = mail.SIGNAL if inlet.kind == SIGNAL else mail.UPDATE
         return mail.oldest_named(reader, run_id, kind, inlet.takes)
     return mail.oldest_arrival(reader, run_id, _mailbox_at(inlet))
+
+
+def has_earlier(reader: Reader, run: Run, replay: Replay, than: mail.Arrival) -> bool:
+    """Return whether a run may have any unread message from before an arrival."""
+    if any(path not in replay.callbacks.read for path in replay.callbacks.ended):
+        return True
+    callbacks = (wait for wait in replay.waits.values() if type(wait) is CallbackWait)
+    unread = [
+        mail.oldest_unread(reader, run),
+        *(arrival(reader, run.id, each) for each in callbacks),
+    ]
+    return any(each is not None and each < than for each in unread)
+
+
+def any_before(reader: Reader, run: Run, messages: Messages, at: int) -> bool:
+    """Return whether one of some messages that a run has read was acknowledged by the log time ``at``."""
+    for each in messages:
+        kind = {SIGNAL: mail.SIGNAL, UPDATE: mail.UPDATE}.get(each.kind)
+        acknowledged = mail.acknowledged_at(reader, run.id, kind, each.id) if kind else 0
+        # A callback's result keeps no such time once it is read, so the time of its event stands in.
+        if (acknowledged or runs.settled_at(reader, run, each.position)) <= at:
+            return True
+    return False
 
 
 def by_arrival(reader: Reader, run_id: RunId, waits: list[MessageWait]) -> list[MessageWait]:

@@ -24,11 +24,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.replay import topic_ids
-from raftoral.replay.bytecode.lookahead import awaited_names, is_last, last_inlets, may_end
+from raftoral.replay.bytecode import lookahead
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.inlets import CALLBACK, SIGNAL, UPDATE, Inlet
-from raftoral.replay.joins import Join, live_branches
+from raftoral.replay.joins import Join, Outlook, live_branches
 from raftoral.replay.keys import NOTIFY, without_decision
+from raftoral.replay.messages import NO_MESSAGES, Messages
 from raftoral.replay.waits import (
     AskWait,
     CallbackWait,
@@ -59,6 +60,8 @@ class Rivals(NamedTuple):
     ahead: set[Inlet]
     is_subscribing: bool
     """Whether a rival is subscribing to a topic, and so has yet to get the events that were published earlier."""
+    deciding: Messages
+    """The messages that rivals have read and can end with, once the losers of an inner race have stopped."""
 
 
 def inlet_of(wait: MessageWait) -> Inlet:
@@ -97,11 +100,22 @@ def rival_waits(replay: Replay, path: str) -> Iterator[MessageWait]:
                 yield wait
 
 
-def rivals_of(replay: Replay, own: MessageWait) -> Rivals | None:
-    """Return by which messages a wait can be beaten; None if there are none, or if its branch cannot win."""
+def rivals_of(
+    replay: Replay,
+    own: MessageWait,
+    has_earlier: Callable[[], bool] = lambda: True,
+    *,
+    has_sources: bool = True,
+) -> Rivals | None:
+    """Return by which messages a wait can be beaten; None if there are none, or if its branch cannot win.
+
+    Reading a branch's code takes time, and is needless if no earlier message can exist. ``has_earlier`` says whether
+    the run has one unread, and ``has_sources`` whether one may be on its way from an outbox or a topic.
+    """
     path = own.path
-    open_now, ahead, is_subscribing = set[Inlet](), later_rivals(replay, path), False
-    for rival in rival_branches(replay, path, lambda branch: may_end(branch.generator)):
+    open_now, ahead = set[Inlet](), later_rivals(replay, path)
+    is_subscribing, deciding, busy = False, NO_MESSAGES, []
+    for rival in rival_branches(replay, path, _may_end):
         waits = [branch.blocked for branch in live_branches(rival)]
         for wait in waits:
             if isinstance(wait, SignalWait | UpdateWait | CallbackWait) and wait.path != path:
@@ -110,13 +124,29 @@ def rivals_of(replay: Replay, own: MessageWait) -> Rivals | None:
             elif isinstance(wait, AskWait) and wait.effect.name == topic_ids.SUBSCRIBE:
                 is_subscribing |= topic_ids.is_hub_id(wait.effect.target)
         if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
-            ahead |= {_narrowed(inlet, rival) for inlet in _ahead_of(rival)}
-    return Rivals(open_now, ahead, is_subscribing) if open_now or ahead else None
+            busy.append(rival)
+        deciding |= _deciding(rival)
+    if busy and has_earlier():
+        ahead.update(*(_without_doubt(_ahead_of(each), each) for each in busy))
+    elif has_sources:
+        # These inlets only decide which sources to ask, and a doubtful one stands for all sources.
+        ahead.update(*map(_ahead_of, busy))
+    if open_now or ahead or deciding:
+        return Rivals(open_now, ahead, is_subscribing, deciding)
+    return None
 
 
 def is_busy(replay: Replay) -> bool:
-    """Return whether any branch is in a step. If not, no wait is ahead."""
-    return any(isinstance(wait, _WORK) for wait in replay.waits.values())
+    """Return whether any branch is in a step, or is being stopped. If not, no wait is ahead and no rival is ending."""
+    if any(isinstance(wait, _WORK) for wait in replay.waits.values()):
+        return True
+    is_in_group = isinstance(replay.root.blocked, Join)
+    return is_in_group and any(each.cancelling for each in live_branches(replay.root))
+
+
+def deciding_messages(replay: Replay, path: str) -> Messages:
+    """Return `Rivals.deciding` for any wait, such as a timer."""
+    return NO_MESSAGES.union(*map(_deciding, rival_branches(replay, path)))
 
 
 def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:
@@ -130,7 +160,9 @@ def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:
     join = branch.join
     if others or join is None or join.plan.enough is None or join.started < join.size:
         return None, 0
-    return (join, join.plan.enough - join.done) if is_last(branch.generator) else (None, 0)
+    return (
+        (join, join.plan.enough - join.done) if lookahead.is_last(branch.generator) else (None, 0)
+    )
 
 
 def why_too_early(replay: Replay, wait: CallbackWait) -> str:
@@ -163,29 +195,86 @@ def later_rivals(replay: Replay, path: str) -> set[Inlet]:
 
 def _ahead_of(branch: Branch) -> set[Inlet]:
     """Return the inlets of the waits with which a busy branch can end."""
-    join, inner = branch.blocked, set[Inlet]()
-    if isinstance(join, Join) and _is_contest(join):
-        for each in join.branches.values():
-            if isinstance(each.blocked, (*_WORK, Join)):
-                inner |= _ahead_of(each)
-    return last_inlets(branch.generator, inner)
+    if not isinstance(join := branch.blocked, Join):
+        return _outlook(branch).inlets
+    return lookahead.last_inlets(branch.generator, () if join.stopping else _ahead_in(join))
 
 
-def _narrowed(inlet: Inlet, branch: Branch) -> Inlet:
-    """Exclude from a doubtful inlet the names for which the workflow waits elsewhere.
+def _outlook(branch: Branch) -> Outlook:
+    """Return what the code of a branch shows, which is read once for each step at which the branch is blocked.
 
-    An inlet is *doubtful* if the bytecode does not show what is yielded, as in ``yield from steps[kind]()``. It matches
-    every name, although the effect is most likely a step. Suppose that a signal ``note`` has come early, for a wait
-    after the race. It would match, and so delay the signal ``stop`` of the other branch, until this branch had run to
-    its end and won. So ``note`` goes into the inlet's ``others``, the names that it does not match.
+    A message may wait behind a thousand branches, and is looked at again whenever one of their steps ends.
     """
-    if not inlet.is_doubtful:
-        return inlet
-    others = awaited_names(branch.generator)
+    if branch.outlook is None or branch.outlook.blocked is not branch.blocked:
+        inlets = lookahead.last_inlets(branch.generator)
+        needs_message = bool(inlets) and lookahead.needs_message(branch.generator)
+        branch.outlook = Outlook(branch.blocked, inlets, needs_message)
+    return branch.outlook
+
+
+def _ahead_in(join: Join) -> set[Inlet]:
+    """Return the inlets of the waits with which the busy branches of a running group can end that group."""
+    busy = [each for each in join.branches.values() if isinstance(each.blocked, (*_WORK, Join))]
+    if _is_contest(join):
+        return {inlet for each in busy for inlet in _ahead_of(each)}
+    # The group needs all its branches. If one already waits for a timer or a message, no earlier message can end it.
+    if len(busy) < len(join.branches):
+        return set()
+    ahead = [(each, _ahead_of(each)) for each in busy]
+    # The inlets of each branch that cannot end without a message. One of those branches can stand for the group.
+    needed = tuple((*its,) for each, its in ahead if _outlook(each).needs_message)
+    inlets = needed[0] if needed else [inlet for _, its in ahead for inlet in its]
+    return {each._replace(beside=(*each.beside, *needed[1:])) for each in inlets}
+
+
+def _deciding(branch: Branch) -> Messages:
+    """Return the messages that have decided a group inside a branch, if the branch can end with that group.
+
+    The branch is ``Race(None, ReceiveSignal("withdraw"), ship())``, and has read the withdrawal. It ends only when
+    ``ship`` has stopped, which may take a while. Neither a later message nor a timer may win the outer race in that
+    time. That race could not end before ``ship`` has stopped anyway.
+    """
+    if branch.cancelling or not isinstance(join := branch.blocked, Join):
+        return NO_MESSAGES
+    if join.stopping:
+        # `reacts_to` has the messages that the winner has read since it last waited for anything else.
+        messages = join.reacts_to if join.has_winner else NO_MESSAGES
+    else:
+        inner = [*map(_deciding, join.branches.values())]
+        can_end = _is_contest(join) or (all(inner) and join.started == join.size)
+        messages = NO_MESSAGES.union(*inner) if can_end else NO_MESSAGES
+    return messages if messages and lookahead.may_end_at_once(branch.generator) else NO_MESSAGES
+
+
+def _without_doubt(inlets: set[Inlet], branch: Branch) -> set[Inlet]:
+    """Narrow those of a branch's inlets that stand for an effect which its bytecode does not show.
+
+    Such an effect, as in ``yield from STEPS.lookup(kind)()``, has a *doubtful* inlet that matches every name, although
+    it is most likely a step. Suppose that a signal ``note`` has come early, for a wait after the race. It would match,
+    and so delay the signal ``stop`` of the other branch, until this branch had run to its end and won.
+
+    So the doubtful inlet leaves out the names for which the workflow is known to wait (``others``). In return, every
+    wait that the branch has access to is added (`raftoral.replay.bytecode.reach`). Thus ``note`` still counts if one of
+    the functions in ``STEPS`` waits for it.
+    """
+    if not (doubtful := {each for each in inlets if each.is_doubtful}):
+        return inlets
+    generators = [each.generator for each in live_branches(branch)]
+    within_reach = lookahead.waits_within_reach(generators)
+    others = lookahead.awaited_names(branch.generator)
     while branch.join is not None:
         branch = branch.join.parent
-        others |= awaited_names(branch.generator)
-    return inlet._replace(others=frozenset(each for each in others if each.kind == inlet.kind))
+        others |= lookahead.awaited_names(branch.generator)
+    found = inlets - doubtful
+    for inlet in doubtful:
+        found.add(inlet._replace(others=frozenset(it for it in others if it.kind == inlet.kind)))
+        # In a `Parallel`, the effect ends the branch only if the waits `beside` it have their messages too.
+        found.update(each._replace(beside=inlet.beside) for each in within_reach)
+    return found
+
+
+def _may_end(branch: Branch) -> bool:
+    return lookahead.may_end(branch.generator)
 
 
 def _is_contest(join: Join) -> bool:

@@ -288,12 +288,13 @@ def test_a_name_is_known_as_far_as_the_code_shows_it(wait):
         ),
         ("yield from Race(None, *_waits())", {"withdraw", "drop", "*"}),
         ("yield from Claim(loaded.id).withdrawn()", {"withdraw-*"}),
+        ("yield from getattr(claim, 'withdrawn')()", {"withdraw-*"}),
         # What cannot be followed may be any wait.
         ("yield from loaded.withdrawn()", {"*", "withdraw-*"}),
         ("yield from Withdrawal()", {"*"}),
         ("yield from loaded.respond()", {"*", "withdraw-*"}),
         ("waits = [step()]\n_fill(waits)\nyield from Race(None, *waits)", {"*"}),
-        ("yield from getattr(claim, 'withdrawn')()", {"*"}),
+        ("yield from getattr(loaded, 'withdrawn')()", {"*"}),
         ("waits = []\n_fill(waits)\nyield from Race(None, *waits)", {"*"}),
     ],
 )

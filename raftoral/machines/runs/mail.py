@@ -778,6 +778,12 @@ def oldest_unread(reader: Reader, run: Run) -> Arrival | None:
     return min(unread, default=None)
 
 
+def acknowledged_at(reader: Reader, run_id: RunId, kind: _Kind, mail_id: str) -> int:
+    """Return the log time at which a message was acknowledged, even if it was read since; 0 if that is unknown."""
+    seen = kind.find(reader, run_id, mail_id)
+    return 0 if seen is None else seen.at
+
+
 def oldest_sent_at(reader: Reader, run_id: RunId, name: str) -> int:
     """Return the `commands.Signal.sent_at` of the oldest unread signal with this name; 0 if there is none."""
     oldest = _oldest_record(reader, run_id, SIGNAL, name)

@@ -2,7 +2,7 @@
 
 - `cleanup`: is a suspended generator in a `finally` block, which a cancellation must not interrupt?
 - `escapes`: will the exception that it is cleaning up after leave the workflow?
-- `lookahead`: for which message will it wait last? It uses `expressions` and `evaluation`.
+- `lookahead`: for which message will it wait last? It uses `expressions`, `evaluation` and `reach`.
 - `discarded`: is the result of a call thrown away?
 
 docs/design/cpython.md lists what each module assumes, and which test checks that on a new Python.

@@ -125,7 +125,7 @@ _HANDLE: Final = _Text(ANY_TEXT)
 """An unknown value that may be a checkpoint or an accepted update, and so may have the `_INSTANT_METHODS`."""
 # What an unknown effect counts as: a wait for any signal or update. `outbox` includes the signals that arrive through a
 # table of the application's database, and `is_doubtful` says that it may be no wait at all.
-_ANY_WAIT: Final = (
+ANY_WAIT: Final = (
     Inlet(SIGNAL, ANY_TEXT, outbox=True, is_pattern=True, is_doubtful=True),
     Inlet(UPDATE, ANY_TEXT, is_pattern=True, is_doubtful=True),
 )
@@ -170,6 +170,8 @@ class Ending(NamedTuple):
 
     inlets: set[Inlet]
     may_pass: bool
+    may_end_in_step: bool
+    """Whether its last effect may be one that takes time but needs no message."""
 
 
 @dataclass(eq=False)
@@ -220,7 +222,8 @@ class Evaluator:
     def ending(self, scope: Scope, exits: Iterable[int]) -> Ending:
         """Return how a generator can come to one of the instructions ``exits``."""
         effects, may_pass = self._last_effects(scope, exits)
-        return Ending({each for each in effects if type(each) is Inlet}, may_pass)
+        inlets = {each for each in effects if type(each) is Inlet}
+        return Ending(inlets, may_pass, may_end_in_step=len(inlets) < len(effects))
 
     def may_block(self, scope: Scope) -> bool:
         """Return whether a generator may still yield an effect that takes time, unless an exception is raised."""
@@ -228,18 +231,40 @@ class Evaluator:
         yields = ahead & scope.function.yields.keys()
         return any(self._yielded(scope, n) != {_Effect.INSTANT} for n in yields)
 
+    def created_waits(self, scope: Scope) -> list[set[Inlet]]:
+        """Return the possible inlets for each call of `ReceiveSignal` or `Update` that a function can still make.
+
+        A wait that is yielded at once, and is surely followed by another effect that takes time, gets none.
+        """
+        function, found = scope.function, []
+        ahead = function.reachable(scope.start, with_handlers=True)
+        last, _ = self._last_yields(scope, [*function.returns, *function.raises])
+        passed = [each for n, each in function.yields.items() if n not in last]
+        for call in (call for n, call in function.calls.items() if n in ahead):
+            for callee in self._values(call.callee, scope):
+                if callee is waits.ReceiveSignal or callee is waits.Update:
+                    effects = () if call in passed else self._create_effect(callee, call, scope)
+                    found.append({each for each in effects if type(each) is Inlet})
+        return found
+
     def _last_effects(
         self, scope: Scope, exits: Iterable[int]
     ) -> tuple[set[Inlet | _Effect], bool]:
-        """Walk back from the ``exits`` to the nearest effects that take time. Also say if a path has none."""
-        function, found, may_pass = scope.function, set[Inlet | _Effect](), False
+        """Return the effects of the `_last_yields` that take time, and whether a path has none."""
+        last, may_pass = self._last_yields(scope, exits)
+        return set[Inlet | _Effect]().union(*last.values()) - {_Effect.INSTANT}, may_pass
+
+    def _last_yields(
+        self, scope: Scope, exits: Iterable[int]
+    ) -> tuple[dict[int, set[Inlet | _Effect]], bool]:
+        """Walk back from the ``exits`` to the nearest yields that take time. Also say if a path has none."""
+        function, found, may_pass = scope.function, {}, False
         ahead = function.reachable(scope.start, with_handlers=True)
         todo = sorted(ahead.intersection(function.yields if self._finds_all else exits))
         seen = {*todo}
         while todo:
             if (n := todo.pop()) in function.yields:
-                effects = self._yielded(scope, n)
-                found |= effects - {_Effect.INSTANT}
+                found[n] = effects = self._yielded(scope, n)
                 # This yield surely takes time, so no earlier one on this path is last. (With `finds_all`, each yield is
                 # in `todo` from the start.)
                 if _Effect.INSTANT not in effects or self._finds_all:
@@ -261,7 +286,7 @@ class Evaluator:
         """Return what an expression may be if it is yielded."""
         found = {each for value in self._values(expression, scope) for each in self._effect(value)}
         # If nothing was found, the value comes from code that was not followed, such as a function that fills a list.
-        return found or {*_ANY_WAIT}
+        return found or {*ANY_WAIT}
 
     def _effect(self, value: Any) -> Iterable[Inlet | _Effect]:
         kind = type(value)
@@ -270,10 +295,8 @@ class Evaluator:
         if value is None or kind is str:
             # No effect: the None with which a variable starts, or the name that a `Race` takes before its branches.
             return []
-        if kind is waits.ReceiveSignal:
-            return [Inlet(SIGNAL, value.name, value.outbox)]
-        if kind is waits.Update:
-            return [Inlet(UPDATE, value.name)]
+        if kind is waits.ReceiveSignal or kind is waits.Update:
+            return [inlet_of_effect(value)]
         if kind is waits.AwaitCallback:
             return [Inlet(CALLBACK, value.pending.path)]
         if kind is GeneratorType:
@@ -281,7 +304,7 @@ class Evaluator:
                 return []  # It has been yielded already.
             outcome = self._outcome(Scope.of(value.gi_frame))
             return [it for each in outcome for it in self._effect(each)]
-        return _plain_effect(kind) if issubclass(kind, Effect) else _ANY_WAIT
+        return _plain_effect(kind) if issubclass(kind, Effect) else ANY_WAIT
 
     # ------------------------------------------------------------------ expressions
     def _values(self, expression: Expression, scope: Scope) -> _Values:
@@ -482,6 +505,8 @@ class Evaluator:
         # The callee is a `partial`.
         if kind is _Unbuilt and isinstance(given := callee.source, Call):
             return self._values(_completed(given, callee.scope, call), scope)
+        if callee is getattr and len(call.args) > 1:
+            return self._getattr(call, scope)
         if (built := _standard_call(callee, call)) is not None:
             return [_Unbuilt(built, scope)]
         if issubclass(kind, type) and issubclass(callee, Effect):
@@ -497,6 +522,18 @@ class Evaluator:
             parameters = _parameters(code, call, scope, defaults={})
             return self._outcome(Scope(code, callee.scope.globals, parameters, outer=callee.scope))
         return self._computed_from(self._all(call.args, scope))
+
+    def _getattr(self, call: Call, scope: Scope) -> Iterator[Any]:
+        """Yield the values of a call such as ``getattr(self, f"step_{name}", None)``."""
+        holder, name, *default = call.args
+        yield from self._all(default, scope)
+        names = self._values(name, scope)
+        for each in self._values(holder, scope):
+            for inlet in _named(Inlet("", ""), names):
+                # For a name that is only partly known, take every attribute that fits it.
+                fitting = filter(inlet.takes, _members(each)) if inlet.is_pattern else [inlet.name]
+                found = [value for it in fitting for value in _attribute(each, it)]
+                yield from found or [_UNKNOWN]
 
     def _outcome(self, scope: Scope) -> Iterable[Any]:
         """Return what a call gives. A generator function, or *helper*, stands for its last effects."""
@@ -531,6 +568,13 @@ class Evaluator:
                 found |= self._effects(Either(call.unpacked), scope)
             return found if kind is Race else _in_parallel(found, listed)
         return _plain_effect(kind)
+
+
+def inlet_of_effect(effect: waits.ReceiveSignal[Any] | waits.Update[Any]) -> Inlet:
+    """Return the inlet of a wait that the code has already created."""
+    if isinstance(effect, waits.ReceiveSignal):
+        return Inlet(SIGNAL, effect.name, effect.outbox)
+    return Inlet(UPDATE, effect.name)
 
 
 def _standard_call(callee: Any, call: Call) -> Display | Call | None:
@@ -591,7 +635,7 @@ def _plain_effect(kind: type[Effect[Any]]) -> Iterable[Inlet | _Effect]:
     may_wait = issubclass(kind, (waits.ReceiveSignal, waits.Update, Group, Saga))
     # An application's own effect may yield anything in its `__iter__`.
     if may_wait or not _is_ours(kind.__iter__.__module__):
-        return _ANY_WAIT
+        return ANY_WAIT
     if kind is waits.Callback:
         return [_Effect.CALLBACK]
     return [_Effect.INSTANT if kind in _INSTANT_EFFECTS else _Effect.STEP]
@@ -683,6 +727,16 @@ def _attribute(of: Any, name: str) -> _Values:
         return [MethodType(member, of)]
     value = stored_attribute(of, name)
     return [_UNKNOWN] if value is None else _or_changed(value)
+
+
+def _members(of: Any) -> list[str]:
+    """Return the names of an object's attributes, without calling its ``__dir__``. Special methods are left out."""
+    kind = of.kind if type(of) is _Instance else type(of)
+    if kind in (_Text, _Unbuilt, _Effect, Inlet) or is_proxy(of):
+        return []
+    classes = of.__mro__ if issubclass(type(of), type) else kind.__mro__
+    namespaces = [*map(vars, classes), stored_attribute(of, "__dict__") or {}]
+    return [name for each in namespaces for name in each if not name.startswith("__")]
 
 
 def _methods_named(name: str, names: Mapping[str, Any]) -> Iterator[MethodType]:

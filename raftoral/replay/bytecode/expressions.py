@@ -164,6 +164,7 @@ class Function:
         self.yields: dict[int, Expression] = {}
         self.returns: dict[int, Expression] = {}
         self.raises: set[int] = set()
+        self.calls: dict[int, Call] = {}
         self.assignments: dict[str, list[Assignment]] = {}
         """The assignments to each variable, by its name. Those to ``x.wait``, for any ``x``, are under ``".wait"``."""
         self.borrowers: dict[str, list[Assignment]] = {}
@@ -202,6 +203,10 @@ class Function:
         if (start, with_handlers) not in self._reachable:
             self._reachable[start, with_handlers] = self._walk(start, with_handlers, stops=())
         return self._reachable[start, with_handlers]
+
+    def instructions_after(self, start: int) -> list[dis.Instruction]:
+        """Return the `reachable` instructions themselves, with those of exception handlers."""
+        return [self._all[n] for n in self.reachable(start, with_handlers=True)]
 
     def is_live(self, name: str, start: int) -> bool:
         """Return whether the code after ``start`` may read a variable before it assigns it."""
@@ -272,6 +277,7 @@ class Function:
             return stack
         taken, result = _result_of(each, stack)
         if isinstance(result, Call):
+            self.calls[n] = result
             self._note_additions(n, result)
         return [*stack[: len(stack) - taken], result]
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftoral.replay.bytecode.evaluation import Evaluator, Scope
+from raftoral.replay.bytecode.reach import reachable_waits
 from raftoral.replay.inlets import ANY_TEXT, Inlet
 
 if TYPE_CHECKING:
@@ -102,6 +103,30 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
     return before_return | before_raise
 
 
+def may_end_at_once(generator: object) -> bool:
+    """Return whether a generator can end as soon as the effect at which it is suspended has."""
+    if isinstance(scopes := _scopes(generator), Declared):
+        return any(
+            scopes.last()
+        )  # A language states its last waits, but not which of them is running.
+    current = Inlet("current", "")
+    return current in last_inlets(generator, {current})
+
+
+def needs_message(generator: object) -> bool:
+    """Return whether a generator that is suspended at a step surely cannot return without waiting for a message."""
+    if isinstance(scopes := _scopes(generator), Declared):
+        return False
+    evaluator = Evaluator()
+    for scope in reversed(scopes):  # The outermost frame runs last.
+        ending = evaluator.ending(scope, scope.function.returns)
+        if ending.may_end_in_step or any(each.is_doubtful for each in ending.inlets):
+            return False
+        if not ending.may_pass:
+            return True
+    return False
+
+
 def awaited_names(generator: object) -> frozenset[Inlet]:
     """Return the inlets of all waits in a generator's functions and in those they call, and not only the last ones.
 
@@ -113,3 +138,10 @@ def awaited_names(generator: object) -> frozenset[Inlet]:
     # Search each function from its first instruction. With `finds_all`, every yield counts, so no exits are needed.
     whole = (evaluator.ending(replace(scope, start=0), exits=()) for scope in scopes)
     return frozenset(each for ending in whole for each in ending.inlets if each.name != ANY_TEXT)
+
+
+def waits_within_reach(generators: Iterable[object]) -> set[Inlet]:
+    """Return the inlets of all waits that some generators could yield through an effect that cannot be followed."""
+    chains = (each for each in map(_scopes, generators) if not isinstance(each, Declared))
+    scopes = [scope for chain in chains for scope in reversed(chain)]
+    return reachable_waits(scopes)

@@ -57,16 +57,16 @@ def own_frames(error: BaseException, package: str) -> list[Frame]:
 
 def is_own_frame(frame: FrameType, package: str) -> bool:
     """Return whether a frame belongs to ``package``, to its distribution, or to code that is no library."""
-    return _is_own_module(module_of(frame), frame.f_code.co_filename, package)
+    return is_own_module(module_of(frame), frame.f_code.co_filename, package)
 
 
 def is_own_class(kind: type, package: str) -> bool:
     """Return whether a class is defined in the application's own code."""
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    return _is_own_module(kind.__module__, file or "", package)
+    return is_own_module(kind.__module__, file or "", package)
 
 
-def _is_own_module(module: str, file: str, package: str) -> bool:
+def is_own_module(module: str, file: str, package: str) -> bool:
     """Return whether a module is the application's own. Raftoral never is, even when it runs from a source tree."""
     top = module.partition(".")[0]
     return top not in ("raftoral", "raftoral_repl") and (

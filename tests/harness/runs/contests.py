@@ -4,7 +4,8 @@ Such a story has a ``contest`` in place of runs:
 
 ``branches``
     Each waits at an ``inlet``: for a signal, an update, a topic's event, a callback or an approval. A ``busy`` one
-    first takes a step of so many seconds, unless it is an approval.
+    first takes a step of so many seconds, unless it is an approval. By its ``shape``, the wait may be ``hidden`` from
+    the look-ahead, or in an ``inner race`` whose loser takes a second to stop.
 ``opens_after``, ``timer``
     The seconds of a step before the race, and of a sleep in it.
 ``lag``
@@ -46,4 +47,9 @@ def contest_story(random):
     for action in actions:
         action["gap"] = random.choice((0, 0.004, 0.004, 0.03, 0.6))
     story = {"runs": [], "contest": contest, "actions": actions}
-    return story | ({"encrypted": True} if random.random() < 0.2 else {})
+    story |= {"encrypted": True} if random.random() < 0.2 else {}
+    for branch in branches:
+        if branch["inlet"] != "approval" and random.random() < 0.3:
+            is_signal = branch["inlet"] == "signal"
+            branch["shape"] = random.choice(("inner race", "hidden" if is_signal else "inner race"))
+    return story

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import operator
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -57,8 +58,26 @@ def _by_callback(pending, busy):
     return (yield from pending.wait())
 
 
+def _hidden(name, busy):
+    """Wait for a signal through an effect that the look-ahead cannot follow."""
+    if busy:
+        yield from _work(busy)
+    return (yield from operator.call(_by_signal, name, 0))
+
+
+def _slow_to_stop():
+    try:
+        yield from ReceiveSignal("never")
+    finally:
+        yield from Sleep("1s")
+
+
 def _branch(name, spec, callbacks):
     busy = spec.get("busy", 0)
+    if spec.get("shape") == "hidden":
+        return _hidden(name, busy)
+    if spec.get("shape") == "inner race":
+        return Race(None, _branch(name, spec | {"shape": None}, callbacks), _slow_to_stop())
     match spec.get("inlet"):
         case "update":
             return _by_update(name, busy)
@@ -82,7 +101,11 @@ def _contest(contest: Any):
     yield from Compute("open", "inlets.open", tokens, contest.get("opens_after", 0))
     branches = {name: _branch(name, spec, callbacks) for name, spec in specs.items()}
     timer = Sleep(timedelta(seconds=contest.get("timer", 60)))
-    return (yield from Race("race", **branches, timer=timer)).name
+    won = yield from Race("race", **branches, timer=timer)
+    if won.name == "nobody":
+        # The look-ahead sees these waits, and must not conclude that the signals are only meant for them.
+        yield from Race(None, ReceiveSignal("b0", str), ReceiveSignal("b1", str))
+    return won.name
 
 
 CONTEST = Workflow("contest", 1, _contest)

@@ -18,15 +18,20 @@ def _winner(record):
     return record.views[RUN].result if "contest" in record.story else None
 
 
+def _is_timer(event):
+    """Return whether an event is of the race's own timer, and not of a sleep in a loser's clean-up."""
+    return event.path.startswith(f"race/{TIMER}/")
+
+
 def _due(record):
-    return max(each.due for each in record.events(RUN, h.TimerStarted))
+    return max(each.due for each in record.events(RUN, h.TimerStarted) if _is_timer(each))
 
 
 def _was_busy(record, name):
     """Return whether a branch had not finished its step when the race ended."""
     ends = [each for each in record.events(RUN, h.ActivityEnded) if f"/{name}/" in each.path]
     fired = record.events(RUN, h.TimerFired | h.ActivityEnded)
-    before = fired[: next(n for n, each in enumerate(fired) if isinstance(each, h.TimerFired))]
+    before = fired[: next(n for n, each in enumerate(fired) if _is_timer(each))]
     has_step = record.story["contest"]["branches"][int(name[1:])].get("busy")
     return bool(has_step) and not any(each.ok and each in before for each in ends)
 

@@ -1,0 +1,215 @@
+"""A busy branch keeps an earlier message first, whatever its shape, and delays no stop without one."""
+
+# ruff: noqa: D101, D102
+
+import asyncio
+import functools
+import operator
+
+import pytest
+
+from raftoral import Compute, Parallel, Race, ReceiveSignal, Registry, Sleep, durable
+from raftoral.replay.effects.base import Effect
+from tests.runtime.control.test_order import started, virtual, virtual_node, work
+
+
+class Lookup:
+    """A registry whose method hides what it returns."""
+
+    def __init__(self, **entries):
+        self._entries = entries
+
+    def find(self, name):
+        return operator.getitem(self._entries, name)
+
+
+def await_withdrawal():
+    return (yield from ReceiveSignal("withdraw"))
+
+
+def ship():
+    yield from Compute("ship", work, 20).best_effort()
+
+
+def ship_after_withdrawal():
+    yield from ReceiveSignal("withdraw")
+    yield from ship()
+
+
+def await_name(name):
+    return (yield from ReceiveSignal(name))
+
+
+class Claim:
+    def withdrawn(self):
+        yield from ReceiveSignal("withdraw")
+
+    def ship_by_kind(self):
+        yield from Compute(getattr(self, "kind", "ship"), work, 20).best_effort()
+
+    def step_ship(self):
+        yield from ship()
+
+
+class Withdrawal(Effect):
+    def __iter__(self):
+        return (yield from ReceiveSignal("withdraw"))
+
+
+class Shipment(Effect):
+    def __iter__(self):
+        return (yield from ship())
+
+
+@functools.singledispatch
+def dispatched(_value):
+    yield from await_withdrawal()
+
+
+WAITS, STEPS = Lookup(it=await_withdrawal), Lookup(it=ship)
+EFFECTS, GENERIC = Lookup(it=ReceiveSignal("withdraw")), Lookup(it=await_name)
+
+# Each ends with a wait for `withdraw`.
+WAITING = [
+    "WAITS.find('it')()",
+    "EFFECTS.find('it')",
+    "GENERIC.find('it')('withdraw')",
+    "getattr(Claim(), 'withdrawn')()",
+    "getattr(Claim(), 'WITHDRAWN'.lower())()",
+    "operator.methodcaller('withdrawn')(Claim())",
+    "Withdrawal()",
+    "dispatched(1)",
+    "Lookup(it=ReceiveSignal('withdraw')).find('it')",
+    "Lookup(it=lambda: ReceiveSignal('withdraw')).find('it')()",
+    "Lookup(it=ReceiveSignal).find('it')('withdraw')",
+    "globals()['await_withdrawal']()",
+    "Race(None, WAITS.find('it')(), ship())",
+]
+WORKING = [
+    "STEPS.find('it')()",
+    "getattr(Claim(), 'step_ship')()",
+    "getattr(Claim(), f'step_{str(1) and \"ship\"}')()",
+    "Lookup(it=Claim()).find('it').step_ship()",
+    "Shipment()",
+    "Lookup(it=ship_after_withdrawal).find('it')()",
+    "Lookup(it=Claim()).find('it').ship_by_kind()",
+]
+
+
+def _branch(last):
+    names = dict(globals())
+    first = "yield from Compute('remind', work, 20).best_effort()"
+    exec(f"def branch():\n    {first}\n    yield from {last}", names)
+    return names["branch"]
+
+
+BRANCHES = {last: _branch(last) for last in WAITING + WORKING}
+
+
+@durable
+def claim(last: str):
+    """Wait for a withdrawal after the race too, in the same helper."""
+    won = yield from Race("race", approved=ReceiveSignal("approve"), busy=BRANCHES[last]())
+    if won.name == "approved":
+        yield from await_withdrawal()
+    return won.name
+
+
+@pytest.mark.parametrize("last", BRANCHES)
+@virtual
+async def test_an_earlier_signal_counts_if_the_branch_can_reach_a_wait_for_it(last):
+    async with virtual_node(Registry.of(claim, work)) as node:
+        await started(node, claim, last)
+        await node.signal("r", "withdraw")
+        await node.signal("r", "approve")
+        winner, within = ("busy", 30) if last in WAITING else ("approved", 8)
+        assert (await node.reaches("r", "completed", within)).result == winner
+
+
+def remind_then(name):
+    yield from Compute("remind", work, 20).best_effort()
+    yield from ReceiveSignal(name)
+
+
+def withdrawable():
+    yield from Race(None, ReceiveSignal("withdraw"), ship())
+
+
+def then_ship():
+    yield from withdrawable()
+    yield from ship()
+
+
+GROUPS = {
+    "race": (withdrawable, "busy"),
+    "race in a race": (lambda: Race(None, withdrawable(), ReceiveSignal("other")), "busy"),
+    "race in a parallel": (lambda: Parallel(None, withdrawable()), "busy"),
+    "parallel of races": (lambda: Parallel(None, withdrawable(), withdrawable()), "approved"),
+    "race before a step": (then_ship, "approved"),
+    "parallel": (lambda: Parallel(None, remind_then("withdraw"), ship()), "busy"),
+    "parallel that needs more": (
+        lambda: Parallel(None, remind_then("withdraw"), remind_then("other")),
+        "approved",
+    ),
+}
+
+
+@durable
+def nested(group: str):
+    """Race the approval against a branch that is a group itself."""
+    won = yield from Race("race", approved=ReceiveSignal("approve"), busy=GROUPS[group][0]())
+    return won.name
+
+
+@pytest.mark.parametrize("group", GROUPS)
+@virtual
+async def test_an_earlier_signal_counts_inside_a_running_group(group):
+    async with virtual_node(Registry.of(nested, work)) as node:
+        await started(node, nested, group)
+        await node.signal("r", "withdraw")
+        await node.signal("r", "approve")
+        winner = GROUPS[group][1]
+        view = await node.reaches("r", "completed", 30 if winner == "busy" else 8)
+        assert view.result == winner
+
+
+def slow_to_stop():
+    try:
+        yield from ReceiveSignal("never")
+    finally:
+        yield from Sleep("10s")
+
+
+def edit_until_withdrawn():
+    while (yield from Race(None, ReceiveSignal("edit", str), slow_to_stop())).value != "withdraw":
+        pass
+
+
+@durable
+def limited():
+    """Race a deadline against inner races whose losers take longer than that to stop."""
+    won = yield from Race("race", deadline=Sleep("8s"), busy=edit_until_withdrawn())
+    return won.name
+
+
+@pytest.mark.parametrize("edits", [["withdraw"], ["a", "withdraw"]])
+@virtual
+async def test_a_timer_waits_for_an_inner_race_that_an_earlier_signal_has_decided(edits):
+    async with virtual_node(Registry.of(limited)) as node:
+        await started(node, limited)
+        for each in edits:
+            await node.signal("r", "edit", each)
+        assert (await node.reaches("r", "completed", 40)).result == "busy"
+
+
+@virtual
+async def test_later_signals_do_not_starve_that_timer():
+    async with virtual_node(Registry.of(limited)) as node:
+        await started(node, limited)
+        await node.signal("r", "edit", "early")
+        await asyncio.sleep(8.5)
+        await node.signal("r", "edit", "late")
+        await asyncio.sleep(5)
+        for _ in range(20):
+            await node.signal("r", "edit", "later")
+        assert (await node.reaches("r", "completed", 25)).result == "deadline"
