@@ -1,7 +1,5 @@
 """Two agents that share an id are not taken for one that a release has renamed."""
 
-# ruff: noqa: D103
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """One failure does not discard the parts or the tools that are in progress beside it."""
 
-# ruff: noqa: D103
-
 import asyncio
 import runpy
 

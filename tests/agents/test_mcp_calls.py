@@ -1,7 +1,5 @@
 """An MCP tool gets no idempotency key, so a call without a response is repeated only after a verdict."""
 
-# ruff: noqa: D103
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """An agent that a release has renamed does not repeat its tools unasked."""
 
-# ruff: noqa: D103
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`deploy` compares code with what the nodes have, and the ways out of a parked run need no missing code."""
 
-# ruff: noqa: D103
-
 from __future__ import annotations
 
 import time

@@ -1,7 +1,5 @@
 """`versions preview`: what a version would have decided in the finished runs."""
 
-# ruff: noqa: D103
-
 import json
 import re
 from dataclasses import dataclass

@@ -1,6 +1,6 @@
 """In Chromium: an approver reads a request and decides it, and an operator traces an event."""
 
-# ruff: noqa: D101, D103
+# ruff: noqa: D101
 
 import re
 from dataclasses import dataclass

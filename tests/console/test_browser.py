@@ -1,7 +1,5 @@
 """In Chromium: an action takes effect once, and a page is current or says that it is not."""
 
-# ruff: noqa: D103
-
 import re
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """An `approval` shares Python's inbox, and stays in it only while its decision can count."""
 
-# ruff: noqa: D103
-
 import pytest
 
 from raftoral.errors import CallbackOver, InvalidInput, Unavailable

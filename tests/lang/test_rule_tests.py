@@ -1,7 +1,5 @@
 """A test block can check a function by itself, set its clock, read a call's arguments and publish an event."""
 
-# ruff: noqa: D103
-
 import pytest
 
 from raftoral.cli.develop.testing import failure_messages

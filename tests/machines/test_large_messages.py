@@ -1,7 +1,5 @@
 """`apply` keeps a large value packed, and stores and refuses what it would for the decoded value."""
 
-# ruff: noqa: D103
-
 from hashlib import sha256
 
 import pytest

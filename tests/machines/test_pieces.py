@@ -1,7 +1,5 @@
 """A command in pieces applies whole or not at all."""
 
-# ruff: noqa: D103
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The REPL takes decisions and events as a node does, and records a run with its dates."""
 
-# ruff: noqa: D103
-
 import pytest
 
 from raftoral.errors import UsageError

@@ -1,7 +1,5 @@
 """Results that cannot be stored, and fan-outs with more items than may run at once."""
 
-# ruff: noqa: D103
-
 from __future__ import annotations
 
 from typing import Any

@@ -1,7 +1,5 @@
 """One retry continues a run with a full history, whatever that has interrupted."""
 
-# ruff: noqa: D103
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Requests with large values: few are in a node's memory, and their conversions do not add up on its loop."""
 
-# ruff: noqa: D103
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Values above 256 KiB: they pass by every path, their limits lose no work, and older runs keep their limits."""
 
-# ruff: noqa: D103
-
 import asyncio
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """What a node does with the approvals, the topics and the retention of `.rwf` workflows."""
 
-# ruff: noqa: D103
-
 import asyncio
 from dataclasses import dataclass
 

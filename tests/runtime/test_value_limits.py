@@ -1,6 +1,6 @@
 """A value at a limit is stored and can be read, or is refused at once; one run's error stays with it."""
 
-# ruff: noqa: D101, D103
+# ruff: noqa: D101
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """The blob files in which earlier releases had RocksDB keep large values."""
 
-# ruff: noqa: D103
-
 import os
 import subprocess
 import sys

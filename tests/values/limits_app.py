@@ -1,7 +1,5 @@
 """Workflows at and beyond the limits of a value."""
 
-# ruff: noqa: D103
-
 from typing import Any
 
 from raftoral import (

@@ -1,6 +1,6 @@
 """A value far beyond its limits is refused before it is built, by every converter."""
 
-# ruff: noqa: D101, D103
+# ruff: noqa: D101
 
 import dataclasses
 import tracemalloc

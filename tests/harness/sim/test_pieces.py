@@ -1,7 +1,5 @@
 """Large values in whole simulated nodes, whose network loses, repeats and reorders frames."""
 
-# ruff: noqa: D103
-
 import asyncio
 from hashlib import sha256, shake_128
 

@@ -1,7 +1,5 @@
 """A graceful stop is no crash: it neither drops a known outcome nor repeats a step that is not safe to repeat."""
 
-# ruff: noqa: D103
-
 import asyncio
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A verdict on a step of a terminated run is applied by the run's next replay."""
 
-# ruff: noqa: D103
-
 import asyncio
 from contextlib import asynccontextmanager
 

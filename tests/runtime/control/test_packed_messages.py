@@ -1,6 +1,6 @@
 """A long message or response is packed once, and means what it would if it were converted at each stage."""
 
-# ruff: noqa: D101, D103
+# ruff: noqa: D101
 
 from decimal import Decimal
 from typing import TypedDict

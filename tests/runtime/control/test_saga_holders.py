@@ -1,7 +1,5 @@
 """One run at a time may undo a piece of work: a fork takes over the open sagas that it copies."""
 
-# ruff: noqa: D103
-
 import asyncio
 from contextlib import asynccontextmanager
 

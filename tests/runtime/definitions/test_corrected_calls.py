@@ -1,7 +1,5 @@
 """A release may correct a call that nothing has executed, and no other."""
 
-# ruff: noqa: D103
-
 import asyncio
 
 import pytest

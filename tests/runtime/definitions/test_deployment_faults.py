@@ -1,7 +1,5 @@
 """What only a deployment can repair records nothing, waits, and resumes when the code arrives."""
 
-# ruff: noqa: D103
-
 from __future__ import annotations
 
 import asyncio

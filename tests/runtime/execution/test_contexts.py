@@ -1,7 +1,5 @@
 """Context variables reach no run but by its input, and no run's reach another."""
 
-# ruff: noqa: D103
-
 from __future__ import annotations
 
 import asyncio

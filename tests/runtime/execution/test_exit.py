@@ -1,7 +1,5 @@
 """The end of a process is a stop of its node: it fails no step, and no step blocks it."""
 
-# ruff: noqa: D103
-
 from __future__ import annotations
 
 import asyncio

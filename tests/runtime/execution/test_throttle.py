@@ -1,7 +1,5 @@
 """Activities with large results cannot outrun a slow log, so a stop stores what has finished."""
 
-# ruff: noqa: D103
-
 import asyncio
 import re
 import threading

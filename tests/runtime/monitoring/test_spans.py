@@ -1,7 +1,5 @@
 """The spans of histories in which steps end in unusual ways."""
 
-# ruff: noqa: D103
-
 from __future__ import annotations
 
 import asyncio

@@ -1,6 +1,6 @@
 """Spans reach the exporter, with ids that belong to their cluster."""
 
-# ruff: noqa: D102, D103
+# ruff: noqa: D102
 
 import asyncio
 import threading

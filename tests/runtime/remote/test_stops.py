@@ -1,7 +1,5 @@
 """A stop continues while finished outcomes are being stored, and is not an activity's failure."""
 
-# ruff: noqa: D103
-
 import asyncio
 import subprocess
 import time
