@@ -20,7 +20,8 @@ def load(tmp_path):
     """Return a function that runs the guide's blocks after replacing texts."""
 
     def load(*changes):
-        text = "\n".join(each.text for each in blocks_of(ROOT / "docs/integrate/agents.md"))
+        pages = (ROOT / f"docs/integrate/{name}.md" for name in ("agents", "agent-approvals"))
+        text = "\n".join(each.text for page in pages for each in blocks_of(page))
         for old, new in (('"openai:gpt-5.5"', '"test"'), *changes):
             assert old in text
             text = text.replace(old, new)

@@ -22,7 +22,8 @@ from tests.docs.ledger import Ledger, program_of
 
 pytestmark = pytest.mark.long
 
-GUIDE = program_of("docs/integrate/agents.md").replace('"openai:gpt-5.5"', '"test"')
+PAGES = ("docs/integrate/agents.md", "docs/integrate/agent-approvals.md")
+GUIDE = "\n".join(map(program_of, PAGES)).replace('"openai:gpt-5.5"', '"test"')
 
 
 @pytest.fixture

@@ -102,7 +102,8 @@ def test_an_example_starts_a_cluster_and_stops_a_node(
         assert here.is_ready(machines[0])
         assert len(client.nodes()) == 3
     if example is kubernetes:
-        page = (DEPLOY.parent / "docs" / "operate" / "kubernetes.md").read_text()
+        guides = (DEPLOY.parent / f"docs/operate/kubernetes{each}.md" for each in ("", "-backups"))
+        page = "".join(each.read_text() for each in guides)
         lines = re.findall(r"^\$ kubectl exec orders-0 -- (.*)$", page, re.MULTILINE)
         assert len(lines) == 4
         for line in lines:

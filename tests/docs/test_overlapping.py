@@ -13,7 +13,7 @@ pytestmark = pytest.mark.long
 
 (BACKGROUND,) = (
     each.text
-    for each in blocks_of(ROOT / "docs/integrate/embed.md")
+    for each in blocks_of(ROOT / "docs/integrate/restarts.md")
     if "tests/docs/test_overlapping.py" in each.said("run by")
 )
 

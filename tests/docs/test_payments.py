@@ -90,7 +90,8 @@ def test_the_claim_of_the_bad_version_moves_funds_once(ledger, tmp_path):
     """A large claim does not meet the bug."""
     page = "docs/ship/bad-version.md"
     registry = Registry.of(ledger.load(program_of(page))["move"])
-    world = World(registry, definitions=[printed_rwf(page, "claim", tmp_path)], real=True)
+    claim = printed_rwf("docs/ship/bad-rwf-version.md", "claim", tmp_path)
+    world = World(registry, definitions=[claim], real=True)
     assert play(ledger, world, "claim", [5000], ("approved", {})) == ["hold 5000", "pay 4000"]
 
 

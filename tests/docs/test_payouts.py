@@ -41,7 +41,8 @@ def test_a_claim_that_is_cancelled_during_its_payout_recalls_it(tmp_path):
         raise ConnectionResetError
 
     calls = InTurn(move, Takes("8s", lose_response), move, move, move)
-    world = World(definitions=[printed_rwf(page, "claim", tmp_path)], mocks={"funds.move": calls})
+    claim = printed_rwf("docs/ship/bad-rwf-version.md", "claim", tmp_path)
+    world = World(definitions=[claim], mocks={"funds.move": calls})
     world.at("6s", lambda: world.cancel("run"))
     ledger.fault = lambda: None
     world.start("claim", [5000])

@@ -67,9 +67,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
 
 
 def declared() -> dict[str, set[str]]:
-    """Return the scopes of each operation as the guide has them."""
+    """Return the scopes of each operation as the reference has them."""
     rows = re.findall(
-        r"^\| ([a-z ]+) \| (`.*`) \|$", (DOCS / "operate" / "security.md").read_text(), re.MULTILINE
+        r"^\| ([a-z ]+) \| (`.*`) \|$", (DOCS / "reference" / "access.md").read_text(), re.MULTILINE
     )
     return {
         name: {*scopes.split()} - {"and", "none"}

@@ -115,7 +115,7 @@ def test_the_plugin_of_the_guide_works_and_none_can_swallow_a_failure(
     exec(
         re.findall(
             r"```python\n(.*?)```",
-            (ROOT / "docs" / "operate" / "monitoring.md").read_text(),
+            (ROOT / "docs" / "operate" / "tracing.md").read_text(),
             re.DOTALL,
         )[-1],
         names,
