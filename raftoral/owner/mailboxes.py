@@ -23,6 +23,7 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftoral.ids import Position
 from raftoral.machines.records import runs
 from raftoral.machines.runs import callback_results, mail
 from raftoral.replay import rivalry
@@ -100,7 +101,7 @@ def any_before(reader: Reader, run: Run, messages: Messages, at: int) -> bool:
         kind = {SIGNAL: mail.SIGNAL, UPDATE: mail.UPDATE}.get(each.kind)
         acknowledged = mail.acknowledged_at(reader, run.id, kind, each.id) if kind else 0
         # A callback's result keeps no such time once it is read, so the time of its event stands in.
-        if (acknowledged or runs.settled_at(reader, run, each.position)) <= at:
+        if (acknowledged or runs.settled_at(reader, run, Position(each.position))) <= at:
             return True
     return False
 
