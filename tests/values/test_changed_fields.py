@@ -14,6 +14,7 @@ import pytest
 from raftoral import Compute, InvalidInput, Registry, UsageError, activity
 from raftoral.codec import pack_value, unpack
 from raftoral.convert import EXACT_VALUES, fast, result_as, schema_of
+from raftoral.convert.layouts import layout_of
 from raftoral.convert.missing_fields import LeftOut, has_same_fields
 from raftoral.replay import history as h
 from raftoral.replay.calls import call_fields
@@ -220,3 +221,13 @@ def test_a_compensation_gets_no_field_that_its_step_lacked(model):
     assert order.fax == "f"
     corrected = step([new(id=2, name="n", fax="f")])
     assert call_fields.as_recorded(corrected, end) is corrected
+
+
+@pytest.mark.parametrize(
+    "factory", [lambda: [*(random.random() for _ in "a")], lambda *, draw=random.random: draw()]
+)
+def test_a_default_that_is_computed_out_of_sight_is_no_constant(factory):
+    kind = dataclasses.make_dataclass(
+        "Drawn", [("value", object, dataclasses.field(default_factory=factory))]
+    )
+    assert not layout_of(kind).fields[0].is_constant
