@@ -662,3 +662,15 @@ def test_a_key_leaves_room_for_the_name_of_its_loop() -> None:
         made = world(text.format(name), ["k" * count])
         told(made)
         assert made.result() == says
+
+
+def test_a_catch_of_cancelled_may_follow_a_bare_one():
+    text = """
+    workflow w version 1 () -> string {
+      try { sleep 1h } catch { return "bare" } catch Cancelled { return "stopped" }
+      return "slept"
+    }"""
+    made = world(text)
+    made.at("10s", lambda: made.cancel("run"))
+    told(made)
+    assert made.result() == "stopped"

@@ -262,8 +262,9 @@ def catch(checker: Body, node: ast.Catch, parent: ast.Try) -> tuple[Node, bool]:
     names = checker.definitions.error_names(node.names)
     earlier = [other for other in parent.catches if other.span.start < node.span.start]
     for name in node.names:
-        # A `catch` without names counts as catching every error, so a named one must come before it.
-        if any(not other.names or name.text in {n.text for n in other.names} for other in earlier):
+        # A bare `catch` takes every error but `Cancelled`, so a reader expects the named ones before it.
+        is_after_bare = name.text != "Cancelled" and any(not other.names for other in earlier)
+        if is_after_bare or any(name.text == n.text for other in earlier for n in other.names):
             checker.error(
                 "RWF0231", f"`{name.text}` is already caught above", name.span, "unreachable"
             )
