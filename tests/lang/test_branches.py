@@ -674,3 +674,18 @@ def test_a_catch_of_cancelled_may_follow_a_bare_one():
     made.at("10s", lambda: made.cancel("run"))
     told(made)
     assert made.result() == "stopped"
+
+
+def test_a_catch_that_can_return_after_a_timeout_is_cancelled_at_once():
+    text = """
+    workflow w version 1 () -> string {
+      signal mended()
+      try { fail Bad(x: 1) } catch Bad as bad {
+        await mended as _ timeout 1d else { return "gave up" }
+        fail bad
+      }
+    }"""
+    made = world(text)
+    made.at("10s", lambda: made.cancel("run"))
+    assert not any(each.startswith("TimerFired") for each in told(made))
+    assert made.status("run") == "cancelled"
