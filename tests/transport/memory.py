@@ -212,7 +212,7 @@ class MemoryLink:
             if frame.kind is Kind.REQUEST:
                 self.near.rpc.on_request(self, frame)
             elif frame.kind is Kind.REPLY:
-                self.near.rpc.on_reply(frame)
+                self.near.rpc.on_reply(self, frame)
             else:
                 self.near.on_frame(self.peer, frame)
         self.near.on_read()

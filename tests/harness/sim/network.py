@@ -416,6 +416,6 @@ class SimTransport:
             case Kind.REQUEST:
                 self.rpc.on_request(link, frame)
             case Kind.REPLY:
-                self.rpc.on_reply(frame)
+                self.rpc.on_reply(link, frame)
             case _:
                 self.on_frame(link.peer, frame)
