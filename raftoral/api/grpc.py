@@ -214,9 +214,9 @@ class _Method:
 
         async def read() -> Request:
             seconds = context.time_remaining()
-            # A start with the `policy` "retry_failed" may wait for the end of an earlier run, and must stop waiting
+            # A start may wait for the end of an earlier run, and a query for the run's code. Either must stop waiting
             # before its caller gives up. So pass the call's deadline on, in the header that an HTTP client would send.
-            has_deadline = seconds is not None and "policy" in fields
+            has_deadline = seconds is not None and ("policy" in fields or endpoint.name == "query")
             header = {"raftoral-timeout-ms": int(min(seconds, 60) * 1000)} if has_deadline else {}
             return Request([*segments.values()], query, proto.parse_json_fields(fields), header)
 
