@@ -59,9 +59,8 @@ def _is_overridden(found: ResolvedSetting, project_settings: Mapping[str, Any]) 
     name = found.setting.name
     if found.source == "argument" or name not in project_settings:
         return False
-    # If the project has the same value, the setting keeps its source, which `config` shows. Only `backups` gets the
-    # source "the project" even then.
-    return name == "backups" or project_settings[name] != found.value
+    # If the project has the same value, the setting keeps its source, which `config` shows.
+    return project_settings[name] != found.value
 
 
 def _plain(value: object) -> object:
