@@ -193,6 +193,7 @@ def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tupl
         # the child when its parent ends.
         yield from _leaves(was.name, now.name, " workflow")
         yield from _leaves(was.close, now.close, " on close")
+        yield from _leaves(not was.detached, not now.detached, " is awaited")
         yield from _arguments(was.input, now.input)
     # The arguments of a run's end are its status and its value.
     elif old.path == END and was[0] != now[0]:
