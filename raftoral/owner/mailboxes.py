@@ -23,8 +23,6 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.ids import Position
-from raftoral.machines.records import runs
 from raftoral.machines.runs import callback_results, mail
 from raftoral.replay import rivalry
 from raftoral.replay.inlets import CALLBACK, SIGNAL, UPDATE
@@ -96,14 +94,14 @@ def has_earlier(reader: Reader, run: Run, replay: Replay, than: mail.Arrival) ->
 
 
 def any_before(reader: Reader, run: Run, messages: Messages, at: int) -> bool:
-    """Return whether one of some messages that a run has read was acknowledged by the log time ``at``."""
-    for each in messages:
-        kind = {SIGNAL: mail.SIGNAL, UPDATE: mail.UPDATE}.get(each.kind)
-        acknowledged = mail.acknowledged_at(reader, run.id, kind, each.id) if kind else 0
-        # A callback's result keeps no such time once it is read, so the time of its event stands in.
-        if (acknowledged or runs.settled_at(reader, run, Position(each.position))) <= at:
-            return True
-    return False
+    """Return whether one of some messages that a run has read may have been acknowledged by the log time ``at``."""
+    kinds = {SIGNAL: mail.SIGNAL, UPDATE: mail.UPDATE}
+    # A callback's result keeps no such time once it is read, so it counts as earlier.
+    return any(
+        each.kind == CALLBACK
+        or mail.acknowledged_at(reader, run.id, kinds[each.kind], each.id) <= at
+        for each in messages
+    )
 
 
 def by_arrival(reader: Reader, run_id: RunId, waits: list[MessageWait]) -> list[MessageWait]:

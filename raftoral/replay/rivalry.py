@@ -115,7 +115,7 @@ def rivals_of(
     path = own.path
     open_now, ahead = set[Inlet](), later_rivals(replay, path)
     is_subscribing, deciding, busy = False, NO_MESSAGES, []
-    for rival in rival_branches(replay, path, _may_end):
+    for rival in rival_branches(replay, path, _may_win):
         waits = [branch.blocked for branch in live_branches(rival)]
         for wait in waits:
             if isinstance(wait, SignalWait | UpdateWait | CallbackWait) and wait.path != path:
@@ -146,7 +146,7 @@ def is_busy(replay: Replay) -> bool:
 
 def deciding_messages(replay: Replay, path: str) -> Messages:
     """Return `Rivals.deciding` for any wait, such as a timer."""
-    return NO_MESSAGES.union(*map(_deciding, rival_branches(replay, path)))
+    return NO_MESSAGES.union(*map(_deciding, rival_branches(replay, path, _may_win)))
 
 
 def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:
@@ -222,9 +222,19 @@ def _ahead_in(join: Join) -> set[Inlet]:
         return set()
     ahead = [(each, _ahead_of(each)) for each in busy]
     # The inlets of each branch that cannot end without a message. One of those branches can stand for the group.
-    needed = tuple((*its,) for each, its in ahead if _outlook(each).needs_message)
+    needed = tuple((*its,) for each, its in ahead if _needs_message(each))
     inlets = needed[0] if needed else [inlet for _, its in ahead for inlet in its]
     return {each._replace(beside=(*each.beside, *needed[1:])) for each in inlets}
+
+
+def _needs_message(branch: Branch) -> bool:
+    """Return whether a branch surely cannot end without a message that it has yet to read."""
+    join = branch.blocked
+    if isinstance(join, SignalWait | UpdateWait | CallbackWait) or _outlook(branch).needs_message:
+        return True
+    if not isinstance(join, Join) or join.stopping or join.started < join.size:
+        return False
+    return (all if _is_contest(join) else any)(map(_needs_message, join.branches.values()))
 
 
 def _deciding(branch: Branch) -> Messages:
@@ -273,8 +283,9 @@ def _without_doubt(inlets: set[Inlet], branch: Branch) -> set[Inlet]:
     return found
 
 
-def _may_end(branch: Branch) -> bool:
-    return lookahead.may_end(branch.generator)
+def _may_win(branch: Branch) -> bool:
+    """Return whether a branch can end a contest. A listener's loop cannot, nor can a loser that is cleaning up."""
+    return not branch.cancelling and lookahead.may_end(branch.generator)
 
 
 def _is_contest(join: Join) -> bool:

@@ -13,7 +13,7 @@ those waits into *inlets*: the signals, updates and callbacks from which they ge
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.lang.evaluate import nodes
 from raftoral.lang.evaluate.effects import OpenCallback
@@ -39,6 +39,14 @@ _NOT_BLOCKING = (
 )
 
 
+class _Together(NamedTuple):
+    """The last waits of a `parallel` that needs several branches, each of which blocks."""
+
+    waits: list[object]
+    needed: list[list[object]]
+    """The last waits of each branch that cannot end without a message."""
+
+
 def last_waits(body: nodes.Block) -> list[object]:
     """Return the waits after which a branch can end without another statement that blocks."""
     # Besides at its own end, the branch can end in a nested block that finishes with an exit: `if c { give 1 }`.
@@ -53,9 +61,14 @@ def last_waits(body: nodes.Block) -> list[object]:
 
 def inlets(waits: list[object], frame: Frame) -> frozenset[Inlet]:
     """Return where some `last_waits` get their messages. ``frame`` has the branch's variables."""
-    found = set()
+    found = set[Inlet]()
     for wait in waits:
         match wait:
+            case _Together(inner, needed):
+                # One message ends the group only if the branches `beside` it have their messages too.
+                beside = tuple((*inlets(each, frame),) for each in needed)
+                for each in inlets(inner, frame):
+                    found.add(each._replace(beside=(*each.beside, *beside)))
             case (
                 nodes.SignalSource(name) | nodes.Receive(name=name) | nodes.ReceiveWhere(name=name)
             ):
@@ -82,12 +95,22 @@ def _at_end(block: nodes.Block) -> Iterator[object]:
             case nodes.Race(arms=arms):
                 on_arms = (arm for arm in arms if isinstance(arm, nodes.OnArm))
                 yield from (arm.source for arm in on_arms if all(map(_may_pass, arm.body)))
+            case nodes.Parallel(branches=branches) if not _blocks(statement):
+                ends = [(each.body, [*_at_end(each.body)]) for each in branches]
+                needed = [waits for body, waits in ends if _ends_with_wait(body)]
+                yield _Together([wait for _, waits in ends for wait in waits], needed)
             case _:
                 pass
         for inner in _blocks(statement):
             yield from _at_end(inner)
         if not _may_pass(statement):
             return
+
+
+def _ends_with_wait(block: nodes.Block) -> bool:
+    """Return whether the last statement of a block that blocks is a wait for a message, without a timeout."""
+    blocking = [each for each in block if not _may_pass(each)]
+    return bool(blocking) and isinstance(blocking[-1], nodes.Await)
 
 
 def _may_pass(statement: nodes.Statement) -> bool:

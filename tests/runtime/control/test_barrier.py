@@ -304,6 +304,7 @@ async def test_a_note_waits_unless_its_branch_never_ends(listener):
 async def test_a_listener_asks_no_outbox(monkeypatch):
     """The signal that would end the race does."""
     monkeypatch.setattr(Barrier, "holds", lambda *_: SEEN.append("asked"))
+    monkeypatch.setattr("raftoral.owner.mailboxes.has_earlier", lambda *_: True)
     async with virtual_node(registry()) as node:
         await started(node, signed)
         await node.start(order, id="o")

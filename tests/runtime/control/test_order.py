@@ -299,6 +299,23 @@ async def test_a_message_waits_for_a_busy_branch_of_rwf(wait):
         assert (await node.reaches("r", "completed", 30)).result == "branch"
 
 
+@pytest.mark.parametrize(
+    ("sent", "winner"), [(["withdraw", "confirm"], "branch"), (["withdraw"], "rival")]
+)
+@virtual
+async def test_a_parallel_of_rwf_needs_an_earlier_message_for_each_wait(sent, winner):
+    both = "parallel {\n branch a { await withdraw }\n branch b { await confirm }\n }"
+    source = RWF.replace("await withdraw", both).replace(
+        "signal stop()", "signal stop()\nsignal confirm()"
+    )
+    async with virtual_node(registry()) as node:
+        await node.deploy(source)
+        await started(node, "busy_rwf")
+        for name in (*sent, "stop"):
+            await node.signal("r", name)
+        assert (await node.reaches("r", "completed", 30 if sent[1:] else 8)).result == winner
+
+
 @virtual
 async def test_a_decision_behind_an_earlier_signal_is_refused_for_now():
     """It would not count."""

@@ -8,7 +8,7 @@ import operator
 
 import pytest
 
-from raftoral import Compute, Parallel, Race, ReceiveSignal, Registry, Sleep, durable
+from raftoral import Compute, Parallel, Race, ReceiveSignal, Registry, Sleep, activity, durable
 from raftoral.replay.effects.base import Effect
 from tests.runtime.control.test_order import started, virtual, virtual_node, work
 
@@ -145,6 +145,10 @@ GROUPS = {
     "race in a race": (lambda: Race(None, withdrawable(), ReceiveSignal("other")), "busy"),
     "race in a parallel": (lambda: Parallel(None, withdrawable()), "busy"),
     "parallel of races": (lambda: Parallel(None, withdrawable(), withdrawable()), "approved"),
+    "parallel of races that needs more": (
+        lambda: Parallel(None, *(Race(None, remind_then(it)) for it in ("withdraw", "other"))),
+        "approved",
+    ),
     "race before a step": (then_ship, "approved"),
     "parallel": (lambda: Parallel(None, remind_then("withdraw"), ship()), "busy"),
     "parallel that needs more": (
@@ -213,3 +217,39 @@ async def test_later_signals_do_not_starve_that_timer():
         for _ in range(20):
             await node.signal("r", "edit", "later")
         assert (await node.reaches("r", "completed", 25)).result == "deadline"
+
+
+BEATS = []
+
+
+@activity(idempotent=True)
+async def renew():
+    BEATS.append(None)
+
+
+def heartbeat():
+    while True:
+        yield from Sleep("2s")
+        yield from Compute(None, renew).best_effort()
+
+
+def race_for(name):
+    yield from Race(None, ReceiveSignal(name), slow_to_stop())
+
+
+@durable
+def leased():
+    won = yield from Race("race", a=race_for("a"), b=race_for("b"), beat=heartbeat())
+    return won.name
+
+
+@virtual
+async def test_the_timers_of_branches_that_cannot_win_keep_firing():
+    """Those are an endless heartbeat, and the clean-ups of two inner races."""
+    BEATS.clear()
+    async with virtual_node(Registry.of(leased, renew)) as node:
+        await started(node, leased)
+        await node.signal("r", "a")
+        await node.signal("r", "b")
+        assert (await node.reaches("r", "completed", 40)).result == "a"
+    assert len(BEATS) >= 4
