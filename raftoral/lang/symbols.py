@@ -292,8 +292,9 @@ class Index:
             self._walk(param.type)
             self._walk(param.default)
             self._declare("input", param.name, param, whole)
-            kind: Kind = "workflow" if isinstance(item, ast.WorkflowDef) else "function"
-            self._inputs.setdefault((kind, item.name.text), []).append(self.symbols[-1])
+            if param.name.text != "_":  # That name declares no symbol.
+                kind: Kind = "workflow" if isinstance(item, ast.WorkflowDef) else "function"
+                self._inputs.setdefault((kind, item.name.text), []).append(self.symbols[-1])
         if block is not None:
             self._block(block)
         self._blocks.pop()
