@@ -155,7 +155,7 @@ def test_a_function_that_cannot_be_a_task_is_refused(function, task):
 def test_the_guides_workflow_keeps_what_its_task_declares(tmp_path):
     """Otherwise `attention` would list the expected failures of a task that has grown."""
     docs = Path(__file__).parents[2] / "docs"
-    pages = (docs / "write/tasks.md").read_text() + (docs / "write/recipes.md").read_text()
+    pages = (docs / "write/tasks.md").read_text() + (docs / "write/task-recipes.md").read_text()
     jobs, *others = re.findall(r"```python.*?\n(.*?)```", pages, re.DOTALL)
     (recipe,) = (each for each in others if "from jobs import Bounced" in each)
     (tmp_path / "grown_jobs.py").write_text(

@@ -10,7 +10,7 @@ const KEYWORDS = {
   "docs/write/python.html#durable-timers-wait-for-days-or-until-a-date": "sleep, delay between steps, worker",
   "docs/write/python.html#logging-and-environment-variables": "configuration, feature flags",
   "docs/write/errors.html#catch-a-non-retryable-error": "custom exception",
-  "docs/write/errors.html#set-a-timeout-or-a-retry-policy-for-an-activity": "maximum attempts, exponential backoff",
+  "docs/write/timeouts.html": "maximum attempts, exponential backoff",
   "docs/write/messages.html#send-a-signal-to-a-running-workflow": "correlate an event",
   "docs/write/messages.html#updates": "synchronous request and response",
   "docs/write/messages.html#callbacks-async-completion-by-a-token": "task token, external system, complete a step, webhook",
