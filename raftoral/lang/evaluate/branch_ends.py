@@ -108,9 +108,19 @@ def _at_end(block: nodes.Block) -> Iterator[object]:
 
 
 def _ends_with_wait(block: nodes.Block) -> bool:
-    """Return whether the last statement of a block that blocks is a wait for a message, without a timeout."""
-    blocking = [each for each in block if not _may_pass(each)]
-    return bool(blocking) and isinstance(blocking[-1], nodes.Await)
+    """Return whether a block surely needs a message: it cannot leave before its last wait, which has no timeout."""
+    blocking = [n for n, each in enumerate(block) if not _may_pass(each)]
+    if not blocking or any(map(_has_exit, block[: blocking[-1]])):
+        return False
+    match last := block[blocking[-1]]:
+        case nodes.Race(arms=arms):
+            return all(
+                isinstance(arm, nodes.OnArm) and all(map(_may_pass, arm.body)) for arm in arms
+            )
+        case nodes.If() | nodes.Match():
+            return all(map(_ends_with_wait, _blocks(last)))
+        case _:
+            return isinstance(last, nodes.Await)
 
 
 def _may_pass(statement: nodes.Statement) -> bool:

@@ -199,6 +199,11 @@ class Scope:
         """The function's expressions and control flow."""
         return function_of(self.code)
 
+    @property
+    def is_ours(self) -> bool:
+        """Whether the function is Raftoral's own."""
+        return _is_ours(self.globals.get("__name__"))
+
     def ahead(self, assignments: Iterable[Assignment]) -> list[Expression]:
         """Return the values of those assignments that the code can still reach."""
         reachable = self.function.reachable(self.start, with_handlers=True)
@@ -269,6 +274,9 @@ class Evaluator:
                 # in `todo` from the start.)
                 if _Effect.INSTANT not in effects or self._finds_all:
                     continue
+            # After a caught exception, such as a step's, the generator can end without the waits that would follow.
+            if n in function.catches:
+                found[n] = {_Effect.STEP}
             previous = function.previous.get(n, ())
             # The walk has come back to where the generator is now, without meeting a wait.
             may_pass |= scope.start in previous
@@ -278,7 +286,7 @@ class Evaluator:
 
     def _yielded(self, scope: Scope, n: int) -> set[Inlet | _Effect]:
         # Our own generators, such as a saga's, wait for a message only in the application's code that they call.
-        if _is_ours(scope.globals.get("__name__")):
+        if scope.is_ours:
             return {_Effect.STEP}
         return self._effects(scope.function.yields[n], scope)
 

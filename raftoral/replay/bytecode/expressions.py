@@ -165,6 +165,8 @@ class Function:
         self.returns: dict[int, Expression] = {}
         self.raises: set[int] = set()
         self.calls: dict[int, Call] = {}
+        self.catches = {n for n, each in enumerate(self._all) if each.opname == "PUSH_EXC_INFO"}
+        """The instructions at which an exception enters an `except`, a `finally` or the exit of a `with`."""
         self.assignments: dict[str, list[Assignment]] = {}
         """The assignments to each variable, by its name. Those to ``x.wait``, for any ``x``, are under ``".wait"``."""
         self.borrowers: dict[str, list[Assignment]] = {}

@@ -118,12 +118,14 @@ def needs_message(generator: object) -> bool:
     if isinstance(scopes := _scopes(generator), Declared):
         return False
     evaluator = Evaluator()
-    # Every frame has to return, so one that needs a message is enough.
-    endings = (evaluator.ending(scope, scope.function.returns) for scope in scopes)
-    return any(
-        not (each.may_pass or each.may_end_in_step or any(it.is_doubtful for it in each.inlets))
-        for each in endings
-    )
+    # The outermost frame runs last. Our own, such as a saga's, only pass the result on.
+    for scope in (each for each in reversed(scopes) if not each.is_ours):
+        ending = evaluator.ending(scope, scope.function.returns)
+        if ending.may_end_in_step or any(each.is_doubtful for each in ending.inlets):
+            return False
+        if not ending.may_pass:
+            return True
+    return False
 
 
 def awaited_names(generator: object) -> frozenset[Inlet]:

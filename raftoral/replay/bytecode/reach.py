@@ -20,6 +20,7 @@ import dis
 import gc
 import re
 import sys
+from enum import Enum
 from inspect import getattr_static
 from types import CodeType, FrameType, FunctionType, GeneratorType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
@@ -130,6 +131,8 @@ class _Search:
     def _visit_class(self, kind: type) -> None:
         if issubclass(kind, _WAIT_CLASSES):
             self.inlets.update(ANY_WAIT)  # Whoever holds the class can create a wait for any name.
+        if issubclass(kind, Enum):
+            self._todo += kind.__members__.values()  # `Kind[text]` gets a member without naming it.
         for base in kind.__mro__:
             module = sys.modules.get(base.__module__)
             if module is None or self._is_followed(vars(module)):
@@ -149,6 +152,8 @@ class _Search:
                 self._add_code(Scope(each.argval, scope.globals, {}, outer=scope))
             elif each.opname == "IMPORT_NAME":
                 self._add_import(each.argval)
+            elif each.opname == "MATCH_CLASS":
+                names.append("__dict__")  # A class pattern reads attributes, as reflection does.
             elif each.opcode in dis.hasname:
                 names.append(each.argval)
         # `getattr(self, "kind", None)` spells its name out, and so reaches no other member.

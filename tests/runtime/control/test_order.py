@@ -300,11 +300,17 @@ async def test_a_message_waits_for_a_busy_branch_of_rwf(wait):
 
 
 @pytest.mark.parametrize(
-    ("sent", "winner"), [(["withdraw", "confirm"], "branch"), (["withdraw"], "rival")]
+    ("other", "sent", "winner"),
+    [
+        ("await confirm", ["withdraw", "confirm"], "branch"),
+        ("await confirm", ["withdraw"], "rival"),
+        ("race {\n on confirm { }\n on stop { }\n }", ["withdraw"], "rival"),
+        ("if 1 < 2 { give 1 }\n await confirm", ["withdraw"], "branch"),
+    ],
 )
 @virtual
-async def test_a_parallel_of_rwf_needs_an_earlier_message_for_each_wait(sent, winner):
-    both = "parallel {\n branch a { await withdraw }\n branch b { await confirm }\n }"
+async def test_a_parallel_of_rwf_needs_an_earlier_message_for_each_wait(other, sent, winner):
+    both = f"parallel as _got {{\n branch a {{ await withdraw\n give 0 }}\n branch b {{ {other}\n give 2 }}\n }}"
     source = RWF.replace("await withdraw", both).replace(
         "signal stop()", "signal stop()\nsignal confirm()"
     )
@@ -313,7 +319,9 @@ async def test_a_parallel_of_rwf_needs_an_earlier_message_for_each_wait(sent, wi
         await started(node, "busy_rwf")
         for name in (*sent, "stop"):
             await node.signal("r", name)
-        assert (await node.reaches("r", "completed", 30 if sent[1:] else 8)).result == winner
+        assert (
+            await node.reaches("r", "completed", 30 if winner == "branch" else 8)
+        ).result == winner
 
 
 @virtual

@@ -3,6 +3,8 @@
 # ruff: noqa: D101, D102
 
 import asyncio
+import contextlib
+import enum
 import functools
 import operator
 
@@ -66,6 +68,13 @@ def dispatched(_value):
     yield from await_withdrawal()
 
 
+class Kind(enum.Enum):
+    REFUND = ("refund", await_withdrawal)
+
+    def __init__(self, _text, handler):
+        self.handler = handler
+
+
 WAITS, STEPS = Lookup(it=await_withdrawal), Lookup(it=ship)
 EFFECTS, GENERIC = Lookup(it=ReceiveSignal("withdraw")), Lookup(it=await_name)
 
@@ -78,6 +87,7 @@ WAITING = [
     "getattr(Claim(), 'WITHDRAWN'.lower())()",
     "operator.methodcaller('withdrawn')(Claim())",
     "Withdrawal()",
+    "Kind['refund'.upper()].handler()",
     "dispatched(1)",
     "Lookup(it=ReceiveSignal('withdraw')).find('it')",
     "Lookup(it=lambda: ReceiveSignal('withdraw')).find('it')()",
@@ -131,6 +141,17 @@ def remind_then(name):
     yield from ReceiveSignal(name)
 
 
+def confirm_if_large():
+    if not (yield from Compute("check", work, 5).best_effort()):
+        raise KeyError
+    yield from ReceiveSignal("confirm")
+
+
+def confirm_unless_small():
+    with contextlib.suppress(KeyError):
+        yield from confirm_if_large()
+
+
 def withdrawable():
     yield from Race(None, ReceiveSignal("withdraw"), ship())
 
@@ -148,6 +169,10 @@ GROUPS = {
     "parallel of races that needs more": (
         lambda: Parallel(None, *(Race(None, remind_then(it)) for it in ("withdraw", "other"))),
         "approved",
+    ),
+    "parallel that can skip a wait": (
+        lambda: Parallel(None, remind_then("withdraw"), confirm_unless_small()),
+        "busy",
     ),
     "race before a step": (then_ship, "approved"),
     "parallel": (lambda: Parallel(None, remind_then("withdraw"), ship()), "busy"),
