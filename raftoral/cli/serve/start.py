@@ -60,7 +60,7 @@ def _is_overridden(found: ResolvedSetting, project_settings: Mapping[str, Any]) 
     if found.source == "argument" or name not in project_settings:
         return False
     # If the project has the same value, the setting keeps its source, which `config` shows.
-    return project_settings[name] != found.value
+    return bool(project_settings[name] != found.value)
 
 
 def _plain(value: object) -> object:
