@@ -124,8 +124,10 @@ def send_append(
     try:
         prev_term = log.term(prev_index)
         if prev_index < log.last and progress.may_send_entries:
-            end = Index((log.last if with_data else progress.next) + 1)
-            entries = log.slice(progress.next, end, core.config.message_bytes_max)
+            last_wanted = log.last if with_data else progress.next
+            entries = log.slice(
+                progress.next, Index(last_wanted + 1), core.config.message_bytes_max
+            )
             # A leader's empty first entry is sent even then. It is small, and its term lets a follower notice if this
             # leader lacks an entry that the follower has committed.
             if not with_data and entries[0].data:
@@ -224,10 +226,10 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
     is_own, index, state = message.from_ == core.id, message.index, progress.state
     # Ignore a response that acknowledges nothing new, unless it confirms `match` during PROBE. That shows where the
     # logs match, and so ends the probing.
-    if not progress.acknowledge(index) and (
-        progress.match != index or state is not ProgressState.PROBE
-    ):
-        return
+    if not progress.acknowledge(index):
+        ends_probing = progress.match == index and state is ProgressState.PROBE
+        if not ends_probing:
+            return
     if state is ProgressState.REPLICATE:
         progress.inflights.free_to(index)
     elif state is ProgressState.PROBE:
@@ -238,7 +240,8 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
         progress.become_replicate()
     # An acknowledgement at or below the commit index cannot advance it, so the count is skipped. A traced member counts
     # anyway, because `maybe_commit` records an event for each attempt.
-    if (index > core.log.committed or core.trace is not None) and maybe_commit(core):
+    should_count = index > core.log.committed or core.trace is not None
+    if should_count and maybe_commit(core):
         if core.reads.early:
             release_early_reads(core)
         broadcast_commit(core)

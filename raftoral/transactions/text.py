@@ -49,14 +49,13 @@ def unfit(database: Database, which: str, values: Mapping[str, object]) -> list[
         f"{', '.join(f'CHARSET(MAX({column}))' for column in texts)} FROM {{{which}}} WHERE 0 = 1"
     )
     client, connection, *of_columns = database.execute(sql).rows[0]
-    return [
-        column
-        for (column, value), own in zip(texts.items(), of_columns, strict=True)
+    unfit_columns = []
+    for (column, value), of_column in zip(texts.items(), of_columns, strict=True):
         # The value must survive each of the three. `CHARACTER_SET` holds any text, and needs no test.
-        if not all(
-            _holds(database, each, value) for each in {client, connection, own} - {CHARACTER_SET}
-        )
-    ]
+        narrow_sets = {client, connection, of_column} - {CHARACTER_SET}
+        if not all(_holds(database, each, value) for each in narrow_sets):
+            unfit_columns.append(column)
+    return unfit_columns
 
 
 def _holds(database: Database, character_set: str, value: str) -> bool:
@@ -64,7 +63,8 @@ def _holds(database: Database, character_set: str, value: str) -> bool:
     digits = value.encode().hex().upper()
     narrowed = f"CONVERT(CONVERT(UNHEX(:digits) USING {CHARACTER_SET}) USING {character_set})"
     sql = f"SELECT HEX(CONVERT({narrowed} USING {CHARACTER_SET}))"
-    return bool(database.execute(sql, digits=digits).rows[0][0] == digits)
+    ((returned_digits,),) = database.execute(sql, digits=digits).rows
+    return bool(returned_digits == digits)
 
 
 def escaped(name: str) -> str:

@@ -6,6 +6,7 @@ It uses only words and brackets, because an unfinished call does not parse.
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.lang import ast
@@ -73,7 +74,7 @@ def _find_open_call(masked: str) -> tuple[int, list[str]] | None:
     """
     # Read backwards. ``closed`` counts the closing brackets that still lack their opening ones.
     closed = 0
-    ends = [len(masked)]  # Where each argument ends, the last one first.
+    commas: list[int] = []  # The offsets of the commas between the arguments, the last one first.
     for position in range(len(masked) - 1, -1, -1):
         match masked[position]:
             case ")" | "]" | "}":
@@ -81,13 +82,13 @@ def _find_open_call(masked: str) -> tuple[int, list[str]] | None:
             case "(" | "[" | "{" if closed:
                 closed -= 1
             case "(":
-                ends.append(position)
-                pairs = zip(ends[1:], ends, strict=False)
-                return position, [masked[start + 1 : end] for start, end in pairs][::-1]
+                bounds = [position, *reversed(commas), len(masked)]
+                return position, [masked[start + 1 : end] for start, end in pairwise(bounds)]
             case "[" | "{":
-                del ends[1:]  # everything seen so far is one unfinished argument
+                # An unclosed list or map, as in `f([a, b`. The commas after it separate its items, not arguments.
+                commas.clear()
             case "," if not closed:
-                ends.append(position)
+                commas.append(position)
             case _:
                 pass
     return None
@@ -110,25 +111,31 @@ def _callee_signatures(
     if callee is None or _DEFINED.search(before, 0, callee.start()):
         return
     name, version = callee.groups()
-    start = before[: callee.start()]
+    before_name = before[: callee.start()]
     # Three keywords take the input of a workflow: `given (` that of the tested one, `restart with (` that of the
     # enclosing one, and `with start (` that of the target of the `send`.
     if name == "given" and (tests := _TESTED.findall(before)):
         name, version = tests[-1]
     elif name == "with" and (around := _WORKFLOW.findall(before)):
         name, version = around[-1]
-    elif name == "start" and start.rstrip().endswith("with") and (sent := _TARGET.findall(start)):
+    elif (
+        name == "start"
+        and before_name.rstrip().endswith("with")
+        and (sent := _TARGET.findall(before_name))
+    ):
         name, version = sent[-1]
-    elif _BEFORE_OTHER_RUN.search(start):
+    elif _BEFORE_OTHER_RUN.search(before_name):
         return  # The argument is a run's id, not the workflow's input.
-    elif _SENT.search(start) or start.endswith(")."):
+    elif _SENT.search(before_name) or before_name.endswith(")."):
         yield from _message_signatures(name, known)
         return
     assert known.index is not None
     # An imported callee, such as `shop.total`, or the case of an imported enum, such as `shop.Status.Lost`.
-    for (_, written), symbol in known.index.qualified.items():
-        if written in (name, name.rpartition(".")[0]):
-            yield from _signatures_of(name.partition(".")[2], version, known.home(symbol))
+    without_case, _, _case = name.rpartition(".")
+    _import_name, _, name_in_its_file = name.partition(".")
+    for (_kind, imported_name), symbol in known.index.qualified.items():
+        if imported_name in (name, without_case):
+            yield from _signatures_of(name_in_its_file, version, known.home(symbol))
             return
     yield from _signatures_of(name, version, known)
 

@@ -94,13 +94,16 @@ def record(
     if not sent:
         return
     # ``outcomes`` says of each step, by path, whether it may have had an effect. ``undone`` has the compensated steps.
-    outcomes, undone, ends = step_outcomes(events), compensated_steps(events), _keyed_ends(events)
+    outcomes, undone = step_outcomes(events), compensated_steps(events)
+    ends = _keyed_ends(events)
     undone_requests = {_request_of(end) for end in ends if end.path in undone}
     # The identities of the keys that this retry renews, and of those under which work may still stand.
     renewed, in_use = set[str](), set[str]()
     for end in ends:
-        key, step = identity(end.attempted_key), reuse.find(context.txn, run.id, end.path)
+        key = identity(end.attempted_key)
+        step = reuse.find(context.txn, run.id, end.path)
         is_undone = _request_of(end) in undone_requests
+        is_compensation = end.path.startswith(UNDO)
         # Suppose that two steps have sent the same charge under one key, and one of them was refunded. The service has
         # charged once, so the refund has undone both. The other step therefore needs a new key too, although its record
         # says that it may have taken effect (`outcome`).
@@ -110,7 +113,7 @@ def record(
         if step and step.renewal == new_key.renewal:
             renewed.add(key)
         # A path that starts with `UNDO` is that of a compensation, which leaves no work standing.
-        elif outcomes[end.path].may_have_effect and not (is_undone or end.path.startswith(UNDO)):
+        elif outcomes[end.path].may_have_effect and not (is_undone or is_compensation):
             in_use.add(key)
         if step:
             renewal = max(step.renewal, sent[end.path])
@@ -136,8 +139,8 @@ def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
         for end in ends
         if _request_of(end) not in undone_requests and outcomes[end.path].may_have_effect
     )
-    keys = {digest(end.attempted_key) for end in ends if _request_of(end) in undone_requests}
-    return keys - {digest(end.attempted_key) for end in lasting}
+    undone_keys = {digest(end.attempted_key) for end in ends if _request_of(end) in undone_requests}
+    return undone_keys - {digest(end.attempted_key) for end in lasting}
 
 
 def _request_of(end: ActivityEnded) -> tuple[str, bytes]:

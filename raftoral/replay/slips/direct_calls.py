@@ -59,7 +59,11 @@ def workflow_stack(frame: FrameType | None) -> list[FrameType] | None:
     stack: list[FrameType] = []
     while frame is not None:
         module = module_of(frame)
-        if module in ("logging", "weakref") or frame.f_code.co_name in ("<module>", "__del__"):
+        if module == "logging":
+            break
+        is_import = frame.f_code.co_name == "<module>"
+        is_finalizer = module == "weakref" or frame.f_code.co_name == "__del__"
+        if is_import or is_finalizer:
             break
         # The scheduler, or the like, has called the code above this frame, so that is workflow code.
         if module.startswith("raftoral.replay.") and not module.startswith(_OTHER_CALLERS):
