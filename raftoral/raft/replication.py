@@ -14,6 +14,9 @@ is in one of three states:
 - REPLICATE: the logs match, and the leader sends as much as the window allows.
 - SNAPSHOT: the follower needs compacted entries, and gets no appends while it is sent a snapshot.
 
+A *learner* is a follower without a vote. During a membership change, a majority is needed among both the new
+``voters`` and the ``outgoing`` ones; `joint_commit_index` returns the highest index that both majorities have reached.
+
 Source: Raft paper, sections 5.3, 5.4.2 and 7; thesis sections 3.10, 6.4 and 10.2.1.
 """
 
@@ -54,8 +57,8 @@ def broadcast_commit(core: Core) -> None:
         broadcast_append(core)
         return
     for node, progress in core.progress.items():
-        # `awaited_index` is the last entry whose commit a follower may be waiting for. The commits of later entries
-        # need no message of their own, and travel with the next one.
+        # `awaited_index` is the last entry whose commit a follower may be waiting for. A follower that was told of that
+        # commit needs no message now: it learns of later commits from the next append or heartbeat.
         if progress.commit_sent < core.awaited_index and node != core.id:
             core.commit_due = True
 
@@ -86,8 +89,9 @@ def flush(core: Core) -> None:
     core.appends_due = core.commit_due = False
     last, commit = core.log.last, core.log.committed
     if last > core.log.offered:
-        # The entries after `offered` are new in this `Ready`. The leader acknowledges them to itself, and that message
-        # is delivered after its own sync.
+        # `offered` is the last entry that was handed to the disk, so there are new entries to write. The leader's own
+        # copy counts towards a majority only once it is synced. So the leader sends itself an acknowledgement, which is
+        # delivered after that sync.
         core.send(_APPEND_RESPONSE, core.id, index=last)
     for node, progress in core.progress.items():
         if node == core.id:
@@ -128,8 +132,9 @@ def send_append(
             entries = log.slice(
                 progress.next, Index(last_wanted + 1), core.config.message_bytes_max
             )
-            # A leader's empty first entry is sent even then. It is small, and its term lets a follower notice if this
-            # leader lacks an entry that the follower has committed.
+            # Without data, at most the next entry is sent, and only if it is empty, like the entry with which a leader
+            # starts its term. That costs little, and its term lets the follower notice if this leader's log differs
+            # from what the follower has committed.
             if not with_data and entries[0].data:
                 entries = ()
     except LookupError:
@@ -213,8 +218,10 @@ def on_append_rejected(core: Core, progress: Progress, message: Message) -> None
     higher term cannot match, so they are skipped without a round trip for each.
     """
     hint = message.reject_hint
+    # A term of 0 tells nothing about the follower's log, so the hint is then used as it is.
     if message.log_term > 0:
         hint, _ = core.log.find_conflict_by_term(hint, message.log_term)
+    # This lowers `next`, unless the rejection is stale: the response to an earlier append.
     if progress.maybe_decrease(message.index, hint):
         if progress.state is ProgressState.REPLICATE:
             progress.become_probe()
@@ -235,13 +242,14 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
     elif state is ProgressState.PROBE:
         progress.become_replicate()
     elif progress.match + 1 >= core.log.first_index():
-        # The state is SNAPSHOT. Whichever snapshot the follower installed, it can catch up from the log now.
+        # The state is SNAPSHOT, and the log still has all entries after `match`, so appends can resume.
         progress.become_probe()
         progress.become_replicate()
-    # An acknowledgement at or below the commit index cannot advance it, so the count is skipped. A traced member counts
-    # anyway, because `maybe_commit` records an event for each attempt.
+    # An acknowledgement at or below the commit index cannot advance it, so counting the replicas is skipped. The
+    # exception is a node that records a `trace` of its steps, which has an event for each count.
     should_count = index > core.log.committed or core.trace is not None
     if should_count and maybe_commit(core):
+        # Reads that arrived before this term's first commit have waited for it; see `serve_read`.
         if core.reads.early:
             release_early_reads(core)
         broadcast_commit(core)
@@ -251,6 +259,7 @@ def on_append_accepted(core: Core, progress: Progress, message: Message) -> None
             core.commit_due = core.commit_due or progress.commit_sent < core.awaited_index
         else:
             send_append(core, message.from_, progress)
+    # The rest sends the follower more entries, for which this response may have made room in its window.
     if is_own:
         return
     if core.config.batch:
@@ -284,6 +293,8 @@ def on_heartbeat_response(core: Core, progress: Progress, message: Message) -> N
         # The last probe is unacknowledged, so repeat it, but without data. On a slow link, many heartbeat responses
         # arrive before the response to the probe, and each would send its entries again.
         send_append(core, message.from_, progress, with_data=False)
+        # An empty append does not pause the follower by itself. Pause it again, so that the entries are still not
+        # resent. The state has changed if a snapshot was sent instead.
         progress.paused = progress.state is ProgressState.PROBE
     elif progress.match < core.log.last or progress.state is ProgressState.PROBE:
         # With a full window this is an empty append, which detects lost messages. In PROBE it is the next probe.
@@ -373,8 +384,8 @@ def _respond_to_read(core: Core, index: Index, request: ReadRequest) -> None:
     if request.requester == core.id:
         core.read_states.append(ReadState(index, request.context))
     else:
-        # The reader waits to learn that this index is committed. So announce the commit, even if the entry was proposed
-        # as *quiet*, which normally leaves that to the next message.
+        # The requester is a follower. It can apply `index` only once it knows that the entry is committed, so that
+        # commit must be announced and not left to a later message; see `broadcast_commit`.
         core.awaited_index = max(core.awaited_index, index)
         if core.config.batch:
             send_commit(core, request.requester)

@@ -1,7 +1,15 @@
 """Keeps text exact in MySQL and MariaDB, whose columns and connections each have a character set.
 
-Tables of release 0.5 have the database's default, often latin1. Such a column refuses other characters or, without
-strict mode, stores ``?`` for them. Until `widen` has migrated it, a name that it cannot hold is stored `escaped`.
+Raftoral keeps two tables in the application's database: *results* has a row for each step of a workflow that commits
+there, and the *outbox* has the starts and signals that the application has committed. Both hold run ids and names.
+
+Tables that release 0.5 created have the database's default character set, often latin1. Suppose that a run's id is
+``order-東``. Such a column refuses it or, without strict mode, stores ``order-?``. So a caller first asks `unfit`. The
+table of results then gets the id `escaped`, as ``/utf8/order-%E6%9D%B1``. `widen` migrates a table to utf8mb4, but
+leaves such rows as they are, so a lookup tries both `spellings`.
+
+In a statement, `Database.execute` replaces ``{results}`` and ``{outbox}`` by the tables' names. An f-string writes that
+placeholder as ``{{{which}}}``.
 """
 
 from __future__ import annotations
@@ -22,7 +30,7 @@ COLUMNS: Final = {
     "results": ("run_id", "step", "function_name"),
     "outbox": ("run_id", "name", "error", "lineage"),
 }
-"""The columns of each table that hold text from outside."""
+"""The columns of each table whose text the application chooses, and so may have any character."""
 
 _ESCAPED: Final = "/utf8/"
 """The prefix of an escaped name. It is unambiguous, since no run id or step starts with a slash."""
@@ -42,8 +50,9 @@ def unfit(database: Database, which: str, values: Mapping[str, object]) -> list[
     }
     if not texts:
         return []
-    # A value passes through three character sets: two of the connection, and its column's. This query for them reads no
-    # row, so it does not start the transaction's snapshot.
+    # A value passes through three character sets: two of the connection, and its column's. `CHARSET` gives that of a
+    # column even if no row matches, and `MAX` makes the query return one row all the same. `WHERE 0 = 1` reads no row,
+    # so the query does not fix the snapshot that the transaction's later reads see.
     sql = (
         "SELECT @@character_set_client, @@character_set_connection, "
         f"{', '.join(f'CHARSET(MAX({column}))' for column in texts)} FROM {{{which}}} WHERE 0 = 1"
@@ -60,6 +69,7 @@ def unfit(database: Database, which: str, values: Mapping[str, object]) -> list[
 
 def _holds(database: Database, character_set: str, value: str) -> bool:
     """Return whether a value survives a round trip through a character set. It travels as hexadecimal digits."""
+    # Hexadecimal digits are ASCII, so the connection's own character sets cannot change the value on its way.
     digits = value.encode().hex().upper()
     narrowed = f"CONVERT(CONVERT(UNHEX(:digits) USING {CHARACTER_SET}) USING {character_set})"
     sql = f"SELECT HEX(CONVERT({narrowed} USING {CHARACTER_SET}))"
@@ -101,7 +111,8 @@ def in_ascii(message: str) -> str:
 def widen(database: Database, which: str) -> None:
     """Let a table of MySQL hold any text. If it does not yet, the server copies it, and writes wait for that."""
     columns = database.execute(f"SHOW FULL COLUMNS FROM {{{which}}}").rows
-    # `CONVERT TO CHARACTER SET` would change the types too, which Alembic then wants to undo.
+    # Each column is modified by itself, and keeps its type. `CONVERT TO CHARACTER SET` would enlarge the types too, and
+    # Alembic, SQLAlchemy's migration tool, would then want to undo that. A column without a collation is not text.
     changes = [
         f"MODIFY {name} {kind} CHARACTER SET {CHARACTER_SET} COLLATE {COLLATION} "
         f"{'NULL' if nullable == 'YES' else 'NOT NULL'}"

@@ -1,6 +1,11 @@
 """Signature help: finds the call around an offset, and the parameter that is being typed.
 
-It uses only words and brackets, because an unfinished call does not parse.
+It serves editors of `.rwf`, Raftoral's workflow language. With the cursor after ``charge(order, ``, the editor shows
+the header of `charge`, and highlights its second parameter. Finding the call uses only words and brackets, because an
+unfinished call does not parse. The definitions come from a `Document`, whose ``index`` lists a file's symbols.
+
+A file may define several versions of a workflow, as in ``workflow order version 2``. A *signal* and an *update* are
+messages to a running workflow, and have parameters too.
 """
 
 from __future__ import annotations
@@ -51,6 +56,7 @@ def signatures(text: str, offset: int, known: Document) -> list[Signature]:
 
     Definitions come from ``known``, the last version of the document that parsed.
     """
+    # `code_only` blanks out strings and comments, so that their brackets and commas do not count.
     masked = code_only(text)[:offset]
     open_call = _find_open_call(masked)
     if open_call is None or known.index is None:
@@ -108,29 +114,36 @@ def _callee_signatures(
 ) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
     """Yield the header, parameters and doc comment of each callee that the text before a parenthesis names."""
     callee = _CALLEE.search(before)
+    # In `fn total(`, the parenthesis opens a definition, and not a call.
     if callee is None or _DEFINED.search(before, 0, callee.start()):
         return
     name, version = callee.groups()
     before_name = before[: callee.start()]
-    # Three keywords take the input of a workflow: `given (` that of the tested one, `restart with (` that of the
-    # enclosing one, and `with start (` that of the target of the `send`.
+    # In the first three cases, the word is a keyword whose arguments are the input of a workflow. That workflow is
+    # named earlier in the text, so the last match is the nearest.
     if name == "given" and (tests := _TESTED.findall(before)):
+        # `test "title" for order { given (` starts the tested workflow.
         name, version = tests[-1]
     elif name == "with" and (around := _WORKFLOW.findall(before)):
+        # `restart with (` starts the enclosing workflow anew.
         name, version = around[-1]
     elif (
         name == "start"
         and before_name.rstrip().endswith("with")
         and (sent := _TARGET.findall(before_name))
     ):
+        # `send counter(id).add(1) with start (` starts the target, if it is not running.
         name, version = sent[-1]
     elif _BEFORE_OTHER_RUN.search(before_name):
-        return  # The argument is a run's id, not the workflow's input.
+        # In `send counter(` or `await counter(`, the argument is a run's id, not the workflow's input.
+        return
     elif _SENT.search(before_name) or before_name.endswith(")."):
+        # A message, which a test sends as `at 2h signal approve(`, and a workflow as `send counter(id).add(`.
         yield from _message_signatures(name, known)
         return
     assert known.index is not None
-    # An imported callee, such as `shop.total`, or the case of an imported enum, such as `shop.Status.Lost`.
+    # An imported callee, such as `shop.total`, or the case of an imported enum, such as `shop.Status.Lost`. `qualified`
+    # has `shop.total` and `shop.Status`, and `home` returns the document that defines them.
     without_case, _, _case = name.rpartition(".")
     _import_name, _, name_in_its_file = name.partition(".")
     for (_kind, imported_name), symbol in known.index.qualified.items():
@@ -152,6 +165,7 @@ def _signatures_of(
                 yield from _workflow_signatures(name, version, known)
             case "function" | "activity" if symbol.name == name:
                 yield known.signature(symbol), node.params, known.doc(symbol)
+            # A record, an error or the case of an enum is built like a call, with its fields as the parameters.
             case "record" | "error" if symbol.name == name:
                 yield known.signature(symbol), node.fields, known.doc(symbol)
             case "enum" if name.startswith(f"{symbol.name}."):

@@ -9,8 +9,12 @@ knows keys, not steps, so that step needs the renewal too. A retry therefore sto
 the step (`raftoral.machines.retry.reuse`), and in a shared record under the key's `identity`. The identity includes the
 activity, since one order id may serve as the key for several services.
 
+A step's record (`ReusableStep`) is what a retry keeps of a step that it drops from the history. A step's work *stands*
+if it may have taken effect, and no compensation has undone it. A key under which work stands must not be renewed for
+other steps: the provider would take them for new requests, and charge twice.
+
 A *stored* key is the activity's name and the key, packed as the step's event has them (`ActivityEnded.attempted_key`).
-`raftoral.machines.starts.renewed_keys` does the same job for a fork, or for a run that replaces another.
+A new run that forks or replaces this one must renew some keys too, and `spent` says which.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ def identity(stored: bytes) -> str:
 
     Shared records are stored among those of steps, whose names are their paths. The first character keeps them apart.
     """
+    # The prefix is the control character U+0001.
     return f"\1{digest(stored)}" if stored else ""
 
 
@@ -57,18 +62,21 @@ def to_send(reader: Reader, run: Run, path: str, key: str, stored: bytes) -> str
 def _renewal(reader: Reader, run: Run, path: str, stored: bytes) -> int:
     """Return the renewal with which the step at ``path`` sends a key, or 0."""
     own = reuse.find(reader, run.id, path)
-    # The record has the step's earlier end (`answer`), or says that it may have taken effect (`outcome`). So the step
-    # may have worked under its key, and another step's renewal must not change that key.
+    # `answer` is the step's earlier end, which the retry reuses. `outcome` is set if the step is attempted again
+    # although it may have taken effect. In both cases the provider may know the step by the key that it has sent. So
+    # the step keeps that key, whatever was renewed for another step.
     if own and (own.answer or own.outcome):
         return own.renewal
     shared = reuse.find(reader, run.id, identity(stored))
+    # Renewals grow with each retry, so the greater one is the newer.
     return max((each.renewal for each in (own, shared) if each), default=0)
 
 
 def _keyed_ends(events: Sequence[Event]) -> list[ActivityEnded]:
     """Return the ends of the steps with an explicit key, except a saga's checks of an unknown outcome."""
     ends = (each for each in events if isinstance(each, ActivityEnded) and each.attempted_key)
-    # Such a check repeats a step under a path like `undo/charge#outcome`.
+    # Before a saga compensates a step that timed out, it repeats the step to learn whether it took effect. That
+    # repetition has a path like `undo/charge#outcome`.
     return [end for end in ends if not end.path.endswith(OUTCOME)]
 
 
@@ -101,6 +109,7 @@ def record(
     renewed, in_use = set[str](), set[str]()
     for end in ends:
         key = identity(end.attempted_key)
+        # The step's record, if it has one.
         step = reuse.find(context.txn, run.id, end.path)
         is_undone = _request_of(end) in undone_requests
         is_compensation = end.path.startswith(UNDO)
@@ -109,17 +118,19 @@ def record(
         # says that it may have taken effect (`outcome`).
         if step and step.outcome and is_undone:
             step = new_key
-        # This retry has given the step a new key.
+        # `new_key` has the number of this retry, so an equal renewal means that this retry has renewed the step's key.
         if step and step.renewal == new_key.renewal:
             renewed.add(key)
-        # A path that starts with `UNDO` is that of a compensation, which leaves no work standing.
+        # Otherwise the key is in use if the step's work stands. A compensation leaves no work standing.
         elif outcomes[end.path].may_have_effect and not (is_undone or is_compensation):
             in_use.add(key)
         if step:
+            # The step may have sent its key with a renewal from a shared record. Copy that into its own record, so that
+            # it does not go back to an older key.
             renewal = max(step.renewal, sent[end.path])
             reuse.put(context, run, end.path, step._replace(renewal=renewal, key=key))
-    # If work under a key still stands, only the step that needed the renewal gets it. The service must still recognize
-    # the key when other steps send it.
+    # Share each renewal with all steps that send the key, unless work under that key stands. In that case only the step
+    # that needed the renewal has it, in its own record.
     for key in sorted(renewed - in_use):
         reuse.put(context, run, key, new_key)
 
@@ -132,6 +143,7 @@ def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
     """
     outcomes, ends = step_outcomes(events), _keyed_ends(events)
     undone = {*compensated_steps(events), *undone_by_hand}
+    # Without the prefix `UNDO`, a compensation's path is that of its step. So this has the requests of both.
     undone_requests = {_request_of(end) for end in ends if end.path.removeprefix(UNDO) in undone}
     # The steps whose work may still stand. Their keys are not spent.
     lasting = (

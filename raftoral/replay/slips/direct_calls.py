@@ -5,9 +5,12 @@ nothing is recorded, so every replay charges the card again. Raftoral's linter r
 the source, under the code `DIRECT_CALL`. This module finds the others when they happen: `Activity.__call__` calls
 `check_caller`.
 
-A direct call is fine anywhere else, as in a test or in another activity. A replay sets `current_log_fields` while it
-runs workflow code, but also runs other code in that time, such as validators and log handlers. Only the stack tells
-them apart.
+A direct call is fine anywhere else, as in a test or in another activity. The context variable `current_log_fields` is
+set while a replay runs workflow code, so without it the call is fine. But other code runs in that time too, such as
+validators and log handlers. Only the stack tells them apart.
+
+Walking the stack is slow, and a permitted call may stand in a loop. So the check gets cheaper in two stages. After 20
+calls from one place, the stack is no longer walked for it. After 2,000, `check_caller` is not even called.
 """
 
 from __future__ import annotations
@@ -27,11 +30,11 @@ if TYPE_CHECKING:
 DIRECT_CALL: Final = "RPY05"
 
 CHECKS_PER_SITE_MAX: Final = 20
-"""How often a replay checks one call site. The check is slow, and counts towards workflow code's time limit."""
+"""How often the stack is walked for one call site. That time counts towards the time limit of workflow code."""
 CALLS_PER_SITE_MAX: Final = 2_000
-"""After this many calls from one site, a replay no longer even counts those of that activity."""
+"""After this many calls from one site, the activity is entered in `exempt_replays`."""
 exempt_replays: Final[dict[str, object]] = {}
-"""By an activity's name, the last replay that has reached that number, and whose calls of it now skip `check_caller`.
+"""By an activity's name, the one replay in which `Activity.__call__` skips `check_caller` for it.
 
 Each replay sets `current_log_fields` to a function of its own, so that function serves here as the replay's identity.
 """
@@ -42,10 +45,10 @@ _OTHER_CALLERS: Final = tuple(
     f"raftoral.replay.{each}"
     for each in ("calls", "display", "errors", "slips", "effects.activities")
 )
-"""The modules of a replay that do not run workflow code.
+"""The modules of `raftoral.replay` that call the application, but not its workflow code.
 
-They call the application only to handle a value, as through a validator, or are passing on a direct call of an
-activity.
+One that converts a value may call a validator, for example. ``effects.activities`` has `Activity.__call__`, so what it
+calls is the body of an activity.
 """
 
 
@@ -57,6 +60,7 @@ def workflow_stack(frame: FrameType | None) -> list[FrameType] | None:
     if current_log_fields.get() is None:
         return None
     stack: list[FrameType] = []
+    # Walk outwards through the application's frames. The first frame that shows who has called them decides.
     while frame is not None:
         module = module_of(frame)
         if module == "logging":
@@ -65,9 +69,10 @@ def workflow_stack(frame: FrameType | None) -> list[FrameType] | None:
         is_finalizer = module == "weakref" or frame.f_code.co_name == "__del__"
         if is_import or is_finalizer:
             break
-        # The scheduler, or the like, has called the code above this frame, so that is workflow code.
+        # The part of the replay that drives workflows has called the frames in `stack`, so they are workflow code.
         if module.startswith("raftoral.replay.") and not module.startswith(_OTHER_CALLERS):
             return stack
+        # Any other part of Raftoral calls the application for another purpose.
         if module.startswith(("raftoral.", "raftoral_repl.")):
             break
         stack.append(frame)
@@ -103,7 +108,9 @@ def check_caller(caller: FrameType | None, name: str, function: Callable[..., An
         f"the activity `{name}` is called directly, so it is not recorded, and {outcome}; "
         'call it as a step: `yield from Compute("key", activity, ...)`'
     )
-    # The stack is empty if the activity itself is an update's handler, for example.
+    # Report the innermost frame that has a source location. There is none if the replay has called the activity itself,
+    # as the handler of an update. Then report where the activity is defined.
     at = next(filter(None, map(location_of, stack)), None) or definition_of(function)
-    # This raises `UsageError`. In a run of an early release, it only warns.
+    # This raises `UsageError`. A run that an early release has started only gets a warning, since its history may
+    # depend on the call.
     refuse_at(at, message)
