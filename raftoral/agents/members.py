@@ -34,8 +34,11 @@ class Member(NamedTuple):
         owner = self.owner
         if isinstance(owner, BaseModel):
             # A model keeps its extra and its private fields in dicts of their own.
-            dicts = owner.model_extra or {}, owner.__pydantic_private__ or {}
-            owner = next((each for each in dicts if self.key in each), owner)
+            extra, private = owner.model_extra or {}, owner.__pydantic_private__ or {}
+            if self.key in extra:
+                owner = extra
+            elif self.key in private:
+                owner = private
         if isinstance(owner, dict | list):
             owner[self.key] = value
         else:
@@ -67,4 +70,4 @@ def walk(root: Member, skips: Callable[[Member], bool] = lambda _: False) -> Ite
         yield member
         if id(member.value) not in seen and (members := members_of(member.value)):
             seen.add(id(member.value))
-            pending += (member.child(*each) for each in reversed(members.items()))
+            pending += (member.child(key, value) for key, value in reversed(members.items()))

@@ -79,6 +79,8 @@ KNOWN: Final = "x-raftoral-known"
 compress."""
 CACHE_SIZE: Final = 256
 READ_TIMEOUT_S: Final = 90.0
+_AGE_PER_DURATION: Final = 5
+"""For each second that a read has taken, its result is reused for this many seconds more."""
 _MEDIA: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
 
@@ -158,7 +160,8 @@ class Console:
         # `BY_NAME` has the API's operations. `spec.need(target)` is the permission that one requires. If `spec.target`
         # is set, a caller may have it for single workflows.
         main = BY_NAME[_MAIN_OPERATIONS.get(name, "status")].spec
-        caller.require(main.need(query.get("workflow", "") if main.target else ""))
+        workflow = query.get("workflow", "") if main.target else ""
+        caller.require(main.need(workflow))
         render, read = await self._load_renderer(), partial(self._read, request)
         variables = _common_variables(request, live=live)
         # Templates build their links from this. Leave out `top`, the time at which an open list of runs was fixed,
@@ -197,11 +200,8 @@ class Console:
         key, now = (method, args, *kwargs.items(), cache_key), time.monotonic()
         started, task = self._cache.pop(key, (now, None))
         # The page's script sends the header `fresh` when it must not get a cached read.
-        if (
-            not max_age_s
-            or request.headers.get("x-raftoral-fresh")
-            or _is_stale(task, now - started, max_age_s)
-        ):
+        wants_fresh = not max_age_s or request.headers.get("x-raftoral-fresh")
+        if wants_fresh or _is_stale(task, now - started, max_age_s):
             started, task = now, asyncio.create_task(self._timed_call(method, args, kwargs))
             # Retrieve the error, so that asyncio does not log it if every viewer has left.
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -306,12 +306,15 @@ def _is_stale(
     task: asyncio.Task[tuple[object, float]] | None, age_s: float, max_age_s: float
 ) -> bool:
     """Return whether a cached read must be repeated. Slow reads are cached longer, to limit the load on the node."""
-    if task is None or not task.done():
-        return task is None  # A read in flight is shared.
+    if task is None:
+        return True
+    # A read in flight is shared.
+    if not task.done():
+        return False
     if task.cancelled() or task.exception() is not None:
         return True
     _value, duration_s = task.result()
-    return age_s > max_age_s + 5 * duration_s
+    return age_s > max_age_s + _AGE_PER_DURATION * duration_s
 
 
 def _base_path(request: Request) -> str:

@@ -134,20 +134,24 @@ class Router:
             group = groups.get(gid)
             if group is None:
                 self.unknown_groups[gid] += 1
-            # A member that has applied nothing is still waiting for its first snapshot; see `_requires_log`.
-            elif group.store.applied or not _requires_log(message):
-                raw = group.raw
-                # An idle group's heartbeat response can wait for the next tick, which saves a pass over the group.
-                is_idle = message.type is _HEARTBEAT and _is_redundant(raw, message)
-                raw.step(message)
-                if message.reject_hint and message.type is _HEARTBEAT:
-                    # Raft does not use this field in a heartbeat. The leader puts into it the last index that every
-                    # member has, up to which this member may drop large entries from its log.
-                    group.shared_index = message.reject_hint
-                    is_idle = False
-                # Most heartbeat responses cause no work either, so they mark the group only if it has output.
-                if not is_idle and (message.type is not _HEARTBEAT_RESPONSE or raw.has_ready()):
-                    stepped[gid] = group
+                continue
+            # A member that has applied nothing is still waiting for its first snapshot.
+            if not group.store.applied and _requires_log(message):
+                continue
+            raw = group.raw
+            # A heartbeat that changes nothing leaves only a response to send. That is not urgent, so the group is not
+            # marked for it.
+            is_idle = message.type is _HEARTBEAT and _is_redundant(raw, message)
+            raw.step(message)
+            if message.reject_hint and message.type is _HEARTBEAT:
+                # Raft does not use `reject_hint` in a heartbeat, so the leader puts into it an index up to which every
+                # member has the log. This member may then trim its log up to there, which is work for the group.
+                group.shared_index = message.reject_hint
+                is_idle = False
+            # Most heartbeat responses cause no work either. `has_ready` says whether Raft has something to store, send
+            # or apply.
+            if not is_idle and (message.type is not _HEARTBEAT_RESPONSE or raw.has_ready()):
+                stepped[gid] = group
 
 
 def _is_redundant(raw: RawNode, beat: Message) -> bool:

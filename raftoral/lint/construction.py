@@ -56,7 +56,8 @@ def findings(project: Project, function: Function) -> tuple[list[Diagnostic], li
         model = Model(owner, names)
         # With `*` or `**`, the call may pass any field.
         has_starred = any(isinstance(each, ast.Starred) for each in call.args)
-        is_exact = all(each.arg for each in call.keywords) and not has_starred
+        has_double_starred = any(not each.arg for each in call.keywords)
+        is_exact = not (has_starred or has_double_starred)
         _report_defaults(certain if is_exact else possible, names, model, owner, call, node)
         for hook in model.hooks():
             for code, cause in _causes_in(names, hook):
@@ -89,8 +90,9 @@ def _report_defaults(
         if model.is_passed(field, call):
             continue
         is_named = isinstance(names.top(base.module, factory), Function)
-        if is_named and base is owner and call is node:
-            continue  # `raftoral.lint.uses` follows such a factory, and reports the line in it.
+        is_own_field, is_direct_call = base is owner, call is node
+        if is_named and is_own_field and is_direct_call:
+            continue
         for code, cause in _causes(names, base.module, factory, owner):
             found.report(
                 code,
@@ -106,9 +108,10 @@ def _causes_of_dump(
     """Yield (whether it certainly does, code, message) for each way in which a dump may differ between replays."""
     for outer in _serializers(project, owner):
         for serializer, code, cause in _dump_causes(names, outer, owner):
-            runs = _is_run(serializer, outer.field, call)
-            if runs is not False:
-                yield bool(runs), code, cause
+            is_called = _dump_calls(serializer, outer.field, call)
+            may_be_called = is_called is not False
+            if may_be_called:
+                yield is_called is True, code, cause
 
 
 def validators_digest(read: Sequence[Names]) -> str:
@@ -151,7 +154,8 @@ def _constructions(names: Names) -> Iterator[tuple[Class, ast.Call, ast.Call]]:
             for each in given.keywords:
                 if each.arg and isinstance(each.value, ast.Dict):
                     inner = Model(outer, names).class_of(each.arg)
-                    pending += [(inner, _as_call(node, each.value))] if inner else []
+                    if inner:
+                        pending.append((inner, _as_call(node, each.value)))
 
 
 def _as_call(node: ast.Call, data: ast.expr) -> ast.Call:
@@ -201,7 +205,7 @@ def _dump_causes(
                     yield serializer, code, f"in the serializer of `{serializer.field}`, {cause}"
 
 
-def _is_run(serializer: Serializer, field: str, dump: ast.Call) -> bool | None:
+def _dump_calls(serializer: Serializer, field: str, dump: ast.Call) -> bool | None:
     """Return whether a dump runs a serializer that is in ``field``; None if its options do not show that."""
     try:
         options = {each.arg: ast.literal_eval(each.value) for each in dump.keywords}

@@ -200,8 +200,9 @@ class Model:
         # The field's position is unknown if a library's base may have earlier fields, or an option may take it out of
         # the positional parameters.
         has_position = not (self._external_bases or options.keys() & {"init", "kw_only"})
-        count = sum(not isinstance(each, ast.Starred) for each in call.args) if has_position else 0
-        return name in keywords or any(each.name == name for each in self.members()[:count])
+        plain_arguments = [each for each in call.args if not isinstance(each, ast.Starred)]
+        by_position = len(plain_arguments) if has_position else 0
+        return name in keywords or any(each.name == name for each in self.members()[:by_position])
 
     def lines(self, bare: ast.ClassDef, positional: int) -> Iterator[tuple[str, str]]:
         """Yield (name, line to hash) for the class, each field, and each field position that matters.
@@ -210,13 +211,13 @@ class Model:
         """
         name, own = bare.name, dict(self._declared_fields(bare))
         members = {item.name: item for item in self.members()}
-        rest = copy(bare)
-        rest.body = [item for item in bare.body if item not in own.values()]
+        without_fields = copy(bare)
+        without_fields.body = [item for item in bare.body if item not in own.values()]
         # The class's own line names the fields without a constant default. So adding such a field changes that line,
         # while a field with a constant default only adds a line.
         required = sorted(key for key in own if members[key].sort in (REQUIRED, COMPUTED))
         # `normalize` turns code into one line that does not depend on its formatting.
-        yield name, f"{name} {normalize(rest)} {required}"
+        yield name, f"{name} {normalize(without_fields)} {required}"
         for key, statement in own.items():
             # The source `auto()` stays the same when its value changes, so the value is hashed too.
             auto_value = members[key].text if _is_enum_auto(statement.value) else ""
@@ -242,9 +243,8 @@ class Model:
         for statement in node.body:
             match statement:
                 case ast.AnnAssign(ast.Name(name), annotation) if name != "model_config":
-                    if not {"ClassVar", "KW_ONLY"} & {
-                        _last_name(part) for part in ast.walk(_parse_annotation(annotation))
-                    }:
+                    words = {_last_name(part) for part in ast.walk(_parse_annotation(annotation))}
+                    if words.isdisjoint({"ClassVar", "KW_ONLY"}):
                         yield name, statement
                 case ast.Assign([ast.Name(name)], value) if not name.startswith("_"):
                     if self._is_enum or _is_field_call(value):
@@ -276,10 +276,9 @@ class Model:
         )
         text = "Any" if annotation is None else ast.unparse(annotation)
         if any(item.endswith(".TypedDict") for item in self._external_bases):
-            optional = text.startswith("NotRequired[") or not (
-                total or text.startswith("Required[")
-            )
-            return Member(name, text, CONSTANT if optional else REQUIRED)
+            is_required_by_default = total and not text.startswith("NotRequired[")
+            is_required = is_required_by_default or text.startswith("Required[")
+            return Member(name, text, REQUIRED if is_required else CONSTANT)
         calls = (
             [item for item in ast.walk(annotation) if _is_field_call(item)] if annotation else []
         )

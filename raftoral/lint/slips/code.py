@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import ast
 from collections import defaultdict
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from raftoral.lint.kinds import GROUPS, Names, innermost_call
 from raftoral.lint.modules import Function, Project, arguments_of, own_nodes, per_project
@@ -32,6 +32,18 @@ if TYPE_CHECKING:
 
 Found: TypeAlias = "Iterator[tuple[ast.AST, str, str]]"
 """The node, the message and the fix of each slip."""
+
+_DEPTH_MAX: Final = 3
+"""How far `Code.steps_of` follows variables and helpers. The limit ends cycles such as ``a = b; b = a``."""
+
+
+class _Inferred(NamedTuple):
+    """The kinds that the body of a helper shows. None means unknown."""
+
+    of_call: str | None = None
+    """The kind of ``helper()``: "flow" or "set"."""
+    of_yield_from: str | None = None
+    """The kind of ``yield from helper()``: "set" if the helper is a generator that may return one."""
 
 
 class DeepNames(Names):
@@ -48,8 +60,7 @@ class DeepNames(Names):
             return "flow" if is_workflow else kind
         if kind not in (None, "generator"):
             return kind
-        kind_of_call, _ = self._inferred(function)
-        return kind_of_call or kind
+        return self._inferred(function).of_call or kind
 
     def _declared_result_kind(self, node: ast.expr | None) -> Kind | None:
         """Return the kind of ``yield from node``."""
@@ -57,33 +68,31 @@ class DeepNames(Names):
         helper = self.target(node.func) if isinstance(node, ast.Call) else None
         if kind or not isinstance(helper, Function):
             return kind
-        _, kind_returned = self._inferred(helper)
-        return kind_returned
+        return self._inferred(helper).of_yield_from
 
-    def _inferred(self, function: Function) -> tuple[str | None, str | None]:
-        """Return the kind of a call of a function, and of what its `return` statements return.
-
-        The first is "flow", "set" or None. The second is "set" for a generator that may return a set, and otherwise
-        None.
-        """
+    def _inferred(self, function: Function) -> _Inferred:
+        """Infer a helper's kinds from its `return` and `yield from` expressions, once for each project."""
         known = _inferred_kinds(self.project)
         if function not in known:
-            known[function] = None, None  # Ends recursion.
+            # A helper that calls itself finds this empty entry, which ends the recursion.
+            known[function] = _Inferred()
             names, nodes = DeepNames(self.project, function), own_nodes(function.node)
             returns = {names.kind(each.value) for each in nodes if isinstance(each, ast.Return)}
             yields = {names.kind(each.value) for each in nodes if isinstance(each, ast.YieldFrom)}
             result = "set" if "set" in returns else None
             if function.is_generator:
                 takes_steps = yields & {"flow", "effect"} or any(map(_looks_like_a_step, nodes))
-                known[function] = "flow" if takes_steps else None, result
+                known[function] = _Inferred(
+                    of_call="flow" if takes_steps else None, of_yield_from=result
+                )
             else:
                 returns_only_steps = returns and returns <= {"flow", "effect"}
-                known[function] = "flow" if returns_only_steps else result, None
+                known[function] = _Inferred(of_call="flow" if returns_only_steps else result)
         return known[function]
 
 
 @per_project
-def _inferred_kinds(_project: Project) -> dict[Function, tuple[str | None, str | None]]:
+def _inferred_kinds(_project: Project) -> dict[Function, _Inferred]:
     """Return the project's cache for `DeepNames._inferred`."""
     return {}
 
@@ -178,7 +187,11 @@ class Code:
         steps: list[Step] = []
         for source in sources:
             # One source that is no step spoils the answer. The limit on the depth ends cycles such as `a = b; b = a`.
-            if code is None or depth > 3 or not (found := code.steps_of(source, depth + 1)):
+            if (
+                code is None
+                or depth > _DEPTH_MAX
+                or not (found := code.steps_of(source, depth + 1))
+            ):
                 return []
             steps += found
         return steps
@@ -190,9 +203,10 @@ class Code:
         while isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             options[node.func.attr], node = node, node.func.value
         match self.bindings.get(getattr(node, "id", "")):
-            case [ast.Assign(_, ast.Call() as built)] if (
-                effect := self.names.effect(built) or ""
-            ) in GROUPS:
+            case [ast.Assign(value=ast.Call() as built)]:
+                effect = self.names.effect(built) or ""
+                if effect not in GROUPS:
+                    return None
                 step = step_of(effect, built)
                 return step._replace(options=step.options | options)
             case _:
@@ -220,20 +234,7 @@ class Code:
             case ast.Compare(left, _, others):
                 return [each for each in (left, *others) if each is not node]
             case ast.Match(_, cases):
-                # The alternatives of `case "a" | "b"`, but not the parts of `case ["a", "b"]`.
-                patterns = [
-                    each
-                    for case in cases
-                    for each in getattr(case.pattern, "patterns", [case.pattern])
-                    if not isinstance(
-                        case.pattern, ast.MatchClass | ast.MatchSequence | ast.MatchMapping
-                    )
-                ]
-                return [
-                    each.value if isinstance(each, ast.MatchValue) else ast.Constant(each.value)
-                    for each in patterns
-                    if isinstance(each, ast.MatchValue | ast.MatchSingleton)
-                ]
+                return [value for case in cases for value in _values_of(case.pattern)]
             case _:
                 return []
 
@@ -243,6 +244,19 @@ class Code:
         if isinstance(target, External) and target.dotted.startswith("raftoral."):
             return target.dotted.rpartition(".")[2]
         return ""
+
+
+def _values_of(pattern: ast.pattern) -> list[ast.expr]:
+    """Return the values that a pattern compares its whole subject with.
+
+    Those are "a" and "b" in ``case "a" | "b"``, but not in ``case ["a", "b"]``, which compares the subject's items.
+    """
+    alternatives = pattern.patterns if isinstance(pattern, ast.MatchOr) else [pattern]
+    return [
+        each.value if isinstance(each, ast.MatchValue) else ast.Constant(each.value)
+        for each in alternatives
+        if isinstance(each, ast.MatchValue | ast.MatchSingleton)
+    ]
 
 
 def step_of(effect: str, call: ast.Call) -> Step:

@@ -193,9 +193,12 @@ def _method_of_causes(error: BaseException, status: Finding) -> str:
     """
     seen = set[int]()
     while (cause := error.__cause__) is not None and id(cause) not in seen:
-        seen.add(id(error := cause))
+        seen.add(id(cause))
+        error = cause
         method = _method_of(cause, [frame for frame, _ in walk_tb(cause.__traceback__)])
-        for name in ("response.status_code", "status") if method else ():
+        if not method:
+            continue
+        for name in ("response.status_code", "status"):
             with suppress(Exception):  # The attribute is missing, or its property raises.
                 return method if attrgetter(name)(cause) == status else ""
     return ""
@@ -267,7 +270,8 @@ def _tenacity_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
 def _backoff_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
     """A count above 1 in backoff's frames proves a resend. Otherwise one is still possible."""
     calls = _locals_of(frames, "backoff._sync.retry", "backoff._async.retry")
-    return _recorded_if(any(each.get("tries", 1) > 1 for each in calls)) or Resend.POSSIBLE
+    has_retried = any(each.get("tries", 1) > 1 for each in calls)
+    return Resend.RECORDED if has_retried else Resend.POSSIBLE
 
 
 # ------------------------------------------------------------------ SDKs

@@ -70,16 +70,18 @@ def _is_from_signal(error: BaseException) -> bool:
     handlers = {_code_of(signal.getsignal(signal.Signals[name])) for name in _STOP_SIGNALS}
     if any(frame.f_code in handlers for frame, _ in walk_tb(error.__traceback__)):
         return True
-    last = error.__traceback__
-    if not isinstance(error, KeyboardInterrupt) or last is None:
+    innermost = error.__traceback__
+    if not isinstance(error, KeyboardInterrupt) or innermost is None:
         return False
-    while last.tb_next is not None:
-        last = last.tb_next
+    while innermost.tb_next is not None:
+        innermost = innermost.tb_next
     # Python's default handler for SIGINT is written in C, and has no frame. So look at the instruction at which the
     # exception appeared. If that is no `raise`, the handler has raised it. Under `asyncio.run`, the module
     # `asyncio.runners` raises it on the handler's behalf.
-    is_raised = last.tb_frame.f_code.co_code[last.tb_lasti] == dis.opmap["RAISE_VARARGS"]
-    return not is_raised or last.tb_frame.f_globals is vars(asyncio.runners)
+    opcode = innermost.tb_frame.f_code.co_code[innermost.tb_lasti]
+    if opcode != dis.opmap["RAISE_VARARGS"]:
+        return True
+    return innermost.tb_frame.f_globals is vars(asyncio.runners)
 
 
 def _code_of(handler: Any) -> object:

@@ -66,8 +66,8 @@ class DamagedRuns:
         if not (reporters := self._reporters()):
             return []
         # Call `_known_here` on the reporters only.
-        silent = {*self._routing.nodes()}.difference(reporters)
-        responses = await self._damaged_method.without(silent).on_all(run_id)
+        others = {*self._routing.nodes()}.difference(reporters)
+        responses = await self._damaged_method.without(others).on_all(run_id)
         views = (read_response(DamagedRunView, row) for rows in responses.values() for row in rows)
         return _oldest({(each.id, each.database): each for each in views}.values())
 
@@ -97,7 +97,8 @@ class DamagedRuns:
         kept: list[Committed] = []
         for group, by_run in by_group.items():
             if not self._routing.is_here(group):
-                kept += [s for lost in by_run.values() for s in lost if s.identity in recorded]
+                for lost in by_run.values():
+                    kept += [each for each in lost if each.identity in recorded]
                 continue
             # Wait until this node's replica has applied all that the group has committed.
             await self._routing.barrier(group)
@@ -124,8 +125,8 @@ class DamagedRuns:
         histories = {each: runs.history(reader, run.id, generation=each) for each in by_generation}
         kept = []
         for generation, steps in by_generation.items():
-            repaired = await self._given_up(run, generation, histories[generation])
-            kept += [each for each in steps if each.path not in repaired]
+            given_up = await self._given_up(run, generation, histories[generation])
+            kept += [each for each in steps if each.path not in given_up]
         return kept
 
     async def _given_up(self, run: Run, generation: int, events: list[bytes]) -> frozenset[str]:

@@ -9,7 +9,7 @@ has a `Vault` between the two, which keeps the plaintext in memory only:
 
 A *settlement* (`Settle`) is the command that appends events to a run's history. It names the history that it extends by
 a hash, its ``chain``. Suppose that the run builds a second settlement before the first has committed. It hashes the
-first one's plaintext, but the group will hash the ciphertext. So the vault translates that hash too (`_tips`).
+first one's plaintext, but the group will hash the ciphertext. So the vault translates that hash too (`_stored_chains`).
 
 To *seal* is to encrypt, to *open* is to decrypt, and a `Sealer` does both with the cluster's codec.
 """
@@ -81,7 +81,7 @@ class Vault:
         self._proposed: dict[bytes, bytes] = {}
         """The plaintext of the events that were encrypted here, by their ciphertext. When they come back as committed,
         they need no decryption."""
-        self._tips: dict[bytes, bytes] = {}
+        self._stored_chains: dict[bytes, bytes] = {}
         """At most one item: the hash of the history after the last settlement, from its plaintext form to its encrypted
         one."""
         self._opening: asyncio.Task[None] | None = None
@@ -258,16 +258,17 @@ class Vault:
         search, calls = self._run.search, self.readable
         events = [await sealer.seal_event(data, search, calls) for data in settle.events]
         # If this settlement does not follow the last one that was encrypted here, its `chain` is used as it is.
-        if settle.chain not in self._tips:
+        if settle.chain not in self._stored_chains:
             # The earlier events in `_proposed` were then probably rejected. If one does commit, it is decrypted like
             # any other.
             self._proposed.clear()
         self._proposed.update(zip(events, settle.events, strict=True))
         self.problem = ""
         # Translate the hash of the history so far. Then note both hashes as they will be after this settlement.
-        chain = self._tips.get(settle.chain, settle.chain)
-        tip = extend_chain(settle.chain, filter_history_events(settle.events))
-        self._tips = {tip: extend_chain(chain, filter_history_events(events))}
+        chain = self._stored_chains.get(settle.chain, settle.chain)
+        next_plain_chain = extend_chain(settle.chain, filter_history_events(settle.events))
+        next_stored_chain = extend_chain(chain, filter_history_events(events))
+        self._stored_chains = {next_plain_chain: next_stored_chain}
         return Settle(
             settle.run_id,
             settle.epoch,
