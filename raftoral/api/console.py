@@ -3,6 +3,9 @@
 The console is the web interface for operators. An open page polls its own URL with the header ``x-raftoral-live``, and
 gets an *update*: the same page, perhaps without its static parts.
 
+A *view* is what the node returns for a query, such as the description of a run. A caller's token has *scopes*, which
+say which *operations* of the API it may use, and whether it may see the values in a view.
+
 Invariant: pages obtain views only through `Console._read`, which redacts them for the caller.
 """
 
@@ -68,15 +71,15 @@ _MAIN_OPERATIONS: Final = {
     "schedules": "list_schedules",
     "cluster": "status",
 }
-"""The operation of the API that a caller must be allowed, to open each page. Each further read is checked too."""
+"""To open a page, a caller must be allowed this operation. Each read that the page then makes is checked too."""
 _OPERATIONS: Final = {
     "approvals": "list_approvals",
     "schedules": "list_schedules",
 }
 """The node's methods whose operation has another name than the method."""
 KNOWN: Final = "x-raftoral-known"
-"""The header with the digest of the last update that a page has. It is no ETag, which proxies change when they
-compress."""
+"""Each update has its digest in this header, and the page sends that back with its next poll. An ETag would not do,
+because proxies change it when they compress."""
 CACHE_SIZE: Final = 256
 READ_TIMEOUT_S: Final = 90.0
 _AGE_PER_DURATION: Final = 5
@@ -142,6 +145,7 @@ class Console:
         """Redirect to the page of a run. Spaces around its id are dropped, unless a run has just that id."""
         typed = request.query_params.get("id", "")
         run_id = typed.strip()
+        # An id may really start or end with a space, so first look for the run as it was typed.
         if run_id and run_id != typed:
             # If there is no such run, or the caller may not know, use the id without spaces.
             with suppress(RaftoralError):
@@ -157,20 +161,21 @@ class Console:
         """
         caller = request.state.caller = await access.caller_of(self._node, request)
         query = _query_for(caller, name, request.query_params)
-        # `BY_NAME` has the API's operations. `spec.need(target)` is the permission that one requires. If `spec.target`
-        # is set, a caller may have it for single workflows.
+        # `spec` declares an operation, and `spec.need` is the permission that it requires. If it has a `target`, that
+        # permission can be granted for one workflow: a caller who may list only `refund` can open `?workflow=refund`.
         main = BY_NAME[_MAIN_OPERATIONS.get(name, "status")].spec
         workflow = query.get("workflow", "") if main.target else ""
         caller.require(main.need(workflow))
         render, read = await self._load_renderer(), partial(self._read, request)
         variables = _common_variables(request, live=live)
-        # Templates build their links from this. Leave out `top`, the time at which an open list of runs was fixed,
-        # which only its updates send.
+        # Templates build their links from this. An open list of runs polls with `top`, a time, so that runs which start
+        # later do not shift its rows. A link must not inherit that limit.
         variables["query"] = {key: text for key, text in query.items() if key != "top"}
         # The cluster's clock may be set ahead, as in development. Every page shows its times by that clock, so it is
         # read whatever the caller's scopes.
         variables["clock"] = clock = await self._node.show_clock()
         variables["now"] += clock.offset_ms
+        # The `{id}` in the path, such as a run's id.
         subject = path_param(request) if request.path_params else ""
         variables |= await getattr(render.pages, name)(read, subject, query)
         # The list of nodes is optional on a page.
@@ -195,11 +200,13 @@ class Console:
         """
         caller: access.Caller = request.state.caller
         await self._authorize(caller, method, args, kwargs)
+        # A filter on values that the caller may not see would let it guess them.
         caller.check_filter(kwargs.get("where", ""))
-        # The entry is removed and added again, so the cache's first entry is the least recently used.
+        # The cache holds tasks, so that viewers can share a read that is still running. An entry is removed here and
+        # added again below, which keeps the least recently used one first.
         key, now = (method, args, *kwargs.items(), cache_key), time.monotonic()
         started, task = self._cache.pop(key, (now, None))
-        # The page's script sends the header `fresh` when it must not get a cached read.
+        # The page's script sends this header after an operator's action, whose effect a cached read would not show.
         wants_fresh = not max_age_s or request.headers.get("x-raftoral-fresh")
         if wants_fresh or _is_stale(task, now - started, max_age_s):
             started, task = now, asyncio.create_task(self._timed_call(method, args, kwargs))
@@ -221,8 +228,9 @@ class Console:
         self, caller: access.Caller, method: Method, args: Any, kwargs: Any
     ) -> None:
         """Raise `Forbidden` unless the caller may make the request that one of the node's methods stands for."""
-        # `method` is the name of a method of the node, the class of an operation, or a function that takes the node.
-        # Such a function needs the right to read histories.
+        # `method` has one of three forms. The class of an operation is checked as that request. The name of a node's
+        # method is checked as its operation, or needs the scope `read` if it has none. A function that takes the node
+        # is checked as the operation `history`.
         name = _OPERATIONS.get(method, method) if isinstance(method, str) else "history"
         if isinstance(method, type):
             await caller.require_for(method(*args, **kwargs), self._node._perform)  # noqa: SLF001
@@ -288,7 +296,7 @@ def _target_of(operation: str, args: Any, kwargs: Any) -> str:
     A caller's grant may be limited to such *targets*.
     """
     spec = BY_NAME[operation].spec
-    # The arguments up to the target are in the order of the operation's fields.
+    # `spec.target` names the field that holds the target. It may be passed by position, in the order of `spec.fields`.
     given = dict(zip((each.name for each in spec.fields), args, strict=False)) | kwargs
     return str(given.get(spec.target) or "")
 

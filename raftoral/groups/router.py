@@ -7,6 +7,9 @@ own group field is then unused, and holds `MANAGEMENT`, which is 0.
 
 ``group.raw`` is a group's Raft protocol state. Its method ``step`` processes one message, without I/O.
 
+A follower's plain response to a heartbeat is *deferred*: it waits to share a frame with other messages, at most until
+the next heartbeat tick. `Router.send_heartbeats` serves a node that is too busy for its regular ticks.
+
 A message whose sender does not match its connection never reaches a group. A message for a group that is not on this
 node is counted and dropped, since Raft retransmits whatever matters.
 """
@@ -63,8 +66,8 @@ class Router:
             if message.type is _SNAPSHOT:
                 snapshots.append(message)
                 continue
-            # A plain response to a heartbeat is not urgent. One with a context confirms a read, for which a caller is
-            # waiting.
+            # Before a leader serves a read, it sends a heartbeat with a `context` to confirm that it still leads. A
+            # caller waits for that, so only a response without a context is deferred.
             is_deferred = message.type is _HEARTBEAT_RESPONSE and not message.context
             out = self._deferred if is_deferred else self._out
             body = out.get(message.to)
@@ -101,6 +104,7 @@ class Router:
         ``followed`` get a heartbeat response, although this node may not have read their heartbeats yet. A leader that
         gets no responses from a majority would step down.
         """
+        # The deferred responses go along.
         out, self._deferred = self._deferred, {}
         for group in led:
             if group.raw.is_leader:
@@ -167,9 +171,10 @@ def _is_redundant(raw: RawNode, beat: Message) -> bool:
 def _requires_log(message: Message) -> bool:
     """Return whether a member with an empty log must ignore ``message``.
 
-    The node may have been a member before, and its deleted log may have counted towards commits. Its vote could then
-    elect a leader that lacks those entries, and an old leader may still send a commit index beyond its log. So it
-    must first reject an append, and then receive a snapshot.
+    Suppose that this node left the group, deleted its log, and has now been added again. Entries may have committed
+    because that log had them. With an empty log it would vote for anyone, and could elect a leader that lacks them. A
+    leader that remembers the old log may also send a commit index beyond the empty one. So the member ignores such
+    messages until it has a snapshot, which the leader sends once the member has rejected an append.
     """
     if message.type is MessageType.HEARTBEAT:
         return message.commit > 0
@@ -180,6 +185,7 @@ def _split_into_frames(body: list[Any]) -> list[Frame]:
     """Split ``[(group, message), ...]`` into frames of about `_FRAME_PAYLOAD` bytes at most, keeping the order."""
     if len(body) == 1:
         return [Frame(Kind.RAFT, MANAGEMENT, body)]
+    # `starts` has the position of each frame's first message, and `size` the bytes of the current frame so far.
     starts, size = [0], 0
     for position, (_, message) in enumerate(body):
         length = _MESSAGE_BYTES + len(message.context)

@@ -11,15 +11,14 @@ The workflow's own line looks deterministic, but gives another id in each replay
 A *model* is a class with declared fields. Its validators and serializers are checked too, which run in ``Ticket(...)``
 and in ``ticket.model_dump()``.
 
-`raftoral.lint.uses` reads only a class's own named factories, and the hashes of versions depend on that. This module
-reads the rest: lambdas, inherited and nested factories, validators and serializers. It changes no such hash.
+One case is left to `raftoral.lint.uses`: a direct call of a class whose own field has a function of the project as its
+factory. That module also selects the code that is hashed for a workflow's version, so extending it would change those
+hashes. This one reads the rest, such as lambdas, inherited and nested factories, validators and serializers.
+
+`findings` is the entry point. `validators_digest` has a separate job: it hashes the source of the validators.
 
 A *cause* is a pair such as ("RPY11", "`uuid4` returns a different id each time"). `Names` resolves a name in the source
-to a `Class` or `Function` of the project, or to something `External`.
-
-`Model` reads a class's declaration. Its ``factories`` are (declaring class, field, factory) for each default factory,
-and its ``hooks`` are the validators. A `Serializer` has the ``field`` that it is for, and its ``code``: a method, an
-expression, or a nested model. `Findings` collects diagnostics, and `findings_of` runs the lint on one function.
+to a `Class` or `Function` of the project, or to something `External`. `Model` reads the declaration of a class.
 """
 
 from __future__ import annotations
@@ -42,6 +41,7 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lint.modules import Module, Project
 
+# Pydantic's class methods that build an object.
 _BUILDERS: Final = ("model_validate", "model_validate_json", "model_construct")
 _DIFFERENT_RESULTS: Final = ("RPY10", "RPY11", "RPY12")
 """The codes for the clock, randomness and I/O."""
@@ -54,11 +54,12 @@ def findings(project: Project, function: Function) -> tuple[list[Diagnostic], li
     certain, possible = Findings(function), Findings(function)
     for owner, call, node in _constructions(names):
         model = Model(owner, names)
-        # With `*` or `**`, the call may pass any field.
+        # `Ticket(**data)` may pass the field, so that its factory never runs. The difference is then only possible.
         has_starred = any(isinstance(each, ast.Starred) for each in call.args)
         has_double_starred = any(not each.arg for each in call.keywords)
         is_exact = not (has_starred or has_double_starred)
         _report_defaults(certain if is_exact else possible, names, model, owner, call, node)
+        # The hooks are the validators and the post-init methods that a library calls.
         for hook in model.hooks():
             for code, cause in _causes_in(names, hook):
                 # Whether a validator reaches that line depends on the data, so the difference is not certain.
@@ -86,9 +87,12 @@ def _report_defaults(
 
     ``call`` shows the fields that are passed, and ``node`` is the call in the source; see `_constructions`.
     """
+    # `base` is the class that declares the field: `owner` itself, or one that it inherits from.
     for base, field, factory in model.factories():
         if model.is_passed(field, call):
             continue
+        # For `Ticket()` with `default_factory=new_id` in `Ticket` itself, `raftoral.lint.uses` reports the line in
+        # `new_id`. Do not report that twice.
         is_named = isinstance(names.top(base.module, factory), Function)
         is_own_field, is_direct_call = base is owner, call is node
         if is_named and is_own_field and is_direct_call:
@@ -106,6 +110,8 @@ def _causes_of_dump(
     project: Project, names: Names, owner: Class, call: ast.Call
 ) -> Iterator[tuple[bool, str, str]]:
     """Yield (whether it certainly does, code, message) for each way in which a dump may differ between replays."""
+    # `outer` belongs to the dumped model itself, and `serializer` may be in a model nested in it. The dump's options
+    # `include` and `exclude` name the outer field.
     for outer in _serializers(project, owner):
         for serializer, code, cause in _dump_causes(names, outer, owner):
             is_called = _dump_calls(serializer, outer.field, call)
@@ -141,6 +147,7 @@ def _constructions(names: Names) -> Iterator[tuple[Class, ast.Call, ast.Call]]:
             continue
         if isinstance(node.func, ast.Attribute) and node.func.attr in _BUILDERS:
             owner = names.target(node.func.value)
+            # `model_validate` takes the data as one argument, and `model_construct` takes keywords.
             call = (
                 _as_call(node, node.args[0])
                 if node.args
@@ -149,7 +156,8 @@ def _constructions(names: Names) -> Iterator[tuple[Class, ast.Call, ast.Call]]:
         else:
             owner, call = names.target(node.func), node
         pending = [(owner, call)] if isinstance(owner, Class) else []
-        for outer, given in pending:  # The list grows by the models that are given as dicts.
+        # `Order(ticket={"id": 1})` builds a `Ticket` too. The loop appends such nested models to the list.
+        for outer, given in pending:
             yield outer, given, node
             for each in given.keywords:
                 if each.arg and isinstance(each.value, ast.Dict):
@@ -192,6 +200,7 @@ def _dump_causes(
     """Yield each serializer whose results differ, at any depth, with a code and a message."""
     pending, seen = [outer], {owner}
     for serializer in pending:  # The list grows during iteration.
+        # The code is a nested model, a method, or an expression such as the lambda in `PlainSerializer(lambda ...)`.
         match serializer.code:
             case Class() as inner:
                 if inner not in seen:
@@ -207,15 +216,18 @@ def _dump_causes(
 
 def _dump_calls(serializer: Serializer, field: str, dump: ast.Call) -> bool | None:
     """Return whether a dump runs a serializer that is in ``field``; None if its options do not show that."""
+    # An option that is no literal, as in `model_dump(exclude=hidden)`, could have any value.
     try:
         options = {each.arg: ast.literal_eval(each.value) for each in dump.keywords}
     except ValueError, TypeError:
         return None
+    # The source of the decorator or the annotation that declares the serializer.
     declared = ast.unparse(serializer.node)
     is_json = options.get("mode") == "json" or ast.unparse(dump.func).endswith("_json")
-    # Pydantic skips such a serializer unless it dumps JSON.
+    # Pydantic skips a serializer with `when_used="json"` or `"json-unless-none"` unless it dumps JSON.
     if "when_used='json" in declared and not is_json:
         return False
+    # Both of these options leave computed fields out.
     if "computed_field" in declared and (
         options.get("exclude_computed_fields") or options.get("round_trip")
     ):
@@ -251,6 +263,7 @@ def _causes(
                         yield rule.code, f"`{ast.unparse(call.func)}` {rule.does}"
                 case Function() as function:
                     yield from _causes_in(names, function)
+                # The factory builds another model, whose own factories run for the fields that it does not pass.
                 case Class() as inner if inner is not owner:
                     model = Model(inner, names)
                     for base, field, each in model.factories():

@@ -2,14 +2,15 @@
 
 A model is a class with declared fields, such as a dataclass, a `TypedDict` or a pydantic model.
 
-A workflow version records each field individually, so that adding one with a default, reordering them or changing a
-constraint does not require a new version. Anything that does change the workflow's behaviour is still hashed:
+Each version of a workflow has hashes of the code that it uses, which reveal an edit that could break its live runs. A
+model is hashed field by field, so that adding a field with a default, reordering fields or changing a constraint does
+not require a new version. Anything that does change the workflow's behaviour is still hashed:
 
     class Order(BaseModel):
         total: int = Field(1, gt=0)    # the default 1 is hashed, and the constraint is not
         note: str = ""                 # may be added while runs are live
 
-`Model.members` and `Model.lines` serve that record. The other methods tell the lint which code a library runs when it
+`Model.members` and `Model.lines` serve those hashes. The other methods tell the lint which code a library runs when it
 builds or dumps an object. The *lineage* of a class is that class, followed by its bases in the project.
 """
 
@@ -30,11 +31,13 @@ if TYPE_CHECKING:
     from raftoral.lint.kinds import Names
     from raftoral.lint.modules import Function, Module
 
+# The values of `Member.sort`.
 REQUIRED: Final = "required"
 CONSTANT: Final = "constant"
 COMPUTED: Final = "computed"
 MEMBER: Final = "member"
 
+# The calls that declare a field in Pydantic, dataclasses, msgspec and attrs, and their keywords for a default factory.
 _FIELD_CALLS: Final = frozenset({"Field", "field", "ib", "attrib", "PrivateAttr"})
 _FACTORIES: Final = ("default_factory", "factory")
 _CONSTRAINTS: Final = frozenset(
@@ -102,7 +105,7 @@ class Model:
         decorators = {_last_name(item) for cls in self._lineage for item in cls.node.decorator_list}
         self.is_model = (
             self._is_enum
-            # Of `dataclasses` and of attrs; "s" is `@attr.s`.
+            # The class decorators of `dataclasses` and of attrs. "s" is the last name in `@attr.s`.
             or bool(decorators & {"dataclass", "define", "frozen", "mutable", "s", "attrs"})
             or any(_is_model_base(name) for name in self._external_bases)
         )
@@ -163,9 +166,11 @@ class Model:
     def _serializers_in_annotations(self) -> Iterator[Serializer]:
         """Yield the serializers and the classes that the types of the dumped fields name."""
         for name, (owner, statement) in self._fields().items():
+            # A dump leaves out a field with `Field(exclude=True)`.
             if any(ast.unparse(each) == "exclude=True" for each in ast.walk(statement)):
                 continue
             for node in ast.walk(_parse_annotation(statement.annotation)):
+                # In `Annotated[int, PlainSerializer(to_text)]`, the code is the first argument.
                 if isinstance(node, ast.Call) and _last_name(node).endswith("Serializer"):
                     yield from (Serializer(name, one, owner.module, node) for one in node.args[:1])
                 elif isinstance(node, ast.Name | ast.Attribute):
@@ -197,8 +202,8 @@ class Model:
             # `validate_by_name`. Both end in "ate_by_name".
             if not any("ate_by_name" in ast.unparse(each.node) for each in self._lineage):
                 return False
-        # The field's position is unknown if a library's base may have earlier fields, or an option may take it out of
-        # the positional parameters.
+        # `Order(1, 2)` gives the first two fields. But the positions are unknown if a base from a library may have
+        # earlier fields, or if `init=False` or `kw_only=True` may take this field out of the positional parameters.
         has_position = not (self._external_bases or options.keys() & {"init", "kw_only"})
         plain_arguments = [each for each in call.args if not isinstance(each, ast.Starred)]
         by_position = len(plain_arguments) if has_position else 0
@@ -213,8 +218,8 @@ class Model:
         members = {item.name: item for item in self.members()}
         without_fields = copy(bare)
         without_fields.body = [item for item in bare.body if item not in own.values()]
-        # The class's own line names the fields without a constant default. So adding such a field changes that line,
-        # while a field with a constant default only adds a line.
+        # The class's line lists the fields that are required or have a computed default. So adding `total: int` changes
+        # that line and its hash. Adding `note: str = ""` leaves it alone, and only adds a line for `note`.
         required = sorted(key for key in own if members[key].sort in (REQUIRED, COMPUTED))
         # `normalize` turns code into one line that does not depend on its formatting.
         yield name, f"{name} {normalize(without_fields)} {required}"
@@ -225,8 +230,9 @@ class Model:
                 f"{name}.{key}",
                 f"{name}.{key} {normalize(*_significant_parts(statement.value))} {auto_value}",
             )
-        # If fields are passed by position, their order is part of the code. A named tuple can be unpacked anywhere, so
-        # all of its positions count. The argument of `Color(1)` is a value, and no field.
+        # If the code says `Order(1, 2)`, swapping the first two fields changes its meaning, so their positions are
+        # hashed. A named tuple can be unpacked anywhere, so all of its positions count. For an enum none do, since the
+        # argument of `Color(1)` is a value.
         is_tuple = any(item.endswith(".NamedTuple") for item in self._external_bases)
         count = positional
         if is_tuple:
@@ -242,10 +248,13 @@ class Model:
         """Yield the name and the statement of each field or enum member in the body of one class."""
         for statement in node.body:
             match statement:
+                # `total: int`. Pydantic's `model_config`, a `ClassVar` and the marker `_: KW_ONLY` look alike, but are
+                # no fields.
                 case ast.AnnAssign(ast.Name(name), annotation) if name != "model_config":
                     words = {_last_name(part) for part in ast.walk(_parse_annotation(annotation))}
                     if words.isdisjoint({"ClassVar", "KW_ONLY"}):
                         yield name, statement
+                # Without an annotation: `RED = 1` in an enum, or `total = attr.ib()`.
                 case ast.Assign([ast.Name(name)], value) if not name.startswith("_"):
                     if self._is_enum or _is_field_call(value):
                         yield name, statement
@@ -276,9 +285,11 @@ class Model:
         )
         text = "Any" if annotation is None else ast.unparse(annotation)
         if any(item.endswith(".TypedDict") for item in self._external_bases):
+            # A key that may be missing counts as a field with a constant default.
             is_required_by_default = total and not text.startswith("NotRequired[")
             is_required = is_required_by_default or text.startswith("Required[")
             return Member(name, text, REQUIRED if is_required else CONSTANT)
+        # The default may be in the value, or in the annotation, as in `Annotated[int, Field(default=1)]`.
         calls = (
             [item for item in ast.walk(annotation) if _is_field_call(item)] if annotation else []
         )
@@ -300,6 +311,8 @@ class Model:
             return not any(isinstance(item, ast.Name) for item in ast.walk(factory.body))
         target = self._top.top(owner.module, factory)
         if isinstance(target, Class):
+            # `default_factory=Address` is constant if all fields of `Address` have constant defaults. The test for
+            # `owner` keeps a class that is its own factory from recursing.
             inner = Model(target, self._top)
             return target is not owner and all(item.sort == CONSTANT for item in inner.members())
         return _last_name(factory) in _EMPTY_VALUE_FACTORIES
@@ -399,6 +412,7 @@ def positional_counts(code: Sequence[ast.AST]) -> dict[str, int]:
                 counts[name] = max(
                     counts.get(name, 0), sys.maxsize if is_unbounded else len(arguments)
                 )
+                # `map(Order, ids, totals)` calls `Order` with positional arguments that are not counted here.
                 if isinstance(node, ast.Call) and name in _CALLERS and first != "cls":
                     counts[first] = sys.maxsize
             case _:

@@ -55,6 +55,7 @@ class DeepNames(Names):
     def _result_kind(self, function: Function) -> Kind | None:
         """Return the kind of ``function(...)``."""
         kind = super()._result_kind(function)
+        # A decorator may change what a call returns, so the body proves nothing. But a workflow is always a flow.
         if function.node.decorator_list and kind == "generator":
             is_workflow = decorated_as(function, self) == "workflow"
             return "flow" if is_workflow else kind
@@ -81,11 +82,13 @@ class DeepNames(Names):
             yields = {names.kind(each.value) for each in nodes if isinstance(each, ast.YieldFrom)}
             result = "set" if "set" in returns else None
             if function.is_generator:
+                # A generator is a flow if it delegates to an effect or a flow, or if it is written like one.
                 takes_steps = yields & {"flow", "effect"} or any(map(_looks_like_a_step, nodes))
                 known[function] = _Inferred(
                     of_call="flow" if takes_steps else None, of_yield_from=result
                 )
             else:
+                # A plain function such as `def pay(): return Compute(...)` is used like a flow: `yield from pay()`.
                 returns_only_steps = returns and returns <= {"flow", "effect"}
                 known[function] = _Inferred(of_call="flow" if returns_only_steps else result)
         return known[function]
@@ -145,6 +148,7 @@ class Code:
         for node in self.nodes:
             if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
                 self.bindings.setdefault(node.id, []).append(self.parents[node])
+            # `except ... as name` and `case ... as name` bind a variable without a `Name` node.
             elif isinstance(node, ast.ExceptHandler | ast.MatchAs) and node.name:
                 self.bindings.setdefault(node.name, []).append(node)
 
@@ -175,7 +179,8 @@ class Code:
                     return [step]
                 if isinstance(helper := self.names.target(call.func), Function):
                     code = Code.of(self.names.project, helper)
-                    # Otherwise the helper may also fall off its end, and return None.
+                    # A helper that does not end with `return` may fall off its end and give None, so it has no known
+                    # sources.
                     if isinstance(helper.node.body[-1], ast.Return):
                         sources = [each for each in code.nodes if isinstance(each, ast.Return)]
             case ast.Assign() | ast.AnnAssign() | ast.NamedExpr() | ast.Return():
@@ -186,7 +191,8 @@ class Code:
                 pass
         steps: list[Step] = []
         for source in sources:
-            # One source that is no step spoils the answer. The limit on the depth ends cycles such as `a = b; b = a`.
+            # After `x = yield from Compute(...)` and a later `x = 0`, `x` need not be the result of a step. So every
+            # source must be one.
             if (
                 code is None
                 or depth > _DEPTH_MAX
@@ -200,6 +206,7 @@ class Code:
         """Return the step of ``group.tolerate(...)``, if ``group`` is assigned once, to a `Parallel` or the like."""
         options: dict[str, ast.Call] = {}
         node: ast.expr = call
+        # Collect the options in `group.tolerate(1).enough(2)`, from right to left, until `node` is `group`.
         while isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             options[node.func.attr], node = node, node.func.value
         match self.bindings.get(getattr(node, "id", "")):
@@ -217,12 +224,14 @@ class Code:
         match parent := self.parents.get(node):
             case ast.If(test) | ast.While(test) | ast.IfExp(test) | ast.Assert(test):
                 return test is node
+            # `not x`, `bool(x)`, and the guard in `case ... if x`.
             case ast.UnaryOp(ast.Not()) | ast.Call(ast.Name("bool")) | ast.match_case():
                 return True
             case ast.BoolOp(_, values):
                 # In `a or b`, the truth of `b` is tested only if that of the whole expression is.
                 return node is not values[-1] or self.is_tested(parent)
             case _:
+                # The filter in `[... for each in items if x]`.
                 return isinstance(parent, ast.comprehension) and node in parent.ifs
 
     def compared_with(self, node: ast.AST) -> list[ast.expr]:
@@ -261,7 +270,7 @@ def _values_of(pattern: ast.pattern) -> list[ast.expr]:
 
 def step_of(effect: str, call: ast.Call) -> Step:
     """Take a chain such as ``Compute(...).retry(3)`` apart."""
-    # `first` is the call of the effect's class, at the start of the chain.
+    # `first` is the call of the effect's class. Walk from the last option back to it.
     first, options = innermost_call(call), {}
     while (
         call is not first

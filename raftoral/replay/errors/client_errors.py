@@ -51,7 +51,8 @@ UNEXPLAINED: Final = "unexplained"
 """The attempt may have taken effect, and another one would fail in the same way. Only `Client.kind_rows` have it."""
 
 Finding: TypeAlias = str | int
-"""A constant from above, or an HTTP status, which the table's reader judges. Empty if a row does not apply."""
+"""A constant from above, or an HTTP status. A row that returns "" does not apply, and the row of the exception's base
+class is tried next."""
 
 Rows: TypeAlias = "Mapping[str, Finding | Callable[[Any], Finding]]"
 """The finding for each exception class, by its name, or a function that derives the finding from the exception."""
@@ -62,13 +63,15 @@ _NO_ROWS: Final[Rows] = {}
 class Resend(IntEnum):
     """Whether an earlier request, which may have done the work, has preceded the one that failed."""
 
+    # A higher value means more doubt, so `max` combines several pieces of evidence.
     NONE = 0
     POSSIBLE = 1
-    """The library does not say. A temporary refusal then proves nothing, since libraries resend during outages."""
+    """The library does not say. Libraries resend during outages, so a temporary refusal may be that of a resend."""
     RECORDED = 2
-    """No refusal proves anything, since it may be a consequence of the earlier request."""
+    """The library has resent the request. A refusal such as "already exists" may then be caused by the first one."""
     REDIRECTED = 3
-    """Likewise, and a refusal is not even that of the same request: the server has pointed to another."""
+    """The server has redirected the request, as from ``POST /orders`` to ``GET /orders/7``. If that GET fails with 404,
+    the order may still have been created."""
 
 
 def _unrecorded(_error: Any, _frames: Sequence[FrameType]) -> Resend:
@@ -89,13 +92,14 @@ class Client(NamedTuple):
     """The rows of one library."""
 
     rows: Rows = _NO_ROWS
-    """For the outcome, which a stored failure has and workflow code can read, and for the kind."""
+    """The rows that decide the outcome, and also the kind unless ``kind_rows`` do."""
     kind_rows: Rows = _NO_ROWS
-    """Only for the kind. They are tried first."""
+    """The rows that decide only the kind. Changing them changes no outcome, which workflow code can read."""
     resend: Callable[[Any, Sequence[FrameType]], Resend] = _unrecorded
     """Whether an earlier request has preceded an error that has passed through these frames."""
     readers: tuple[str, ...] = ()
-    """The functions that run only after a request was sent. Any error inside them means a lost response."""
+    """The library's functions that read a response, such as ``requests.models.json``. An error inside one of them
+    comes after the request was sent."""
 
 
 def name_of(frame: FrameType) -> str:
@@ -146,7 +150,11 @@ _REDIRECTS_AFTER_WORK: Final = (301, 302, 303)
 
 
 def _resend_after(responses: Iterable[tuple[str, int]]) -> Resend:
-    """Judge the method and the status of each response that a client has followed, or answered with credentials."""
+    """Return what the earlier responses of one call say about a resend. Each is (request's method, response's status).
+
+    After ``("POST", 303)``, the POST may have been carried out. After ``("POST", 307)``, or a 401 that asks for
+    credentials, the client has sent the POST again, and we cannot tell whether the first one did any work.
+    """
     # A safe method does no work, so it does not matter how often that was sent.
     statuses = {status for method, status in responses if method.upper() not in _SAFE_METHODS}
     if not statuses.isdisjoint(_REDIRECTS_AFTER_WORK):
@@ -165,17 +173,20 @@ def redirects_of(error: Any, finding: Finding, frames: Sequence[FrameType]) -> R
     A request whose method is not known may have been an unsafe one.
     """
     responses = []
+    # The error itself reports a redirect that the client has not followed.
     if finding in _REDIRECTS_AFTER_WORK:
         method = _method_of(error, frames) or _method_of_causes(error, finding)
         responses.append((method, int(finding)))
-    with suppress(Exception):  # It has no response in the manner of httpx and requests.
+    # httpx and requests list the redirects that they have followed in `response.history`. Other errors lack it.
+    with suppress(Exception):
         responses += [(each.request.method, each.status_code) for each in error.response.history]
     return _resend_after(responses)
 
 
 def _method_of(error: Any, frames: Sequence[FrameType]) -> str:
     """Return the method of the request that has failed, or an empty string."""
-    # The attributes of httpx and requests, and that of aiohttp. The errors of urllib and botocore have none.
+    # httpx and requests have the first attribute, and aiohttp the second. The errors of urllib and botocore have
+    # neither, so their frames are searched.
     for name in ("response.request.method", "request_info.method"):
         with suppress(Exception):  # The attribute is missing, or its property raises.
             return str(attrgetter(name)(error))
@@ -187,9 +198,11 @@ def _method_of(error: Any, frames: Sequence[FrameType]) -> str:
 
 
 def _method_of_causes(error: BaseException, status: Finding) -> str:
-    """Return the method of the request whose error, with that status, ``error`` was raised from.
+    """Return the HTTP method that the chain of ``__cause__`` shows for a response with this ``status``, or "".
 
-    An error that was only being handled, or has another status, may be that of an earlier request.
+    Suppose that an SDK does ``raise ApiError(302) from http_error``. Only ``http_error`` knows the method. If its
+    status is not 302, it may belong to an earlier request, so it is not used. For that reason too, ``__context__`` is
+    not followed.
     """
     seen = set[int]()
     while (cause := error.__cause__) is not None and id(cause) not in seen:
@@ -227,7 +240,10 @@ def _aiohttp_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
 
 
 def _requests_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
-    """Besides redirects, requests may have got its response from the resend of a ``Retry`` adapter."""
+    """Besides redirects, requests may have got its response from the resend of a ``Retry`` adapter.
+
+    ``hist`` is the local variable in which requests collects the responses that have redirected it.
+    """
     calls = _locals_of(frames, "requests.sessions.resolve_redirects")
     responses = [response for each in calls for response in each["hist"]]
     retries = ()
@@ -297,7 +313,8 @@ def _aws_resend(error: Any, _frames: Sequence[FrameType]) -> Resend:
 
 def _classify_stripe(error: Any) -> Finding:
     """Classify an error of Stripe's SDK, which resends a request after a lost response and reports only the last."""
-    # So a conflict or a server's error may be the echo of an earlier request that has worked.
+    # Suppose that the first request has charged the card, and its response was lost. A 409 or a 500 for the resend then
+    # does not show that nothing was charged.
     return INDETERMINATE if error.http_status in (409, 500) else status_finding(error.http_status)
 
 
@@ -307,7 +324,7 @@ def _stripe_unreadable(error: Any) -> str:
 
 
 def _model_stream_error(error: Any) -> str:
-    """Classify an error event in a model's stream, whose HTTP status is that of a success."""
+    """Classify an error in the streamed response of a language model. It comes after the HTTP status 200."""
     if getattr(error, "status_code", 200) != 200 or not isinstance(error.body, dict):
         return ""
     kind = error.body.get("error", error.body).get("type")
@@ -335,6 +352,7 @@ _GRPC_STATUSES: Final = {
 
 
 def _classify_grpc(error: Any) -> str:
+    """Return the finding for the outcome of a gRPC call. ``RST_STREAM`` means that its HTTP/2 stream was reset."""
     code, details = error.code().name, error.details() or ""
     # Even `UNAVAILABLE` does not prove that the request was never sent. A server can pass on the status and the text of
     # its own failure to connect, after it has done some of the work.
@@ -346,10 +364,15 @@ def _classify_grpc(error: Any) -> str:
 
 
 def _grpc_status(error: Any) -> Finding:
-    """Classify a code of gRPC. The library itself reports a message that is too large as ``RESOURCE_EXHAUSTED``."""
+    """Return the finding for the kind of a gRPC error: usually the HTTP status that matches its code.
+
+    ``RESOURCE_EXHAUSTED`` usually means "try later". But gRPC also uses it for a message that is too large, so the text
+    is checked first.
+    """
     details = error.details() or ""
     if re.search("(CLIENT: Sent|SERVER: Received) message larger", details):
-        # A request was too large. But it may be one that the server has made, after some of the work.
+        # A request was too large, and would be so again. It need not be ours: the server may have done some of the
+        # work, and then passed on the error of a request of its own.
         return UNEXPLAINED
     if re.search("RST_STREAM|message larger than max|metadata size exceeds", details):
         return UNKNOWN
@@ -400,7 +423,7 @@ def _sqlite_conflict(error: Any) -> str:
 
 
 def _redis_refusal(error: Any) -> str:
-    """Classify a reply with which Redis refuses a command for now. A pipeline has executed its other commands."""
+    """Return `UNREACHED` if Redis refuses a command for now, unless in a pipeline, whose other commands have run."""
     is_refusal = str(error).startswith(("BUSY ", "CLUSTERDOWN ", "TRYAGAIN ")) or any(
         kind.__name__ in ("ClusterDownError", "ReadOnlyError", "TryAgainError")
         for kind in type(error).__mro__
@@ -431,7 +454,8 @@ _HTTPX: Final = Client(
     readers=("httpx._models.json", "httpx2._models.json"),
 )
 _MODEL_API: Final = Client(
-    # A timeout is classified by its cause, which shows whether a connection was made.
+    # For the SDKs of OpenAI and Anthropic. `APITimeoutError` alone does not show whether a connection was made.
+    # `FAILED` leaves that to the error of httpx that has caused it.
     _rows(APIStatusError=_classify_response, APITimeoutError=lambda _: FAILED),
     kind_rows=_rows(APIError=_model_stream_error),
     resend=_model_api_resend,
@@ -475,7 +499,8 @@ CLIENTS: Final[Mapping[str, Client]] = {
     "imaplib": Client(_rows(unknown="abort"), resend=_never),
     "smtplib": Client(
         _rows(unknown="SMTPServerDisconnected", unreached="SMTPConnectError"),
-        # Not their base class, which is also raised for a reply to QUIT, after the mail is sent.
+        # These classes are listed one by one. Their common base is also raised for a reply to QUIT, when the mail has
+        # already been sent.
         kind_rows=_rows(
             SMTPAuthenticationError=_classify_smtp,
             SMTPDataError=_classify_smtp_data,
@@ -522,7 +547,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
         _rows(RpcError=_classify_grpc), kind_rows=_rows(RpcError=_grpc_status), resend=_never
     ),
     **dict.fromkeys(("httpcore", "httpcore2", "httpx", "httpx2"), _HTTPX),
-    # Its ConnectionError wraps an error of urllib3, which decides the finding.
+    # `requests.ConnectionError` has no row. It wraps an error of urllib3, which decides the finding.
     "requests": Client(
         _rows(
             unknown="Timeout ChunkedEncodingError ContentDecodingError",
@@ -532,7 +557,8 @@ CLIENTS: Final[Mapping[str, Client]] = {
         resend=_requests_resend,
         readers=("requests.models.json",),
     ),
-    # It reports a connection that breaks behind a proxy as a ProxyError, so its readers decide.
+    # urllib3 also raises `ProxyError` if a connection through a proxy breaks while it waits for the response. The
+    # traceback then has one of the `readers`, which shows that the request was sent.
     "urllib3": Client(
         _rows(
             unknown="TimeoutError ProtocolError",

@@ -1,12 +1,15 @@
 """Reports the runs whose commits a database has lost, and decides when such a loss counts as repaired.
 
-A failover of the application's database loses the debit that transfer-7 has committed. The run is *damaged*: its
-history has a step whose *row*, the record that it commits with its SQL, is missing. `raftoral.transactions.loss_report`
-finds such steps, but only on nodes that have the database. `raftoral show` and `raftoral attention` must name the run
-on any node, so `DamagedRuns.find` asks the nodes that warn of a loss.
+A transactional step commits a marker, its *row*, together with its SQL. Suppose that a failover of the application's
+database loses the debit that the run transfer-7 has committed. The run is then *damaged*: its history says that the
+step succeeded, but the row is missing. Only the nodes that have this database can notice that, and they raise a
+warning. Operators may ask any node about the run, so `DamagedRuns.find` asks those that warn.
 
-An operator may give the debit up: they cancel the transfer, and skip the debit's compensation. The row then stays
-missing for good. `DamagedRuns.unrepaired` drops such a step once its saga has compensated, so that the warning ends.
+An operator may give the debit up. They cancel the transfer, which undoes its steps by running their *compensations*,
+and they skip that of the debit, since there is nothing to refund. The row then stays missing for good.
+`DamagedRuns.unrepaired` drops such a step once the run has compensated, so that the warning ends.
+
+A *generation* is one of a run's numbered histories. Each retry or `ContinueAsNew` starts the next.
 
 Call all methods on the node's loop.
 """
@@ -56,6 +59,7 @@ class DamagedRuns:
         """
         self._routing, self._watches = routing, watches
         self._inspect_run, self._reporters = inspect_run, reporters
+        # This makes `_known_here` callable from other nodes.
         self._damaged_method = routing.serve_plain("run.damaged", self._known_here)
 
     async def find(self, run_id: str = "") -> list[DamagedRunView]:
@@ -69,16 +73,18 @@ class DamagedRuns:
         others = {*self._routing.nodes()}.difference(reporters)
         responses = await self._damaged_method.without(others).on_all(run_id)
         views = (read_response(DamagedRunView, row) for rows in responses.values() for row in rows)
+        # Two reporters may know of the same loss.
         return _oldest({(each.id, each.database): each for each in views}.values())
 
     async def _known_here(self, run_id: str) -> Any:
         """Return the fields of each loss that this node has found, as its response to `find` on any node."""
-        # A watch stands for one table. Its `damaged` has the losses that were found there, by run id.
+        # A watch checks one table of rows. Its `damaged` has the losses that were found there, by run id.
         tables = [watch.damaged for watch in self._watches.by_table.values()]
         if run_id:
             views = [each[run_id] for each in tables if run_id in each]
         else:
-            # A list leaves out the SQL statement that repairs each run.
+            # `insert` is the SQL that restores the row once an operator has redone the step. Only the view of a single
+            # run has it.
             views = [replace(view, insert="") for each in tables for view in each.values()]
         return [[*astuple(each)] for each in _oldest(views)]
 
@@ -87,8 +93,8 @@ class DamagedRuns:
     ) -> list[Committed]:
         """Return those ``steps`` that their runs still rely on. All of them lack their rows.
 
-        This node cannot judge a step in a Raft group that it does not store. Such a step is kept if its identity is in
-        ``recorded``, the list of lost steps that the nodes keep in the table itself.
+        A run is stored in a Raft group, and this node can judge only the runs of the groups that it has. For any other
+        step it trusts ``recorded``, the identities of the lost steps that the nodes have noted in the database.
         """
         by_group: dict[GroupId, dict[RunId, list[Committed]]] = defaultdict(dict)
         for each in steps:
@@ -111,15 +117,15 @@ class DamagedRuns:
         self, reader: Reader, run: Run, lost: list[Committed]
     ) -> list[Committed]:
         """Return those ``lost`` steps of one run that it still relies on."""
-        # Sort the steps by the *generation* that has them: a run starts a new, numbered history with each retry or
-        # `ContinueAsNew`. A step's `identity` stays the same while its run continues, and its `lineage` tells that run
-        # from others with the same id. A step that no generation has is dropped, since a restored cluster may have the
-        # run without it.
+        # Find the generation whose history has each step. A step's `identity` does not change when a retry carries it
+        # into the current one.
         current = {each.identity for each in committed_steps.of_run(reader, run)}
         by_generation: dict[int, list[Committed]] = defaultdict(list)
         for each in lost:
             if each.identity in current:
                 by_generation[run.generation].append(each)
+            # The step is in an earlier generation. `lineage` tells this run from an older one with the same id. A step
+            # that fits neither case is dropped: after a restore from a backup, the run may not have it.
             elif each.lineage == lineage.of_run(run) and each.last_generation < run.generation:
                 by_generation[each.last_generation].append(each)
         histories = {each: runs.history(reader, run.id, generation=each) for each in by_generation}
@@ -130,12 +136,17 @@ class DamagedRuns:
         return kept
 
     async def _given_up(self, run: Run, generation: int, events: list[bytes]) -> frozenset[str]:
-        """Return the steps whose compensation was skipped, and whose saga has compensated. That takes a replay."""
+        """Return the paths of the steps that an operator has given up, in the generation that has these ``events``.
+
+        Skipping a step's compensation is not enough, because the run may still complete and so rely on the step. Its
+        *saga*, the block of steps that are undone together, must also have compensated.
+        """
         if not (skipped := committed_steps.skipped(events)):
             return skipped
         has_ended = not run.live or generation < run.generation
         if generation < run.generation:
-            # Replay an earlier generation with the version of the code on which it started.
+            # Replay an earlier generation with the code on which it started, which its first event names by a version
+            # and a hash.
             started: Any = decode(events[0])
             run = run._replace(version=started.version, meaning_hash=started.meaning_hash)
         try:
@@ -143,7 +154,9 @@ class DamagedRuns:
             unwound: set[str] = await self._inspect_run(
                 run, events, attrgetter("compensations.unwound")
             )
-        except RunConflict, UnknownDefinition:  # The code of an ended history may be gone.
+        except RunConflict, UnknownDefinition:
+            # No replay is possible, as when the code is gone. For an ended history the skip alone must do, or the
+            # warning might never end. A live run keeps its warning.
             return skipped if has_ended else frozenset()
         return skipped & unwound
 

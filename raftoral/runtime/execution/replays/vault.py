@@ -1,6 +1,6 @@
 """Decrypts the stored events of one encrypted run, and encrypts its new ones.
 
-The group stores only the ciphertext of an encrypted run, and the run's state machine (`RunOwner`) works only on
+A Raft group stores only the ciphertext of an encrypted run, and the run's state machine (`RunOwner`) works only on
 plaintext. That machine is synchronous, but the application's codec may have to await a key service. So each such run
 has a `Vault` between the two, which keeps the plaintext in memory only:
 
@@ -9,7 +9,10 @@ has a `Vault` between the two, which keeps the plaintext in memory only:
 
 A *settlement* (`Settle`) is the command that appends events to a run's history. It names the history that it extends by
 a hash, its ``chain``. Suppose that the run builds a second settlement before the first has committed. It hashes the
-first one's plaintext, but the group will hash the ciphertext. So the vault translates that hash too (`_stored_chains`).
+first one's plaintext, but the group will hash the ciphertext. So the vault translates that hash too.
+
+A step's *call* is its activity with its arguments, in packed form. When a failed run is retried, calls are compared to
+find the steps that need not run again. `Vault.call` and `Vault.plain_call` translate them for that comparison.
 
 To *seal* is to encrypt, to *open* is to decrypt, and a `Sealer` does both with the cluster's codec.
 """
@@ -66,12 +69,13 @@ class Vault:
     def __init__(self, sealer: Sealer, run: Run, on_decrypted: Callable[[], None]) -> None:
         """``on_decrypted`` is called when a background decryption ends, to prompt another `ensure_decrypted`."""
         self.backlog: deque[Committed | Parked] = deque()
-        """The inputs for the run's state machine that wait, in order, until their events are decrypted."""
+        """What the run's state machine has yet to be told, in order. It waits here until its events are decrypted."""
         self.problem = ""
         """The codec's last error message; empty once it works again."""
         self.sealer = sealer
         self.readable: ReadableCalls | None = None
-        """The calls that stay in plaintext, because the run recorded them before a retry made it encrypted."""
+        """A run can start unencrypted, and become encrypted when it is retried. These are the calls from before that,
+        which stay in plaintext."""
         self._run = run
         self._on_decrypted = on_decrypted
         self._plain: dict[bytes | Sealed, Any] = {}
@@ -82,8 +86,8 @@ class Vault:
         """The plaintext of the events that were encrypted here, by their ciphertext. When they come back as committed,
         they need no decryption."""
         self._stored_chains: dict[bytes, bytes] = {}
-        """At most one item: the hash of the history after the last settlement, from its plaintext form to its encrypted
-        one."""
+        """Maps the ``chain`` that the run will compute after the last settlement to the one that the group will
+        compute. It has at most one item."""
         self._opening: asyncio.Task[None] | None = None
         """The decryption in the background, if any. There is one at a time."""
         self._sealing: asyncio.Task[None] | None = None
@@ -125,7 +129,7 @@ class Vault:
         Returns None if the codec may await, there are too many values, or ``work`` fails. The caller then repeats
         the work in a task, which reports any error.
         """
-        # A variant that never awaits. It is None if the application's codec may.
+        # `immediate` is a sealer that never awaits. There is none if the application's codec may await.
         sealer = self.sealer.immediate
         if sealer is None or count > INLINE_MAX:
             return None
@@ -143,7 +147,8 @@ class Vault:
 
         Returns None in any other case, or if earlier events still wait in the backlog.
         """
-        # `is_beside`: the event is stored outside the history, as a heartbeat is; see `release`.
+        # An event that is stored *beside* the history, such as a heartbeat, must be discarded after use (`release`).
+        # That is left to the general path.
         if self.backlog or len(stored) != 1 or is_beside(stored[0]):
             return None
         if (plain := self._proposed.pop(stored[0], None)) is None:
@@ -192,13 +197,19 @@ class Vault:
         return deepcopy(self._plain[stored]) if type(stored) is Sealed else stored
 
     def token(self, stored: str) -> str:
-        """Return the plaintext of a callback's token that has been decrypted."""
+        """Return the plaintext of a callback's token, the secret with which an outside caller completes a step.
+
+        If the stored token has an encrypted part, that must have been decrypted.
+        """
         sealed = stored_tokens.ciphertext(stored)
         # The token is the second item of the encrypted value.
         return stored if sealed is None else str(self._plain[sealed][1])
 
     def stored_reason(self, plain: str) -> str:
-        """Return the encrypted form that the history has of a cancellation's reason, or "" if it has none such."""
+        """Return the ciphertext that the history has for the cancellation with the reason ``plain``, or "".
+
+        The run uses it to propose the same cancellation again, without waiting for the codec.
+        """
         for stored, event in self._plain.items():
             is_cancel = type(stored) is bytes and is_kind(stored, CancelRequested)
             if is_cancel and cast("CancelRequested", decode(event)).reason == plain:
@@ -216,9 +227,11 @@ class Vault:
         return self.sealer.bare(plain)
 
     def plain_call(self, stored: bytes) -> bytes:
-        """Return the plaintext of the stored call of a step that a retry has dropped; empty if there is none."""
+        """Return the plaintext of the call that a step made before the run was retried; empty if it is not known."""
+        # A call from before the run became encrypted is plaintext already.
         if self.readable and self.readable.has(stored) and not may_be_sealed(stored):
             return stored
+        # Any other is a packed `Sealed`. Look up its decrypted value, and pack that.
         sealed: Any = unpack_trusted(stored) if may_be_sealed(stored) else None
         return pack(self._plain[sealed], floats=True) if sealed in self._plain else b""
 
@@ -254,17 +267,17 @@ class Vault:
 
     async def _encrypt(self, settle: Settle, sealer: Sealer) -> Settle:
         """Return a settlement with its events encrypted, and its history digest (``chain``) translated to match."""
-        # These stay in plaintext: the checkpoints by which runs are searched, and the `readable` calls.
+        # Two things stay in plaintext: the workflow's variables by which runs are searched, and the `readable` calls.
         search, calls = self._run.search, self.readable
         events = [await sealer.seal_event(data, search, calls) for data in settle.events]
-        # If this settlement does not follow the last one that was encrypted here, its `chain` is used as it is.
         if settle.chain not in self._stored_chains:
-            # The earlier events in `_proposed` were then probably rejected. If one does commit, it is decrypted like
-            # any other.
+            # This settlement does not extend the last one that was encrypted here, so events that are still in
+            # `_proposed` were probably rejected. If one does commit, it is decrypted like any other.
             self._proposed.clear()
         self._proposed.update(zip(events, settle.events, strict=True))
         self.problem = ""
-        # Translate the hash of the history so far. Then note both hashes as they will be after this settlement.
+        # Only a `chain` that follows the last settlement needs translating. Then note both hashes as they will be after
+        # this one.
         chain = self._stored_chains.get(settle.chain, settle.chain)
         next_plain_chain = extend_chain(settle.chain, filter_history_events(settle.events))
         next_stored_chain = extend_chain(chain, filter_history_events(events))
@@ -284,7 +297,8 @@ class Vault:
 async def with_sealed_input(sealer: Sealer, settle: Settle) -> Settle | RaftoralError:
     """Encrypt the last event of a settlement with which an unencrypted run continues as new.
 
-    That event has the input of the next history, which will be encrypted. An error is returned and not raised.
+    To *continue as new* is to end a history and start another with a new input. If the next history will be encrypted,
+    its input must be so too, and that input is in this event. An error is returned and not raised.
     """
     *others, last = settle.events
     try:
