@@ -53,16 +53,17 @@ def construct(value: Any, kind: Any, layout: Layout, read: raw.Read) -> Any:
     """Return an object of the class ``kind``, or raise `ValueMismatch`."""
     data, kinds = _by_key(value, kind, layout), field_types(kind)
     # The fields as dataclasses or attrs describe them, for their `init` and `converter`.
-    own = {each.name: each for each in _library_fields(layout.kind)}
+    library_fields = {each.name: each for each in _library_fields(layout.kind)}
     given = {}
     # In a class that is stored as a list, msgspec's tag comes before the fields.
-    for at, field in enumerate(layout.fields, len(layout.constants)):
-        name, step = field.attribute, f"[{at}]" if layout.positional else f".{field.key}"
+    for index, field in enumerate(layout.fields, len(layout.constants)):
+        name = field.attribute
+        place = f"[{index}]" if layout.positional else f".{field.key}"
         if field.key in data:
-            has_converter = getattr(own.get(name), "converter", None)
+            has_converter = getattr(library_fields.get(name), "converter", None)
             convert = _for_converter if has_converter else _read_field
-            given[name] = at_place(step, convert, data[field.key], kinds[name], read)
-        elif field.default is REQUIRED and getattr(own.get(name), "init", True):
+            given[name] = at_place(place, convert, data[field.key], kinds[name], read)
+        elif field.default is REQUIRED and getattr(library_fields.get(name), "init", True):
             raise ValueMismatch(f"Object missing required field `{field.key}`")
     # The values of the `InitVar`s, for `__post_init__`.
     arguments = []
@@ -76,15 +77,17 @@ def construct(value: Any, kind: Any, layout: Layout, read: raw.Read) -> Any:
     try:
         built = _initialize(layout, given, arguments)
     except (Exception, SystemExit) as error:  # The application's class may raise anything.
-        name = "" if isinstance(error, ValueError | TypeError) else f"{type(error).__name__}: "
-        raise ValueMismatch(f"{name}{error}") from None
-    _check_initialized(built, own, kinds)
+        prefix = "" if isinstance(error, ValueError | TypeError) else f"{type(error).__name__}: "
+        raise ValueMismatch(f"{prefix}{error}") from None
+    _check_initialized(built, library_fields, kinds)
     return built
 
 
-def _check_initialized(built: Any, own: Mapping[str, Any], kinds: Mapping[str, Any]) -> None:
+def _check_initialized(
+    built: Any, library_fields: Mapping[str, Any], kinds: Mapping[str, Any]
+) -> None:
     """Check the fields that an initializer sets: those with ``init=False``, or with a converter."""
-    for name, each in own.items():
+    for name, each in library_fields.items():
         if not each.init and not hasattr(built, name):
             raise ValueMismatch(f"Object missing required field `{name}`")
         if getattr(each, "converter", None):
@@ -210,7 +213,8 @@ def construct_one_of(value: Any, records: Sequence[Any], read: raw.Read) -> Any:
 def _refusal(records: Sequence[Any], errors: list[ValueMismatch]) -> ValueMismatch:
     """Return the error of the only class that has refused a field's value, or else the reasons of all classes."""
     # An error with a `place` is about a field's value. One without is about the whole, as for a missing field.
-    if len(closest := [each for each in errors if each.place] or errors) == 1:
+    closest = [each for each in errors if each.place] or errors
+    if len(closest) == 1:
         return closest[0]
     pairs = zip(records, errors, strict=True)
     return ValueMismatch(

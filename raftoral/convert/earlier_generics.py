@@ -78,8 +78,8 @@ def inherited_types(kind: type, hints_of: HintsOf) -> dict[str, Any]:
     for base in kind.__mro__:
         for generic in vars(base).get("__orig_bases__", ()):
             if _arguments_of(generic):
-                own = hints_of(typing.get_origin(generic))
-                hints |= {name: with_arguments(hints[name], generic) for name in own}
+                base_fields = hints_of(typing.get_origin(generic))
+                hints |= {name: with_arguments(hints[name], generic) for name in base_fields}
     return hints
 
 
@@ -103,17 +103,20 @@ def bind_keys(kind: Any, with_metadata: HintsOf, hints_of: HintsOf) -> dict[str,
         arguments = own = _arguments_of(kind)
         for base in vars(outer).get("__orig_bases__", ()):
             origin = typing.get_origin(base) or base
-            if hasattr(origin, "__required_keys__") and key in with_metadata(origin):
+            is_typed_dict = hasattr(origin, "__required_keys__")
+            if is_typed_dict and key in with_metadata(origin):
                 inherited = {
                     each: _substitute(given, own)
                     for each, given in arguments_for(base, key).items()
                     if given is not Any
                 }
                 is_read_only = key in getattr(origin, "__readonly_keys__", ())
-                may_be_own = is_read_only or hints_of(origin).get(key) != hints_of(outer).get(key)
+                may_be_redeclared = is_read_only or hints_of(origin).get(key) != hints_of(
+                    outer
+                ).get(key)
                 # If the subclass may have declared the key again, its own arguments win. Otherwise those of the base
                 # do.
-                arguments = inherited | arguments if may_be_own else arguments | inherited
+                arguments = inherited | arguments if may_be_redeclared else arguments | inherited
         return arguments
 
     hints = with_metadata(typing.get_origin(kind) or kind)

@@ -33,6 +33,12 @@ DIAGNOSTICS_MAX: Final = 50
 CANDIDATES_MAX: Final = 400
 """The most candidates that an unknown name is compared with."""
 
+_COMPARED_CHARS_MAX: Final = 80
+"""Long names are cut to this length before they are compared, to bound the time that takes."""
+
+_SHORT_LIST_SIMILARITY_MIN: Final = 0.5
+_SUGGESTED_SIMILARITY_MIN: Final = 0.7
+
 
 class TooManyErrors(Exception):
     """Raised to stop checking when `DIAGNOSTICS_MAX` errors have been reported."""
@@ -154,14 +160,18 @@ class Diagnostics:
                 diagnostic, fixes=replace_fix(diagnostic.span, diagnostic.label.word)
             )
         key = (diagnostic.code, diagnostic.span.start)
-        if key in self._by_location or not (kept := [*self.filter([diagnostic])]):
+        if key in self._by_location:
+            return
+        filtered = [*self.filter([diagnostic])]
+        if not filtered:
             return
         if diagnostic.severity == "warning":
             self._warnings += 1
             if self._warnings > DIAGNOSTICS_MAX and not diagnostic.is_slip:
                 return
-        self._by_location[key] = kept[0]
-        self._errors += diagnostic.severity == "error"
+        self._by_location[key] = filtered[0]
+        if diagnostic.severity == "error":
+            self._errors += 1
         if self._errors >= DIAGNOSTICS_MAX:
             raise TooManyErrors
 
@@ -259,9 +269,11 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
     candidates = [name for name in pool if abs(len(name) - size) <= 1 + size // 3][:CANDIDATES_MAX]
 
     # Take a short list by plain similarity, and rank it by the measure that knows typical typos.
-    similar = similar_names(word[:80], candidates, 0.5, limit=5)
+    similar = similar_names(
+        word[:_COMPARED_CHARS_MAX], candidates, _SHORT_LIST_SIMILARITY_MIN, limit=5
+    )
     best = max(similar, key=lambda name: similarity(word, name), default="")
-    return best if similarity(word, best) >= 0.7 else None
+    return best if similarity(word, best) >= _SUGGESTED_SIMILARITY_MIN else None
 
 
 def _are_opposites(word: str, other: str) -> bool:
@@ -275,7 +287,7 @@ def similarity(word: str, other: str) -> float:
     from difflib import SequenceMatcher
 
     # For a typical typo, the distance to 1 is halved: `recieve` for `receive`, or `seperate` for `separate`.
-    ratio = SequenceMatcher(None, word[:80], other[:80]).ratio()
+    ratio = SequenceMatcher(None, word[:_COMPARED_CHARS_MAX], other[:_COMPARED_CHARS_MAX]).ratio()
     is_swapped = len(word) > 1 and sorted(word) == sorted(other)
     sounds = {re.sub("[aeiouy]+", "a", text) for text in (word, other)}
     differs_in_vowels = len(word) > 2 and len(sounds) == 1

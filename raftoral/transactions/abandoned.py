@@ -147,7 +147,7 @@ def _watch(name: Hashable, database: Database) -> None:
     with closing(asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)) as runner:
         while entries := _next_check(name):
             due = [*filter(_is_due, entries)]
-            _release_places(due, sum(each.is_hanging for each in entries))
+            _release_places(due, hanging=sum(each.is_hanging for each in entries))
             for entry in due:
                 if entry.lock is not None and entry.database.is_threaded:
                     caller = caller or BackgroundCaller(Source(database.clone))
@@ -192,9 +192,11 @@ def _release_places(due: list[Watched], hanging: int) -> None:
         if entry.is_running:
             entry.database.release_place()
         # It waits for the database. `release_place` returns whether it had a place.
-        elif hanging < HANGING_MAX and entry.database.release_place() and not entry.is_hanging:
-            entry.is_hanging = True
-            hanging += 1
+        elif hanging < HANGING_MAX:
+            had_place = entry.database.release_place()
+            if had_place and not entry.is_hanging:
+                entry.is_hanging = True
+                hanging += 1
 
 
 async def _end(caller: BackgroundCaller, entry: Watched) -> bool:
@@ -219,9 +221,9 @@ def _end_session(entry: Watched, database: Database) -> bool:
     if (lock := entry.lock) is None:
         return False
     with database.own_transaction():
-        seen = locks.holder(database, lock.name)
+        holder = locks.holder(database, lock.name)
         # Another node may have ended the session already. The lock may then belong to the step's next attempt.
-        if seen is None or seen.session != lock.session or entry.lock is not lock:
+        if holder is None or holder.session != lock.session or entry.lock is not lock:
             return False
         entry.is_ended = True
-        return locks.end_holder(database, seen)
+        return locks.end_holder(database, holder)

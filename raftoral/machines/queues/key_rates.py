@@ -37,6 +37,7 @@ _RATES: Final = b"q/k/"
 """Followed by the lane and the queue's name. The value is a `KeyRate`."""
 _DUE: Final = b"q/x/"
 """The due index. Followed by a time in eight bytes, the lane and the queue's name."""
+_TIME_BYTES: Final = 8
 _LANE_BYTES: Final = 8
 
 
@@ -85,9 +86,9 @@ def count_start(txn: Transaction, queue: str, lane: bytes, now: int, *, was_rese
     """Count a call that has started by ``now``."""
     old = find(txn, queue, lane)
     # No `review` follows if the queue has lost its rate meanwhile, so the key needs a time to be forgotten.
-    new = KeyRate(
-        [*old.starts, now], old.reserved - was_reserved, old.delayed_until, old.due or now
-    )
+    due = old.due or now
+    reserved = old.reserved - 1 if was_reserved else old.reserved
+    new = KeyRate([*old.starts, now], reserved, old.delayed_until, due)
     _store(txn, queue, lane, old, new)
 
 
@@ -113,7 +114,8 @@ def review(
     free = limits.rate_per_key - old.reserved
     # With 2 a second and starts at 0.1 s and 0.6 s, the next call may start at 1.1 s: one period after the second to
     # last start. 0 means that it need not wait.
-    allowed_at = max(delayed_until, starts[-free] + limits.per if 0 < free <= len(starts) else 0)
+    rate_allows_at = starts[-free] + limits.per if 0 < free <= len(starts) else 0
+    allowed_at = max(delayed_until, rate_allows_at)
     if has_call and allowed_at:
         due = allowed_at
     else:
@@ -138,9 +140,9 @@ def next_due(reader: Reader) -> int:
 def due(reader: Reader, now: int) -> list[tuple[str, bytes]]:
     """Return the queue and the lane of the first keys that need a `review` by ``now``."""
     keys = takewhile(lambda key: _time_of(key) <= now, (key for key, _ in reader.scan(_DUE)))
-    names = (key[len(_DUE) + 8 :] for key in islice(keys, DUE_MAX))
+    names = (key[len(_DUE) + _TIME_BYTES :] for key in islice(keys, DUE_MAX))
     return [(name[_LANE_BYTES:].decode(), name[:_LANE_BYTES]) for name in names]
 
 
 def _time_of(key: bytes) -> int:
-    return keyspace.number_of(key[len(_DUE) : len(_DUE) + 8])
+    return keyspace.number_of(key[len(_DUE) : len(_DUE) + _TIME_BYTES])

@@ -113,14 +113,14 @@ def send(context: CommandContext, command: _Message) -> Result:
             note_progress(txn, run)
         else:
             outcome, run = "restarted", _restart_ended(context, run, start, command, is_hub=is_hub)
-    given = unpack_value(start.input)
+    run_input = unpack_value(start.input)
     # The start's input must be encrypted (*sealed*) exactly if the run is, with two exceptions for plain runs from
     # before the cluster began to encrypt. A hub takes encrypted events, and keeps the start that it has.
-    keeps_start = is_hub and not run.encrypted and history.sealed_in(given) is not None
+    keeps_start = is_hub and not run.encrypted and history.sealed_in(run_input) is not None
     # Any other plain run stores the encrypted start, which encrypts its next generation.
-    may_differ = not run.encrypted and context.supports("whole_encryption")
-    if not (keeps_start or may_differ):
-        check_sealed(run, given)
+    may_become_encrypted = not run.encrypted and context.supports("whole_encryption")
+    if not (keeps_start or may_become_encrypted):
+        check_sealed(run, run_input)
     # This flag makes the run's completion check for unread messages with start.
     if not run.restartable:
         runs.put(txn, run._replace(restartable=True), run)
@@ -238,15 +238,17 @@ def _restart_ended(
     # `restarted_at` becomes part of the keys under which steps leave rows in the application's database. If a step of
     # another run has sent this message, a restored cluster may repeat it later. The keys must then be the same, so a
     # digest of the message's id stands in for the time.
-    by_ask = lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
+    message_digest = (
+        lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
+    )
     # ``wants_newest`` would have the owner look up the version for new runs. This start is fresh, so its version holds.
-    given = {"wants_newest": False, "restarted_at": by_ask or context.log_time}
+    fields = {"wants_newest": False, "restarted_at": message_digest or context.log_time}
     is_encrypted = history.sealed_in(unpack_value(start.input)) is not None
-    given |= transitions.encryption_fields(context, run, encrypts=is_encrypted)
+    fields |= transitions.encryption_fields(context, run, encrypts=is_encrypted)
     # If no unread message carries over, the run can become encrypted in any cluster format.
     if is_encrypted and not mail.describe_unread(context.txn, run, limit=1):
-        given["encrypted"] = True
-    return _restart(context, run, start, **given)
+        fields["encrypted"] = True
+    return _restart(context, run, start, **fields)
 
 
 def restart_if_signalled(
@@ -294,8 +296,8 @@ def provisional_defaults(reader: Reader, run: Run) -> list[str]:
     return [*names] if key_generation == run.key_generation else []
 
 
-def _restart(context: CommandContext, old: Run, start: commands.StartRun, **given: Any) -> Run:
-    """Store the next generation of a completed run, with the settings of ``start`` and the fields ``given``."""
+def _restart(context: CommandContext, old: Run, start: commands.StartRun, **fields: Any) -> Run:
+    """Store the next generation of a completed run, with the settings of ``start`` and the given ``fields``."""
     # The run starts from the beginning, without the subscriptions to topics that brought its unread events.
     if old.subscribes:
         # Those events leave the mailboxes, and are only kept for display.
@@ -311,7 +313,7 @@ def _restart(context: CommandContext, old: Run, start: commands.StartRun, **give
         clock_offset=context.offset,
         **owners.owner_fields(context, owners.choose_owner(context.txn, start)),
         **generations.code_fields(context, old, start),
-        **given,
+        **fields,
     )
     # If a schedule has started the run, tell it that the run is live again.
     scheduled_runs.notify_live(context, run)

@@ -46,6 +46,9 @@ if TYPE_CHECKING:
 KEPT_MAX: Final = 1_000
 """How many steps of completed sagas are looked up after a run is loaded. Earlier owners have looked up the others."""
 
+_NO_ROW: Final = ""
+"""The response of a probe that has found nothing."""
+
 _CANCEL: Final = "Cancel the run to finish compensating, which skips any code after the saga"
 _TERMINATE: Final = (
     "Terminate the run, and compensate its other steps by hand where that is missing"
@@ -96,11 +99,14 @@ class RestoredSagas:
         # A pending step with a compensation (`undo`) is looked up too. Once it ends, the code may at once request a
         # child, which cannot be undone.
         calls = {
-            wait.path: self._calls(wait, entry=None) for wait in waits if wait.effect.options.undo
+            wait.path: self._calls(wait, undo=None) for wait in waits if wait.effect.options.undo
         }
-        calls |= {path: self._calls(*each) for path, each in steps.items()}
+        calls |= {path: self._calls(step, undo) for path, (step, undo) in steps.items()}
         # A `FIND` probe reads one row, here that of each compensation.
-        rows = {path: self._probe(cached, FIND, *each) for path, each in calls.items()}
+        rows = {
+            path: self._probe(cached, FIND, called, subject)
+            for path, (called, subject) in calls.items()
+        }
         if None in rows.values():
             return ""  # A probe is in flight.
         # These steps were not compensated, and need no further look-up.
@@ -108,12 +114,15 @@ class RestoredSagas:
             del steps[path]
         # The remaining steps were compensated. If the saga of one has completed here, no cancellation can compensate
         # the rest.
-        for path, (_, entry) in steps.items():
-            if entry.state == KEPT:
+        for path, (_, undo) in steps.items():
+            if undo.state == KEPT:
                 return _reason(path, f"its saga has now completed. {_TERMINATE}")
         # The exception: a run that will fail again as it did in the lost cluster may continue.
         undone = next((path for path, row in rows.items() if row == HAS_RESULT), None)
-        if undone is None or (repeats := self._repeats_failure(cached, waits, *calls[undone])):
+        if undone is None:
+            return None
+        repeats = self._repeats_failure(cached, waits, *calls[undone])
+        if repeats:
             return None
         if repeats is None:
             return ""  # A probe is in flight.
@@ -130,22 +139,23 @@ class RestoredSagas:
         ``waits`` are its pending steps. ``called`` and ``subject`` are from `_calls`, for a compensated step.
         """
         transactional = filter(self._fences.is_transactional, waits)
-        rows = {self._probe(cached, FIND, each, each) for each in transactional}
+        rows = {self._probe(cached, FIND, called=each, subject=each) for each in transactional}
         # If no pending step has a bar, a later step or a descendant may have one, which `FIND_BAR` looks for. But a
         # retry makes earlier bars void, and this code cannot tell which bars of descendants are from before it.
         if rows <= {HAS_RESULT} and not cached.core.run.retried:
             rows.add(self._probe(cached, FIND_BAR, called, subject))
-        # A probe responds with "" if it finds nothing.
-        return None if None in rows else HAS_BAR in rows and "" not in rows
+        if None in rows:
+            return None
+        return HAS_BAR in rows and _NO_ROW not in rows
 
-    def _calls(self, step: WorkWait, entry: Compensate | None) -> tuple[ComputeWait, ComputeWait]:
-        """Return ``(called, subject)`` for a probe of the compensation ``entry`` of a step.
+    def _calls(self, step: WorkWait, undo: Compensate | None) -> tuple[ComputeWait, ComputeWait]:
+        """Return ``(called, subject)`` for a probe of the compensation ``undo`` of a step.
 
         ``subject`` stands for the compensation, whose row is wanted. ``called`` is the step whose activity the probe
         calls to reach the table. That is the compensation too, unless it is not transactional, or not known yet because
         the step is pending. Then it is the step itself.
         """
-        effect = entry.compensation if entry else step.effect
+        effect = undo.compensation if undo else step.effect
         assert isinstance(effect, Work), "a step that succeeded is not in doubt"
         # The rest builds the waits that the probe needs, as if the compensation were pending. A probe takes only calls
         # of activities (`Compute`). So a message to another run is presented as one, which has no table.
@@ -154,7 +164,8 @@ class RestoredSagas:
             step = ComputeWait(step.path, Compute.of(None, step.effect.call), step.call)
         call = call_bytes(effect, step.rules)
         compensation = ComputeWait(UNDO + step.path, effect, call, rules=step.rules)
-        return compensation if self._fences.is_transactional(compensation) else step, compensation
+        called = compensation if self._fences.is_transactional(compensation) else step
+        return called, compensation
 
     def _probe(
         self, cached: CachedRun, kind: str, called: ComputeWait, subject: ComputeWait
@@ -169,7 +180,7 @@ class RestoredSagas:
 
         if key not in rows:
             # An activity that is not transactional has no row, and needs no probe.
-            rows[key] = None if self._fences.is_transactional(called) else ""
+            rows[key] = None if self._fences.is_transactional(called) else _NO_ROW
             if rows[key] is None:
                 # The context that an attempt of the compensation would get, from which its row's key follows. The
                 # `Pulse` is an attempt's state of heartbeat and cancellation.

@@ -126,7 +126,7 @@ class Terminations:
             # Bar the transactional ones among these steps. `started` is the run's first event.
             self._fences.on_terminated(cached, run, waits, replay.started, self._port.reader)
             if is_current:
-                self._list(run, replay, waits)
+                self._list_in_doubt(run, replay, waits)
                 return
         if before and park_kinds.of_fault(before) in park_kinds.HARMFUL_TO_REPLAY:
             # The run was stopped because its code loops or crashes processes. So its owner has no attempts, and a
@@ -145,7 +145,7 @@ class Terminations:
         if self._copied_bytes < COPIED_BYTES_MAX:
             self._copy(job)
 
-    def _list(self, run: Run, replay: Replay, waits: Sequence[Wait]) -> None:
+    def _list_in_doubt(self, run: Run, replay: Replay, waits: Sequence[Wait]) -> None:
         """Report to the group those of the open steps that are in doubt."""
         # The two functions say whether a step needs a queue's permission to start, and whether it gets a bar instead.
         command = terminations.report(
@@ -239,9 +239,12 @@ class Terminations:
         events = await self._plain_events(job, cached)
         loader, code = self._fences.loader, cached.definition
         # This node has left the group, or lacks the workflow's code. Other members may have it.
-        if not events or code is None or (code.kind == "python" and loader.missing(code)):
+        if not events or code is None:
             return
-        replay, waits = Replay(run.id, loader.start(code), known=events), list["Wait"]()
+        if code.kind == "python" and loader.missing(code):
+            return
+        replay = Replay(run.id, loader.start(code), known=events)
+        waits: list[Wait] = []
         try:
             key = TERMINATION, run.name, run.version
             await self._guard.run_job(
@@ -252,7 +255,7 @@ class Terminations:
             if not self._fences.is_closed:
                 dropped = self._port.reader if job.dropped is None else job.dropped
                 self._fences.on_terminated(cached, run, waits, replay.started, dropped)
-                self._list(run, replay, waits)
+                self._list_in_doubt(run, replay, waits)
 
     async def _plain_events(self, job: _Job, cached: CachedRun) -> Sequence[bytes]:
         """Return a run's events before the termination, in plaintext, once its code has reached this node.
@@ -260,7 +263,8 @@ class Terminations:
         This gives ``cached`` its definition and, if the run is encrypted, the vault that decrypts it. Returns nothing
         if this node has left the group. Raises `TimeoutError` after all `DELAYS_S`.
         """
-        run, events = job.run, job.events[:-1]
+        run = job.run
+        events = job.events[:-1]
         reader = self._port.reader if job.dropped is None else job.dropped
         if run.encrypted:
             cached.vault = cached.core.decrypted = Vault(self._port.sealer(), run, lambda: None)

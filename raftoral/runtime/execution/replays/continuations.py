@@ -80,7 +80,8 @@ class Continuation:
         the run can never move.
         """
         run, own, new = self._run, self._cached.definition, self._new
-        if self._port.newest(run)[0] != new:
+        for_new_runs, _read_at = self._port.newest(run)
+        if for_new_runs != new:
             activate = f"raftoral versions activate {new.name}@{new.version}"
             raise self._refusal(f"a new run with its id would not take {new}; use `{activate}`")
         # A *parked* run has stopped, as for a bug in its code. One that only waits to be resumed after a restore from a
@@ -104,18 +105,20 @@ class Continuation:
             plan = await self._trials.plan_continuation(run.id, own, history)
             if plan.refusal:
                 raise self._refusal(plan.refusal)
-            why_later, events = await self._first_events(plan, own)
+            why_later, events = await self._moving_events(plan, own)
         except CannotTell as error:
             # `quoting` marks the part of a message that may contain the run's values.
             raise RunConflict(self._stays).quoting(str(error)) from None
         view = self._open_work(plan)
-        return replace(view, when="next", reason=why_later) if why_later else view, events
+        if why_later:
+            view = replace(view, when="next", reason=why_later)
+        return view, events
 
     def _refusal(self, why: str) -> Exception:
         """Return the error for a run that can never move. ``why`` must quote none of its values."""
         return RunConflict(f"{self._stays}: {why}").quoting("")
 
-    async def _first_events(
+    async def _moving_events(
         self, plan: idle_loops.Plan, own: Definition
     ) -> tuple[str, list[bytes]]:
         """Return (why the run can only move later, []), or else ("", the events that move it now).
@@ -139,9 +142,12 @@ class Continuation:
         if verdict.warnings:  # Unlike a plain migration, this one never leaves a message unread.
             raise self._refusal(verdict.warnings[0])
         # If the run is sleeping, its timer must carry over, so that the month does not start again.
-        ahead = runs.clock_ahead(self._reader(), run)
+        clock_ahead_ms = runs.clock_ahead(self._reader(), run)
         first = await self._trials.inspect(
-            run.id, new, start, lambda replay: idle_loops.first_events(replay, plan.waits, ahead)
+            run.id,
+            new,
+            start,
+            lambda replay: idle_loops.first_events(replay, plan.waits, clock_ahead_ms),
         )
         if first is None:
             return (
@@ -175,11 +181,13 @@ class Continuation:
         """Return the view of a move now, with the children, callbacks and updates that it would end."""
         reader, run_id = self._reader(), self._run.id
         # A child ends with its parent's history, unless its `close` policy is to abandon it.
-        ended = (child for _, child in children.open_children(reader, run_id))
+        open_children = (child for _, child in children.open_children(reader, run_id))
         callbacks = (each for each in plan.waits if isinstance(each, CallbackWait))
         return MoveView(
             "now",
-            children=[str(each.id) for each in ended if each.close != "abandon"][:LISTED_MAX],
+            children=[str(each.id) for each in open_children if each.close != "abandon"][
+                :LISTED_MAX
+            ],
             callbacks=[each.path for each in callbacks if not each.abandoned][:LISTED_MAX],
             open_updates=open_updates.describe(reader, run_id)[:LISTED_MAX],
         )
