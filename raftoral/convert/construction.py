@@ -10,6 +10,8 @@ those that msgspec would run, such as ``__post_init__``.
 `raftoral.convert.tagged_decode` calls `construct`, and passes ``read``, which reads one field as its type. ``kind`` is
 the declared class, and its `Layout` lists the fields. A *tag* on a stored value names the class that it had, so raw
 data has none, or that of a tuple.
+
+`construct_one_of` does the same for a union of classes, and decides which of them the data is meant for.
 """
 
 from __future__ import annotations
@@ -40,11 +42,14 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 _write: Final = Writer(lambda _value, _stored: None).write
+"""Converts a value to its stored form, without checking that it would survive a round trip."""
 
 
 def takes(layout: Layout, value: Any) -> bool:
     """Return whether a stored value is raw data from which `construct` makes an object."""
+    # A tagged value with ``extra`` has more to restore than its data, such as the original keys of a map.
     is_raw = outer_tag(value) in ("", "$tuple") and getattr(value, "extra", None) is None
+    # A *positional* class, such as a named tuple, is given as a list, and any other as a map.
     has_form = isinstance(value, list if layout.positional else dict)
     return is_raw and has_form and not hasattr(layout.kind, "__pydantic_validator__")
 
@@ -52,10 +57,12 @@ def takes(layout: Layout, value: Any) -> bool:
 def construct(value: Any, kind: Any, layout: Layout, read: raw.Read) -> Any:
     """Return an object of the class ``kind``, or raise `ValueMismatch`."""
     data, kinds = _by_key(value, kind, layout), field_types(kind)
-    # The fields as dataclasses or attrs describe them, for their `init` and `converter`.
+    # The fields as dataclasses or attrs describe them. A field with `init=False` is not passed to the constructor, so
+    # the data may lack it. A `converter` is a function that attrs applies to the given value.
     library_fields = {each.name: each for each in _library_fields(layout.kind)}
     given = {}
-    # In a class that is stored as a list, msgspec's tag comes before the fields.
+    # The index locates an error in a list. That list may start with *constants*: fixed entries, such as the field by
+    # which msgspec tells the structs of a union apart. `at_place` adds the location to a `ValueMismatch`.
     for index, field in enumerate(layout.fields, len(layout.constants)):
         name = field.attribute
         place = f"[{index}]" if layout.positional else f".{field.key}"
@@ -77,6 +84,7 @@ def construct(value: Any, kind: Any, layout: Layout, read: raw.Read) -> Any:
     try:
         built = _initialize(layout, given, arguments)
     except (Exception, SystemExit) as error:  # The application's class may raise anything.
+        # A `ValueError` or `TypeError` is how a class rejects data. For any other error, show its class too.
         prefix = "" if isinstance(error, ValueError | TypeError) else f"{type(error).__name__}: "
         raise ValueMismatch(f"{prefix}{error}") from None
     _check_initialized(built, library_fields, kinds)
@@ -95,14 +103,16 @@ def _check_initialized(
 
 
 def _by_key(value: Any, kind: Any, layout: Layout) -> dict[str, Any]:
-    """Return raw data by the keys of the class's library, after checking its tag and its unknown fields."""
+    """Return raw data by the keys of the class's library, after checking its constants and its unknown fields."""
     keys = [*layout.constants, *(each.key for each in layout.fields)]
     if not layout.positional:
+        # A renamed field may be given under its earlier name.
         data = raw.with_keys(value, [kind])
     elif len(value) > len(keys) and (issubclass(layout.kind, tuple) or layout.forbids_extras):
         raise ValueMismatch(f"Expected `array` of length {len(keys)}, got {len(value)}")
     else:
         data = dict(zip(keys, value, strict=False))
+    # The data may omit a constant, but must not contradict it.
     for key, tag in layout.constants.items():
         if data.get(key, tag) != tag:
             raise ValueMismatch(f"Invalid value {data[key]!r:.60}", f".{key}")
@@ -113,6 +123,7 @@ def _by_key(value: Any, kind: Any, layout: Layout) -> dict[str, Any]:
 
 
 def _library_fields(kind: Any) -> Sequence[Any]:
+    """Return the fields of a dataclass or an attrs class; none for other classes."""
     if dataclasses.is_dataclass(kind):
         return dataclasses.fields(kind)
     return getattr(kind, "__attrs_attrs__", ())
@@ -132,8 +143,11 @@ def _init_variables(kind: Any) -> dict[str, tuple[Any, Any]]:
 
 def _read_field(value: Any, kind: Any, read: raw.Read) -> Any:
     """Read a field of raw data, after the constraints and validators in its annotation."""
+    # *Bare* checks are those in the annotation itself, as in `Annotated[int, Field(gt=0)]`, and not those inside a
+    # nested class. They need Python values, which `raw.prepare` makes of the stored ones.
     if has_bare_checks(kind):
         validated = validate_once(raw.prepare(value, kind, read), kind)
+        # Unlike a constraint, a validator may change the value. `read` takes stored values, so write the result back.
         if has_bare_validators(kind):
             try:
                 value = _write(validated)
@@ -143,7 +157,11 @@ def _read_field(value: Any, kind: Any, read: raw.Read) -> Any:
 
 
 def _for_converter(value: Any, kind: Any, read: raw.Read) -> Any:
-    """Read a field that has a converter of attrs, which also gets data that is not of the field's type."""
+    """Read a field that has a converter of attrs.
+
+    With ``count: int = field(converter=int)``, the text "5" is no `int`, but the converter accepts it. So data that
+    cannot be read as the field's type is passed on, and the converter decides.
+    """
     with suppress(ValueMismatch):
         return read(value, without_metadata(kind))
     return raw.prepare(value, kind, read)
@@ -152,13 +170,17 @@ def _for_converter(value: Any, kind: Any, read: raw.Read) -> Any:
 def _initialize(layout: Layout, given: dict[str, Any], arguments: list[Any]) -> Any:
     """Build an object, and run its initializer. A hand-written ``__init__`` may take anything, so it is not called."""
     kind = layout.kind
+    # A named tuple. `layout.build` makes an object from its fields without running any initializer. Its other arguments
+    # (unset fields, extras and other attributes) are empty in this module.
     if issubclass(kind, tuple) and not dataclasses.is_dataclass(kind):
         fields = {each.key: given.get(each.key, each.default) for each in layout.fields}
         return layout.build(fields, (), {}, {})
     if hasattr(kind, "__attrs_attrs__"):
         return _initialize_attrs(layout, given)
+    # What remains besides dataclasses, such as a msgspec struct, has a constructor from its library.
     if not dataclasses.is_dataclass(kind):
         return kind(**given)
+    # For a dataclass, do what its generated `__init__` does: fill in defaults, set fields, call `__post_init__`.
     for field in dataclasses.fields(kind):
         if field.name not in given and field.default_factory is not dataclasses.MISSING:
             given[field.name] = field.default_factory()
@@ -172,8 +194,11 @@ def _initialize(layout: Layout, given: dict[str, Any], arguments: list[Any]) -> 
 
 
 def _initialize_attrs(layout: Layout, given: dict[str, Any]) -> Any:
+    """Build an object of an attrs class with the initializer that attrs has generated, which runs its converters."""
     fields = [each for each in layout.kind.__attrs_attrs__ if each.name in given]
     built = layout.build({}, (), {}, {})
+    # Find the nearest class that attrs has processed. If attrs was not to write its `__init__`, it has named the
+    # generated one `__attrs_init__`.
     members = next(vars(each) for each in layout.kind.__mro__ if "__attrs_attrs__" in vars(each))
     initialize = members.get("__attrs_init__") or members["__init__"]
     initialize(built, **{each.alias: given[each.name] for each in fields if each.init})

@@ -1,6 +1,9 @@
 """Diagnostics as data: a code, a location, a message and suggested fixes.
 
-Errors in a source never raise. Every stage adds to one `Diagnostics`, and `render` formats them.
+The compiler of `.rwf` workflows does not stop at the first error in a source. Its stages add to a `Diagnostics`, which
+interrupts them only after `DIAGNOSTICS_MAX` errors.
+
+The last part of this module finds the name that a misspelt one probably stands for, for "did you mean" labels.
 
 The codes are stable: RWF00xx syntax, 01xx definitions, 02xx names, types and control flow, 03xx effects, 04xx
 limits, 05xx warnings.
@@ -21,8 +24,10 @@ if TYPE_CHECKING:
 Severity: TypeAlias = Literal["error", "warning"]
 
 _UNUSED_NAME_CODES: Final = frozenset({"RWF0501", "RWF0502", "RWF0506"})
+"""The warnings about unused names."""
 
-# The parts of a name that reverse its meaning. `unlock` is close to `lock`, but would be a harmful suggestion for it.
+# The parts of a name that reverse its meaning. `unlock` is close to `lock`, but would be a harmful suggestion for it. A
+# part must not follow a letter. `un`, `de` and the like also need four letters after them, so `unit` has none.
 _OPPOSITES: Final = re.compile(
     r"(?<![a-z])(?:(?:un|de|dis|en|in|ex|im)(?=[a-z]{4})|min|max|not_?|up|down)"
 )
@@ -36,6 +41,7 @@ CANDIDATES_MAX: Final = 400
 _COMPARED_CHARS_MAX: Final = 80
 """Long names are cut to this length before they are compared, to bound the time that takes."""
 
+# How similar a name must be, from 0 to 1, to get onto the short list, and then to be suggested.
 _SHORT_LIST_SIMILARITY_MIN: Final = 0.5
 _SUGGESTED_SIMILARITY_MIN: Final = 0.7
 
@@ -88,6 +94,7 @@ def minimal_edit(start: int, old: str, new: str) -> Edit:
 
     For ``let x = nil`` and ``let x = none``, it replaces only ``nil``.
     """
+    # Split both into words and single other characters. Then drop their common start, and their common end.
     before, after = (re.findall(r"\w+|\W", text) for text in (old, new))
     while before and after and before[0] == after[0]:
         start += len(before.pop(0))
@@ -146,7 +153,8 @@ class Diagnostics:
         self._by_location: dict[tuple[str, int], Diagnostic] = {}
         self._errors = self._warnings = 0
         self.filter: Callable[[Iterable[Diagnostic]], Iterable[Diagnostic]] = iter
-        """Drops the warnings that the source allows, before they count towards the limit."""
+        """Drops the warnings that a comment in the source silences, before they count towards the limit. It may also
+        add advice to a warning. The default passes everything on."""
 
     def add(self, diagnostic: Diagnostic) -> None:
         """Add a diagnostic, unless one with the same code starts at the same offset.
@@ -218,10 +226,12 @@ class Diagnostics:
     def explain_optional(self, cause: Label, end: int) -> None:
         """Add the label ``cause`` to the first error about an optional type between that label and the offset ``end``.
 
-        The checker calls this when it knows why a value has become optional, and the error alone would not show it.
+        Suppose that a branch ends in an endless loop. The checker assumes that it gives none after that loop, so a
+        later use of its value gets "this may be none". That error is puzzling without a label on the loop.
         """
         for key, each in self._by_location.items():
-            # RWF0211 is "this value may be none". Other type errors count if they name an optional type.
+            # RWF0211 is the error for a value that may be none. The other codes RWF021x count if their message names an
+            # optional type, which is written like `int?`.
             is_optional = each.code == "RWF0211" or (
                 each.code.startswith("RWF021") and "?" in each.message
             )
@@ -260,6 +270,7 @@ class Diagnostics:
 def closest_match(word: str, known: Iterable[str]) -> str | None:
     """Return the name in ``known`` that ``word`` is most likely a misspelling of, or None."""
     pool = sorted({k for k in known if k != word and not _are_opposites(k, word)})
+    # A name that differs only in case wins at once.
     folded = word.lower()
     for name in pool:
         if name.lower() == folded:
@@ -286,11 +297,13 @@ def similarity(word: str, other: str) -> float:
     """Return the similarity of two words, from 0 to 1. Swapped letters and wrong vowels are penalized less."""
     from difflib import SequenceMatcher
 
-    # For a typical typo, the distance to 1 is halved: `recieve` for `receive`, or `seperate` for `separate`.
     ratio = SequenceMatcher(None, word[:_COMPARED_CHARS_MAX], other[:_COMPARED_CHARS_MAX]).ratio()
+    # The same letters in another order: `recieve` for `receive`.
     is_swapped = len(word) > 1 and sorted(word) == sorted(other)
+    # Equal once each run of vowels is replaced by "a": `seperate` for `separate`.
     sounds = {re.sub("[aeiouy]+", "a", text) for text in (word, other)}
     differs_in_vowels = len(word) > 2 and len(sounds) == 1
+    # For these typical typos, halve the distance to 1.
     return (ratio + 1) / 2 if is_swapped or differs_in_vowels else ratio
 
 

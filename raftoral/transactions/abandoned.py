@@ -5,6 +5,9 @@ thread, so the attempt is *abandoned*, but keeps its locks, its connection and i
 transactions of this process. Without this code, every later step on that account would wait, and the places would run
 out.
 
+Such an attempt runs in one transaction. It first takes a lock on its step's key, and inserts the step's *row*, in which
+the result will be stored. Then it runs the activity, and commits.
+
 A timeout on idle transactions would also end live steps that compute. So a thread for each database checks the open
 attempts (`raftoral.transactions.steps`) once a second:
 
@@ -18,7 +21,10 @@ attempts (`raftoral.transactions.steps`) once a second:
     frozen server                                      could be ended.
 
 That is for threads. An async attempt is cancelled, and returns its connection by itself. If it has not after `GRACE_S`,
-it loses its place. A *probe* is a call that only reads a step's row, or records its failure there.
+it loses its place.
+
+*Probes* are watched like attempts. A probe is a call that does not run the activity, but only reads a step's row, or
+records its failure there.
 """
 
 from __future__ import annotations
@@ -65,8 +71,8 @@ class Watched:
     context: ActivityContext
     """Names the run and the step. ``context.pulse.cancelled`` is set when the attempt is told to stop."""
     results: ResultAccess
-    """The attempt's link to its node. `is_abandoned` says that the node no longer waits for this attempt, and
-    `is_awaited` that the step still wants the result of a cancelled one."""
+    """The attempt's link to its node. `is_abandoned` says that the node no longer waits for this attempt. `is_awaited`
+    says that the step could still use what the attempt commits, although the attempt was told to stop."""
     watcher: Hashable = None
     """Its key in `_watchers`: the name of its database. None if that has no sessions to end, as with SQLite."""
     lock: locks.Lock | None = None
@@ -111,6 +117,7 @@ _watchers: dict[Hashable, threading.Thread] = {}
 @contextmanager
 def watched(entry: Watched) -> Iterator[None]:
     """Watch an attempt while the block runs."""
+    # Only PostgreSQL and MySQL have named locks, by which a session can be found. Others get no watcher.
     name = entry.watcher = entry.database.name if locks.has_names(entry.database) else None
     with _starting:
         _open.add(entry)
@@ -143,12 +150,14 @@ def holds(key: str) -> bool:
 def _watch(name: Hashable, database: Database) -> None:
     """Check the open transactions of one database, until a check finds none."""
     caller: BackgroundCaller | None = None
-    # The loop is created by the first `run`, which most watchers never need.
+    # `caller` makes calls on a connection of its own, with a time limit, and needs an event loop. The runner creates
+    # that loop at its first `run`, so a watcher that ends no session has none.
     with closing(asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)) as runner:
         while entries := _next_check(name):
             due = [*filter(_is_due, entries)]
             _release_places(due, hanging=sum(each.is_hanging for each in entries))
             for entry in due:
+                # The lock names the session to end. The session of an async attempt is left to its own task.
                 if entry.lock is not None and entry.database.is_threaded:
                     caller = caller or BackgroundCaller(Source(database.clone))
                     if not runner.run(_end(caller, entry)):
@@ -170,18 +179,20 @@ def _next_check(name: Hashable) -> list[Watched]:
 def _is_due(entry: Watched) -> bool:
     """Return whether an attempt must lose its place, and its session if it has one. See the module's table."""
     is_cancelled = entry.context.pulse.cancelled
-    # An entry that is not running its activity, such as a probe, is left alone until it is cancelled. Some probes have
-    # no step that waits for them, so `is_abandoned` is true for them from the start, although they must finish.
+    # An entry that is not running its activity is left alone unless it was told to stop. `is_abandoned` would be the
+    # wrong test for it: the probe that records the failure of an ended step has nobody waiting for it, and must still
+    # finish.
     if not (entry.is_running or is_cancelled):
         return False
     if entry.abandoned_at is None and entry.results.is_abandoned():
         entry.abandoned_at = time.monotonic()
-    # This is only for threads. A cancelled async task returns its connection by itself, unless its driver waits for the
-    # server.
+    # The first row of the table: its step has ended or is cancelled. A cancelled async task normally returns its
+    # connection by itself, so it gets the grace period below.
     if entry.database.is_threaded and entry.is_running and entry.is_unwanted:
         return True
     if entry.abandoned_at is None:
         return False
+    # The third row: it has no lock yet, so waiting would gain nothing. Otherwise the second row applies.
     has_nothing_to_commit = entry.database.is_threaded and entry.lock is None
     return has_nothing_to_commit or time.monotonic() - entry.abandoned_at >= GRACE_S
 
@@ -191,7 +202,7 @@ def _release_places(due: list[Watched], hanging: int) -> None:
     for entry in due:
         if entry.is_running:
             entry.database.release_place()
-        # It waits for the database. `release_place` returns whether it had a place.
+        # It is outside its activity, so it is waiting for the database. Count it against the limit only once.
         elif hanging < HANGING_MAX:
             had_place = entry.database.release_place()
             if had_place and not entry.is_hanging:
@@ -202,7 +213,8 @@ def _release_places(due: list[Watched], hanging: int) -> None:
 async def _end(caller: BackgroundCaller, entry: Watched) -> bool:
     """End a transaction's session, or leave that to the next check. Return whether the database has responded."""
     where, results = (entry.context.run_id, entry.context.path), entry.results
-    # `record` shows this work in the node's status. An activity process or a simulated test has no node to report to.
+    # `record` shows this work in the node's status. An attempt in a separate process or in a simulated test has no node
+    # to report to, so it gets a `Background` that nobody reads.
     background = results.background if isinstance(results, NodeResults) else Background()
     record = background.shared(SESSIONS, entry.database.label)
     try:
@@ -212,6 +224,7 @@ async def _end(caller: BackgroundCaller, entry: Watched) -> bool:
         log.warning("run %s, step %s: cannot end an abandoned transaction: %s", *where, error)
         return not isinstance(error, DatabaseTimeout)
     caller.reset_deadline()
+    # The session is gone, or has released the lock. Later checks must not try to end it again.
     entry.lock, entry.is_running = None, False
     return True
 
@@ -222,7 +235,9 @@ def _end_session(entry: Watched, database: Database) -> bool:
         return False
     with database.own_transaction():
         holder = locks.holder(database, lock.name)
-        # Another node may have ended the session already. The lock may then belong to the step's next attempt.
+        # Another node may have ended the session already, and the lock may then belong to the step's next attempt. Or
+        # our attempt has finished during the query, and has reset `entry.lock`. Its session may then be in use for
+        # other work.
         if holder is None or holder.session != lock.session or entry.lock is not lock:
             return False
         entry.is_ended = True

@@ -1,13 +1,15 @@
 """The rate of each key in a queue with ``rate_per_key``.
 
-A carrier allows each seller two calls a second, and 40,000 sellers have shipped. A queue for each would stay for good.
-Here a key has a record only from its call until one period after that, so the state follows the keys in use.
+Suppose that a carrier allows each seller two calls a second, and that there are 40,000 sellers. One queue for each
+would be stored forever. Instead, all calls share one queue, with the seller as their *key*. A key's record is deleted
+soon after its last call has left the rate's period, so only the keys in use take up space.
 
-A queue lets a call start by granting it a *permit*. It takes the next call from its *ready index*, which has the first
-waiting call of each key (`raftoral.machines.queues.queues`). A key leaves that index while its rate is used up, or its
-service has asked for a delay. One *due index* for the whole Raft group says when to check a key again: when its next
-call may start, or else when to forget it. The leader reads only the first entry of that. The functions here know a key
-by its *lane*: an eight-byte digest of it.
+A queue lets a call start by granting it a *permit* (`raftoral.machines.queues.queues`). It passes over a key while
+`review` says that the key is blocked: its rate is used up, or the called service has asked for a delay.
+
+The *due index* lists the keys of all queues in a Raft group by the time of their next review: when a key's next call
+may start, or else when to forget the key. So its first entry tells the leader how long it can wait. The functions here
+know a key by its *lane*, an eight-byte digest of it.
 
 A node may start a call long after its permit. So the call *reserves* one of the key's starts from its permit on, until
 the node reports the real start. All times are timestamps of log entries, which never decrease.
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects.queues import Limits
 
 DUE_MAX: Final = 500
-"""The most keys that one entry takes from the due index."""
+"""The most keys that one log entry takes from the due index."""
 
 FORGET_EVERY_MS: Final = 5_000
 """Unused keys are forgotten at multiples of this, so that they share a log entry."""
@@ -85,7 +87,8 @@ def reserve(txn: Transaction, queue: str, lane: bytes) -> None:
 def count_start(txn: Transaction, queue: str, lane: bytes, now: int, *, was_reserved: bool) -> None:
     """Count a call that has started by ``now``."""
     old = find(txn, queue, lane)
-    # No `review` follows if the queue has lost its rate meanwhile, so the key needs a time to be forgotten.
+    # A `review` normally follows, and sets the due time. But none does if the queue has been reconfigured without a
+    # rate meanwhile. So make sure that the key is in the due index, or its record would never be deleted.
     due = old.due or now
     reserved = old.reserved - 1 if was_reserved else old.reserved
     new = KeyRate([*old.starts, now], reserved, old.delayed_until, due)
@@ -107,20 +110,22 @@ def review(
     the key is due.
     """
     old = find(txn, queue, lane)
+    # The rate is `rate_per_key` starts in `per` milliseconds. Drop the starts and the delay that no longer count.
     starts = [at for at in old.starts if at + limits.per > now]
     delayed_until = old.delayed_until if old.delayed_until > now else 0
-    # How many starts one period may have besides the reserved ones. If that leaves none, no due time is needed: the
-    # report of a reserved start causes the next review.
+    # How many starts one period may have besides the reserved ones. If that leaves none, the key is blocked for an
+    # unknown time: until a reserved start is reported, which causes the next review.
     free = limits.rate_per_key - old.reserved
-    # With 2 a second and starts at 0.1 s and 0.6 s, the next call may start at 1.1 s: one period after the second to
-    # last start. 0 means that it need not wait.
+    # Suppose that `free` is 2, the period is 1 s, and calls have started at 0.1 s and 0.6 s. The next may start at 1.1
+    # s, when `starts[-2]` leaves the period. With fewer than `free` starts, it need not wait, which is written as 0.
     rate_allows_at = starts[-free] + limits.per if 0 < free <= len(starts) else 0
     allowed_at = max(delayed_until, rate_allows_at)
     if has_call and allowed_at:
         due = allowed_at
     else:
         unused_at = max(delayed_until, starts[-1] + limits.per if starts else 0)
-        # Forget the key once its last start and its delay are over. This rounds up.
+        # Forget the key once its last start and its delay are over. Round that time up to a multiple of
+        # `FORGET_EVERY_MS`. If it has neither, this gives 0, and the key leaves the due index.
         due = -(-unused_at // FORGET_EVERY_MS) * FORGET_EVERY_MS
     _store(txn, queue, lane, old, KeyRate(starts, old.reserved, delayed_until, due))
     return has_call and (free <= 0 or allowed_at > 0)
@@ -145,4 +150,5 @@ def due(reader: Reader, now: int) -> list[tuple[str, bytes]]:
 
 
 def _time_of(key: bytes) -> int:
+    """Return the time in a key of the due index."""
     return keyspace.number_of(key[len(_DUE) : len(_DUE) + _TIME_BYTES])

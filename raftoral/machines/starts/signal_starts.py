@@ -14,7 +14,9 @@ visible in which the run has completed and that signal is lost.
 Code that completes without reading its mailbox would then restart forever. So a run is restarted only if it has made
 *progress* since it last started: it has received a message, or one with start has arrived.
 
-An update with start follows the same rules. Two built-in kinds of run are restarted however they have ended:
+An *update* is a message whose sender waits for a response. With start, it follows the same rules.
+
+Two built-in kinds of run are restarted however they have ended:
 
 - A *hub* keeps the events and the subscribers for one key of a topic, and gets both as messages with start. It is also
   restarted whenever it completes while it still has an event or a subscriber.
@@ -83,11 +85,12 @@ def send(context: CommandContext, command: _Message) -> Result:
     start, txn = _decode_start(command), context.txn
     # Refuse the message if the id belongs to another Raft group.
     check_slot(txn, command.run_id)
-    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
-    # that it had then, or replicas would differ.
+    # `context.supports(feature)` is false for a log entry from before the cluster had that feature. Such an entry must
+    # have the effect that it had then, or replicas would differ. The later calls of it have the same purpose.
     is_hub = topic_ids.is_hub(start.run_id, start.name) and context.supports("topics")
     run = runs.find(txn, command.run_id)
-    # An `unstarted` run only stands for a start that was refused. A purged run does not reserve the id here.
+    # An `unstarted` record only notes a start that was refused, so it counts as absent. With `reuses_id`, the id may be
+    # that of a run which has been purged.
     if run is None or run.unstarted:
         starting.start(context, start, reuses_id=True)
         outcome, marked_at, run = "started", Index(0), get_run(context, command.run_id)
@@ -104,8 +107,8 @@ def send(context: CommandContext, command: _Message) -> Result:
                 *results.SentWithStart("seen", 0 if stored is None else stored.marked_at)
             )
         marked_at = context.index if stored is None else stored.marked_at
-        # `start.restored` says that the cluster was restored from a backup, so this message may be a repetition. Only
-        # newer log entries pass that on to the run: those from the release that introduced the command `AskRun`.
+        # `start.restored` says that the cluster was restored from a backup, so this message may be a repetition, and
+        # the run is marked for that. The feature has no name of its own: it came with the command `AskRun`.
         if start.restored and not run.restored and context.supports(commands.AskRun.tag):
             run = _mark_restored(context, run)
         if run.live:
@@ -114,10 +117,11 @@ def send(context: CommandContext, command: _Message) -> Result:
         else:
             outcome, run = "restarted", _restart_ended(context, run, start, command, is_hub=is_hub)
     run_input = unpack_value(start.input)
-    # The start's input must be encrypted (*sealed*) exactly if the run is, with two exceptions for plain runs from
-    # before the cluster began to encrypt. A hub takes encrypted events, and keeps the start that it has.
+    # The stored start is the input of the run's next generation, so it must be encrypted (*sealed*) exactly if the run
+    # is. But suppose that a run began unencrypted, and its senders have since begun to encrypt. If it is a hub, it
+    # accepts their events, and keeps the unencrypted start that it has.
     keeps_start = is_hub and not run.encrypted and history.sealed_in(run_input) is not None
-    # Any other plain run stores the encrypted start, which encrypts its next generation.
+    # Any other such run stores the encrypted start, and so becomes encrypted at its next restart.
     may_become_encrypted = not run.encrypted and context.supports("whole_encryption")
     if not (keeps_start or may_become_encrypted):
         check_sealed(run, run_input)
@@ -125,6 +129,7 @@ def send(context: CommandContext, command: _Message) -> Result:
     if not run.restartable:
         runs.put(txn, run._replace(restartable=True), run)
         run = get_run(context, run.id)
+    # The sender has chosen the version. A subscription has no way to do so.
     is_pinned = not isinstance(command, commands.AddSubscriber) and command.pinned
     if not keeps_start:
         next_start = _NextStart(command.start, is_pinned, marked_at)
@@ -133,7 +138,8 @@ def send(context: CommandContext, command: _Message) -> Result:
         topic_delivery.receive(context, run, command, is_repeated=start.restored)
     elif isinstance(command, commands.AddSubscriber):
         raise UsageError(f"run {run.id} belongs to no topic")
-    # Only a running generation can empty a full mailbox, so the signal that starts one is always accepted.
+    # With `bounded`, a full mailbox refuses the message. Only a live run can empty its mailbox, so the message that
+    # has just started or restarted the run is exempt.
     elif isinstance(command, commands.SignalWithStart):
         mail.deliver_with_start(context, run, command, bounded=outcome == "delivered")
     else:
@@ -211,6 +217,7 @@ def note_update_progress(context: CommandContext, run: Run) -> None:
 
 def _must_restart(reader: Reader, run: Run) -> bool:
     """Return whether a run that has just completed has work left, and has made progress since it last started."""
+    # A hub that still has an event or a subscriber needs no progress.
     if topic_ids.is_hub_id(run.id) and hubs.find(reader, run.id).is_used:
         return True
     if reader.get(keyspace.progress_key(run.id)) is None:
@@ -232,12 +239,13 @@ def _restart_ended(
             f"retry the run or delete it, then send the {noun} again",
         )
     starting.check_capacity(context.txn)
-    # The senders of these messages were told that the run had ended, so the next generation must not receive them.
+    # Some unread updates and signals came too late for the old generation, and their senders were told that the run had
+    # ended. The next generation must not receive those.
     mail.refuse_updates(context.txn, run.id, of_any_format=True)
     mail.refuse_late_signals(context, run)
-    # `restarted_at` becomes part of the keys under which steps leave rows in the application's database. If a step of
-    # another run has sent this message, a restored cluster may repeat it later. The keys must then be the same, so a
-    # digest of the message's id stands in for the time.
+    # Steps can leave rows in the application's database, under keys that include `restarted_at`. Suppose that a step of
+    # another run has sent this message, and a restored cluster repeats that step an hour later. The restarted run must
+    # find the same rows, so a digest of the message's id stands in for the time. It is 0 for other senders.
     message_digest = (
         lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
     )
@@ -245,7 +253,8 @@ def _restart_ended(
     fields = {"wants_newest": False, "restarted_at": message_digest or context.log_time}
     is_encrypted = history.sealed_in(unpack_value(start.input)) is not None
     fields |= transitions.encryption_fields(context, run, encrypts=is_encrypted)
-    # If no unread message carries over, the run can become encrypted in any cluster format.
+    # `encryption_fields` encrypts an unencrypted run only if the cluster supports leftover unencrypted messages in such
+    # a run. Without unread messages, that support is not needed.
     if is_encrypted and not mail.describe_unread(context.txn, run, limit=1):
         fields["encrypted"] = True
     return _restart(context, run, start, **fields)
@@ -271,7 +280,8 @@ def restart_if_signalled(
     restarted = _restart(
         context, run, replace(start, owner=run.owner), wants_newest=not stored.pinned, **encryption
     )
-    # The input has the defaults of the start's version for these parameters. See `provisional_defaults`.
+    # `start.defaults` names the parameters that the sender has left out. The input has their defaults from the version
+    # of that time, and the owner may choose another version. So store the names for `provisional_defaults`.
     if start.defaults:
         txn.put(
             keyspace.restart_defaults_key(run.id),
@@ -298,9 +308,9 @@ def provisional_defaults(reader: Reader, run: Run) -> list[str]:
 
 def _restart(context: CommandContext, old: Run, start: commands.StartRun, **fields: Any) -> Run:
     """Store the next generation of a completed run, with the settings of ``start`` and the given ``fields``."""
-    # The run starts from the beginning, without the subscriptions to topics that brought its unread events.
+    # The new generation has no subscriptions to topics, so it must not receive the unread events of the old ones. They
+    # leave the mailboxes, and are only kept for display.
     if old.subscribes:
-        # Those events leave the mailboxes, and are only kept for display.
         mail.set_aside_events(context, old, forgets_read=False)
     transitions.clear_keys(context, Transition.RESTART, old)
     # An update that the old history had accepted may be back in its mailbox. It awaits its response again.
@@ -321,6 +331,7 @@ def _restart(context: CommandContext, old: Run, start: commands.StartRun, **fiel
         starting.first_event(context, run, unpack_value(start.input), start.rules)
     ]
     if start.queue:
+        # The run must wait for its turn in the queue, so its history begins with a pause.
         run = starting.enqueue(context, run, start.queue, start.key, start.priority)
         events.append(history.Paused(queued_runs.reason_of(run)))
     return generations.store_history(context, old, run, events, [context.now] * len(events))

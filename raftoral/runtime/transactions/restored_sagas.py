@@ -1,5 +1,7 @@
 """Keeps a restored run from building on steps that were compensated after its backup.
 
+A *saga* is a block of steps that, if it fails or is cancelled, undoes the finished ones by their *compensations*.
+
 The *lost cluster* is the one from which the backup came. The application's database has all that it committed:
 
     09:00   Backup. A transfer has committed its debit.
@@ -82,8 +84,9 @@ class RestoredSagas:
         # An operator may have changed rows before a resume, so look again after one.
         if cached.findings is None or cached.findings.resumed_at != run.resumed_at:
             cached.findings = Findings(run.resumed_at)
-        # Each value is a finished step and its compensation. That is `OPEN` while its saga runs, and `KEPT` once the
-        # saga has completed. A cancelled run will compensate its open sagas anyway.
+        # Each value is a finished step and its compensation, whose state is `OPEN` while its saga runs, and `KEPT` once
+        # the saga has completed. Select those that need a look-up, and let the replay forget the others. The open sagas
+        # of a cancelled run need none, since it will compensate them anyway.
         pairs = steps.values()
         kept = [(step, undo) for step, undo in pairs if undo.state == KEPT][-KEPT_MAX:]
         opened = [
@@ -96,8 +99,9 @@ class RestoredSagas:
             for wait in replay.waits.values()
             if isinstance(wait, ComputeWait) and not (wait.cancelling or wait.path.startswith(UNDO))
         ]
-        # A pending step with a compensation (`undo`) is looked up too. Once it ends, the code may at once request a
-        # child, which cannot be undone.
+        # A pending step that has a compensation is looked up in advance. After its end it may be too late: the code may
+        # at once request a child run, and that request cannot be withdrawn. `calls` maps each path to the arguments of
+        # its probe.
         calls = {
             wait.path: self._calls(wait, undo=None) for wait in waits if wait.effect.options.undo
         }
@@ -112,15 +116,16 @@ class RestoredSagas:
         # These steps were not compensated, and need no further look-up.
         for path in [path for path in steps if rows[path] != HAS_RESULT]:
             del steps[path]
-        # The remaining steps were compensated. If the saga of one has completed here, no cancellation can compensate
-        # the rest.
+        # The lost cluster has compensated the remaining steps. If the saga of one has completed in this cluster, it is
+        # too late to cancel the run: a completed saga compensates nothing.
         for path, (_, undo) in steps.items():
             if undo.state == KEPT:
                 return _reason(path, f"its saga has now completed. {_TERMINATE}")
-        # The exception: a run that will fail again as it did in the lost cluster may continue.
         undone = next((path for path, row in rows.items() if row == HAS_RESULT), None)
         if undone is None:
             return None
+        # The lost cluster has compensated the step `undone`. The run may continue only if it will fail as it did there,
+        # since it then reaches the same compensations, and finds them done.
         repeats = self._repeats_failure(cached, waits, *calls[undone])
         if repeats:
             return None
@@ -140,12 +145,14 @@ class RestoredSagas:
         """
         transactional = filter(self._fences.is_transactional, waits)
         rows = {self._probe(cached, FIND, called=each, subject=each) for each in transactional}
-        # If no pending step has a bar, a later step or a descendant may have one, which `FIND_BAR` looks for. But a
-        # retry makes earlier bars void, and this code cannot tell which bars of descendants are from before it.
+        # If the lost cluster has completed all these steps, the failure came later. `FIND_BAR` looks for a bar of any
+        # step of the run or of its descendants. Skip that if an operator has retried the run: a retry makes earlier
+        # bars void, and the probe cannot tell which bars of descendants are from before it.
         if rows <= {HAS_RESULT} and not cached.core.run.retried:
             rows.add(self._probe(cached, FIND_BAR, called, subject))
         if None in rows:
             return None
+        # A pending step without a row would do new work, so the run would not simply repeat its failure.
         return HAS_BAR in rows and _NO_ROW not in rows
 
     def _calls(self, step: WorkWait, undo: Compensate | None) -> tuple[ComputeWait, ComputeWait]:
@@ -157,8 +164,9 @@ class RestoredSagas:
         """
         effect = undo.compensation if undo else step.effect
         assert isinstance(effect, Work), "a step that succeeded is not in doubt"
-        # The rest builds the waits that the probe needs, as if the compensation were pending. A probe takes only calls
-        # of activities (`Compute`). So a message to another run is presented as one, which has no table.
+        # Build the waits that the probe needs, as if the compensation were pending. A probe takes only calls of
+        # activities (`Compute`). But the compensation or the step may be a message to another run. That is wrapped as
+        # such a call, which then counts as not transactional.
         effect = Compute.of(effect.key, effect.call, effect.options)
         if not isinstance(step, ComputeWait):
             step = ComputeWait(step.path, Compute.of(None, step.effect.call), step.call)
@@ -190,6 +198,7 @@ class RestoredSagas:
 
 
 def _reason(path: str, advice: str) -> str:
+    """Return the message for the operator of a parked run."""
     return (
         f"the cluster was restored, and the lost one has compensated step `{path}`; {advice}. Or redo that step by "
         f"hand, delete this run's row `{UNDO}{path}` from the table of results, and resume the run"

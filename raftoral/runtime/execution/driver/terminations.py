@@ -70,6 +70,7 @@ DELAYS_S: Final = tuple(0.01 * 2**number for number in range(12))
 """The delays between checks for a run's definition and its decrypted history."""
 
 RESUBMIT_S: Final = 1.0
+"""The delay before a list of steps is proposed again, if the group was unavailable."""
 
 COPIED_BYTES_MAX: Final = 16 * 2**20
 """The budget of one group for the copies of waiting jobs. The last copy may exceed it."""
@@ -97,6 +98,7 @@ class Terminations:
     def __init__(
         self, node: NodeId, port: Port, fences: Fences, guard: Guard, env: OwnerEnvironment
     ) -> None:
+        """``port`` reads the group's state and proposes commands to it. ``fences`` writes the bars."""
         self._node, self._port, self._fences = node, port, fences
         self._guard, self._env = guard, env
         self._queues: dict[tuple[str, int], deque[_Job]] = {}
@@ -106,10 +108,15 @@ class Terminations:
         self._copied_bytes = 0
 
     def on_terminated(self, run: Run, cached: CachedRun | None, before: Run | None) -> None:
-        """List and bar the steps of a run that has just been terminated. ``before`` is its record until then."""
+        """List and bar the steps of a run that has just been terminated. ``before`` is its record until then.
+
+        ``cached`` is the run's state in this node's memory, if any. If its replay is current, that shows the open steps
+        at once. Otherwise a job is queued.
+        """
         # Whether this process, or any worker or other node, has a transactional activity.
         may_bar = transactional.DECLARED or self._fences.attempts.offers.has_transactional
-        # The run never started, or never left its queue, or was marked as idle.
+        # No step of the run was being attempted: it never started, or never left its queue, or was marked as needing
+        # nothing from its owner until `idle_until`.
         only_waited = run.unstarted or run.unadmitted or (before is not None and before.idle_until)
         # Without transactional activities there is nothing to bar. There is nothing to list if the run only waited, or
         # if an upgrade is unfinished, so that the group cannot store such lists yet.
@@ -118,8 +125,8 @@ class Terminations:
         if cached is not None and (replay := cached.core.replay) is not None:
             # The replay has no events left to process (`unfed`) or to decrypt (`vault.backlog`).
             is_current = not (replay.unfed or (cached.vault and cached.vault.backlog))
-            # A replay that is behind may show steps that have ended. Its running attempts are certain, and the job
-            # below finds the rest.
+            # A replay that is behind may show steps that have ended. So take from it only the steps that this node is
+            # attempting right now. The job below finds the rest.
             waits = [
                 each for each in replay.waits.values() if is_current or each.path in cached.attempts
             ]
@@ -180,7 +187,8 @@ class Terminations:
         """Copy what a job still lacks from the store. A retry or a replacement leaves the history there."""
         reader, run = self._port.reader, job.run
         current = runs.find(reader, run.id)
-        # A generation is one history of a run id, and `chain` is its hash.
+        # The run's id may have another history by now. Each history of an id has a number (`generation`) and a hash
+        # (`chain`). If the record has changed, the stored events are used only if their hash is still the right one.
         is_unchanged = (
             current is not None
             and current.generation == run.generation
@@ -191,6 +199,7 @@ class Terminations:
             if is_unchanged or extend_chain(b"", events) == run.chain:
                 job.events = events
                 self._charge(job, events)
+        # These records are stored by run id alone. Once the run has changed, they may be those of another history.
         if run.retried and is_unchanged and job.dropped is None:
             records = dict(reader.scan(keyspace.dropped_step_key(run.id, "")))
             job.dropped = MemoryKeyValue(records)
@@ -224,6 +233,7 @@ class Terminations:
             self._jobs[run.id].remove(job)
             if not self._jobs[run.id]:
                 del self._jobs[run.id]
+            # A job may end without waiting for anything, so give other tasks a turn.
             await asyncio.sleep(0)
         del self._queues[version]
 
@@ -238,9 +248,10 @@ class Terminations:
         cached = CachedRun(run.id, RunOwner(self._node, run, self._env))
         events = await self._plain_events(job, cached)
         loader, code = self._fences.loader, cached.definition
-        # This node has left the group, or lacks the workflow's code. Other members may have it.
+        # This node has left the group.
         if not events or code is None:
             return
+        # This node lacks the workflow's Python code. Other members may have it.
         if code.kind == "python" and loader.missing(code):
             return
         replay = Replay(run.id, loader.start(code), known=events)
@@ -253,6 +264,7 @@ class Terminations:
         finally:
             # If one branch loops or diverges, the steps of the others are still open.
             if not self._fences.is_closed:
+                # Read the records of dropped steps from the copy, if the job has one, and else from the store.
                 dropped = self._port.reader if job.dropped is None else job.dropped
                 self._fences.on_terminated(cached, run, waits, replay.started, dropped)
                 self._list_in_doubt(run, replay, waits)
@@ -264,9 +276,12 @@ class Terminations:
         if this node has left the group. Raises `TimeoutError` after all `DELAYS_S`.
         """
         run = job.run
+        # The last event is the termination itself. The replay must stop before it, while the steps are still open.
         events = job.events[:-1]
         reader = self._port.reader if job.dropped is None else job.dropped
         if run.encrypted:
+            # A vault calls back when it has decrypted something. The loop below polls instead, so the callback is
+            # empty.
             cached.vault = cached.core.decrypted = Vault(self._port.sealer(), run, lambda: None)
             # The calls that are stored in plaintext, because the run became encrypted only by a later retry.
             cached.vault.readable = readable_calls.of_run(reader, run)

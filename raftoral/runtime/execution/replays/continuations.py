@@ -10,8 +10,8 @@ migrate --as-new` makes the run continue as new instead, which starts an empty h
             `HistoryIsLong` is true.
     never   For example, the run is being cancelled, or version 2 rejects its input. The caller gets `RunConflict`.
 
-The decision comes from *trials*, replays that change nothing (`trials`, `raftoral.replay.checking.idle_loops`).
-`version_changes` keeps the run still meanwhile, and proposes the move.
+The decision comes from *trials*: replays on the old and the new code that change nothing. The caller, in
+`version_changes`, keeps the run from advancing meanwhile, and proposes the events that `Continuation.prepare` returns.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ LISTED_MAX: Final = 200
 class Continuation:
     """Finds out how the run ``cached`` can move to the version ``new``.
 
-    ``reader`` returns the current state of the run's group, which may change during each ``await``.
+    ``cached`` is the run's state in this node's memory, and ``port`` is the link to its Raft group. ``reader`` returns
+    the current state of that group, which may change during each ``await``.
     """
 
     def __init__(
@@ -80,12 +81,14 @@ class Continuation:
         the run can never move.
         """
         run, own, new = self._run, self._cached.definition, self._new
+        # The target must be the version that a new run with this id would get.
         for_new_runs, _read_at = self._port.newest(run)
         if for_new_runs != new:
             activate = f"raftoral versions activate {new.name}@{new.version}"
             raise self._refusal(f"a new run with its id would not take {new}; use `{activate}`")
-        # A *parked* run has stopped, as for a bug in its code. One that only waits to be resumed after a restore from a
-        # backup is healthy.
+        # A *parked* run is blocked until an operator acts, as after a bug in its code. A run may also be parked only
+        # until it is resumed, as after a restore from a backup, and that is no obstacle. `own`, the run's current
+        # version, is needed for the trials.
         is_stuck = (
             run.status == runs.PARKED
             and park_kinds.of_reason(run) not in park_kinds.AWAITING_RESUME
@@ -107,7 +110,8 @@ class Continuation:
                 raise self._refusal(plan.refusal)
             why_later, events = await self._moving_events(plan, own)
         except CannotTell as error:
-            # `quoting` marks the part of a message that may contain the run's values.
+            # A trial has failed, or the new code does not fit. `quoting` adds the reason as a separate part of the
+            # message, because it may contain the run's values.
             raise RunConflict(self._stays).quoting(str(error)) from None
         view = self._open_work(plan)
         if why_later:
@@ -126,12 +130,14 @@ class Continuation:
         ``own`` is the run's current version.
         """
         run, new = self._run, self._new
-        # `started` would be the first event of the new history, with the input that the old code passes on.
+        # `started` would be the first event of the new history, with the input that the old code passes on. It is None
+        # if the trial has found no such input yet.
         if plan.started is None:
             return plan.why_later, []
         start = [encode(plan.started, floats=True)]
         unread = trial_inputs.unread_messages(self._sealer, self._reader, run)
-        # Check that the new code accepts that input, and the messages that the run has not read yet.
+        # Check that the new code accepts that input, and the messages that the run has not read yet. Do so even if the
+        # move must wait, so that a run is not marked for a version that would reject it.
         verdict = await self._trials.check(
             Move(run.id, start), new, own, replays_own=False, messages=unread, is_new_input=True
         )
@@ -139,9 +145,12 @@ class Continuation:
             raise CannotTell(verdict.reason)
         if why_later := plan.why_later or self._why_not_idle(plan):
             return why_later, []
-        if verdict.warnings:  # Unlike a plain migration, this one never leaves a message unread.
+        # A plain migration goes ahead despite a warning, as about a message that the new code would leave unread.
+        if verdict.warnings:
             raise self._refusal(verdict.warnings[0])
-        # If the run is sleeping, its timer must carry over, so that the month does not start again.
+        # If the run is sleeping, its timer must carry over, so that the month does not start again. `first` gets the
+        # events with which the new history takes it over. If the group's clock was set back during the old history, the
+        # times in that history are ahead, and the timer's is corrected by that much.
         clock_ahead_ms = runs.clock_ahead(self._reader(), run)
         first = await self._trials.inspect(
             run.id,
@@ -157,7 +166,8 @@ class Continuation:
         last = ContinuedAsNew(plan.started.input, migrated=True)
         events = [encode(each, floats=True) for each in (last, *first)]
         if run.encrypted or self._port.encrypts_all():
-            # `seal_event` encrypts an event. The checkpoints by which runs are searched may stay in plaintext.
+            # `seal_event` encrypts an event. `searched` names the values by which runs are searched (*checkpoints*),
+            # which may stay in plaintext.
             searched = self._trials.loader.search(new)
             events = [await self._port.sealer().seal_event(each, searched) for each in events]
         if sum(map(len, events)) > SETTLE_BYTES_MAX:
@@ -169,8 +179,9 @@ class Continuation:
         reader, run, now = self._reader(), self._run, self._cached.core.now()
         if queued_runs.lacks_permit(run):
             return "it waits in its queue"
-        # A retried run may have yet to reach steps of its earlier history. Those must keep their idempotency keys,
-        # which would change if it continued as new.
+        # An operator's retry cuts the end off a history, and the run then repeats those steps with their idempotency
+        # keys. Continuing as new would change the keys. So wait while there are earlier steps to reuse, or while a
+        # pending step is due, since the run may then still be on its way to them.
         is_retracing = run.retried and (
             any(histories_to_reuse(reader, run))
             or any(stalls.is_due(each, reader, run.id, now) for each in plan.waits)
@@ -180,7 +191,9 @@ class Continuation:
     def _open_work(self, plan: idle_loops.Plan) -> MoveView:
         """Return the view of a move now, with the children, callbacks and updates that it would end."""
         reader, run_id = self._reader(), self._run.id
-        # A child ends with its parent's history, unless its `close` policy is to abandon it.
+        # A child ends with its parent's history, unless its `close` policy is to abandon it. A *callback* is a step
+        # that waits for an outside system to report a result, and an *update* is a request that awaits the run's
+        # response.
         open_children = (child for _, child in children.open_children(reader, run_id))
         callbacks = (each for each in plan.waits if isinstance(each, CallbackWait))
         return MoveView(
@@ -200,6 +213,7 @@ async def make_continue(port: Port, run: runs.Run) -> None:
     """
     done: Future[Result | RaftoralError] = Future()
     command = MarkRun(run.id, run.generation, run.version, mark="must_continue", value=True)
+    # The future is done already if the caller was cancelled meanwhile.
     port.submit(command.encode(), lambda each: None if done.done() else done.set_result(each))
     if isinstance(response := await done, RaftoralError):
         raise response
