@@ -64,7 +64,7 @@ const LIST_WEIGHT = 0.8;
 const GUIDES = /^docs\/(faq|write|ship|test|integrate|operate)\b/;
 const GUIDE_WEIGHT = 1.12;
 // On these pages, a heading without text only groups the questions, and is no result.
-const QUESTIONS = /\/(faq|recipes)\.html#/;
+const QUESTIONS = /\/(faq|(task-)?recipes)\.html#/;
 
 const CODE_BLOCKS = /<pre>.*?<\/pre>/gs;
 const ENTITIES = { amp: "&", lt: "<", gt: ">", quot: '"', "#39": "'", "#x27": "'" };
