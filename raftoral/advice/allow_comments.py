@@ -76,16 +76,24 @@ def allowed_lines(text: str, code: str) -> set[int]:
     lines = set(targets)
     for node in nodes:
         if isinstance(node, ast.stmt | ast.ExceptHandler):
-            # A comment on any line from ``first`` to ``last`` allows the lines from ``first`` to ``end``. That is the
-            # header of a compound statement, but the whole of a function. A `match` has no body, so its header is found
-            # here.
-            first, last = header_lines(node)
-            end = last
-            if isinstance(node, ast.Match):
-                last = end = node.subject.end_lineno or first
-            elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                first = min([first, *(each.lineno for each in node.decorator_list)])
-                end = node.end_lineno or last
-            if not targets.isdisjoint(range(first, last + 1)):
-                lines.update(range(first, end + 1))
+            header, covered = _header_and_covered(node)
+            if not targets.isdisjoint(header):
+                lines.update(covered)
     return lines
+
+
+def _header_and_covered(node: ast.stmt | ast.ExceptHandler) -> tuple[range, range]:
+    """Return the lines on which a comment applies to a statement, and the lines that such a comment then allows.
+
+    A comment on one line of a three-line call allows all three. One on an ``if`` allows the condition, and not the
+    body. One on a ``def``, or on its decorator, allows the whole function.
+    """
+    first, last = header_lines(node)
+    last_covered = last
+    if isinstance(node, ast.Match):
+        # A `match` has `cases` in place of a `body`, so `header_lines` has taken all of it for the header.
+        last = last_covered = node.subject.end_lineno or first
+    elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        first = min([first, *(each.lineno for each in node.decorator_list)])
+        last_covered = node.end_lineno or last
+    return range(first, last + 1), range(first, last_covered + 1)

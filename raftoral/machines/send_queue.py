@@ -54,6 +54,9 @@ RELEASED_AT_ONCE: Final = 1_000
 READ_BY_KEY_MAX: Final = 64
 """The most messages that `messages_after` reads without a scan."""
 
+_PREFIX_BYTES: Final = 2
+"""The length of the prefix with which the keys of messages, watermarks and started runs begin. A number follows it."""
+
 # The ways to `close` a run: to stop a child or a scheduled run that is no longer wanted.
 CANCEL, TERMINATE = "cancel", "terminate"
 # With these two, the parent still waits for the cancelled child's end. With the second, an ancestor then undoes work of
@@ -342,7 +345,7 @@ def _is_requested_again(reader: Reader, parent: bytes, run_id: RunId) -> bool:
 def messages(reader: Reader, start: int = 0) -> Iterator[tuple[int, Message]]:
     """Yield ``(number, message)`` for the pending messages from ``start`` on, oldest first."""
     for key, data in reader.scan(keyspace.MESSAGES, keyspace.message_key(start)):
-        yield keyspace.number_of(key[2:]), _decode(data)
+        yield keyspace.number_of(key[_PREFIX_BYTES:]), _decode(data)
 
 
 def messages_after(reader: Reader, seen: int) -> Iterator[tuple[int, Message]]:
@@ -364,7 +367,7 @@ def is_pending(reader: Reader, number: int) -> bool:
 def oldest_number(reader: Reader) -> int:
     """Return the number of the oldest pending message, or the next unused number if the send queue is empty."""
     for key, _ in reader.scan(keyspace.MESSAGES):
-        return keyspace.number_of(key[2:])
+        return keyspace.number_of(key[_PREFIX_BYTES:])
     return last_number(reader) + 1
 
 
@@ -426,7 +429,9 @@ def _raise_watermark(context: CommandContext, group: int, low: int) -> None:
 
 def release_runs(context: CommandContext) -> None:
     """Release more runs whose start messages cannot arrive again. One call may not release all of them."""
-    for group in [keyspace.number_of(key[2:]) for key, _ in context.txn.scan(keyspace.WATERMARKS)]:
+    for group in [
+        keyspace.number_of(key[_PREFIX_BYTES:]) for key, _ in context.txn.scan(keyspace.WATERMARKS)
+    ]:
         _release_runs_of(context, group)
 
 
@@ -438,9 +443,10 @@ def _release_runs_of(context: CommandContext, group: int) -> None:
     for key, _ in [*takewhile(lambda pair: pair[0] < end, started)]:
         context.txn.delete(key)
         # The key is a prefix (2 bytes), the group (8), the message number (8) and the run id.
-        run = runs.find(context.txn, RunId(key[18:].decode()))
+        number, run_id = keyspace.number_of(key[10:18]), RunId(key[18:].decode())
+        run = runs.find(context.txn, run_id)
         # A receipt has no run. And a run that a later message has joined must wait for that message instead.
-        if run is not None and run.start_message == (group, keyspace.number_of(key[10:18])):
+        if run is not None and run.start_message == (group, number):
             runs.put(context.txn, run._replace(start_message=()), run)
 
 

@@ -54,6 +54,9 @@ Its cause is that an event has left it which no subscriber has read (`raftoral.m
 OVERDUE, DELAYED, UNREAD = "overdue", "delayed", "unread"
 """The kinds of cause for a run that its time limit has cancelled, one whose start is delayed, and such a hub."""
 
+_SINCE_BYTES: Final = 8
+"""The length of ``<since>`` in a key: the time since which a run has had its cause."""
+
 EVENTS_SEARCHED: Final = 200
 """How many events before the end of a history are searched for the failed step."""
 
@@ -94,8 +97,10 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
             _remove_cause(txn, run.id)
     # ``first_hold`` is (kind, activity, error). A `CHECKED` step needs no operator yet, since the run is still trying
     # to find out its outcome.
-    if run.first_hold and run.first_hold[0] != CHECKED:
+    if run.first_hold:
         kind, step, error = run.first_hold
+        if kind == CHECKED:
+            return
         if delta > 0:
             _add_cause(txn, run, Cause(kind, run.name, run.version, step, error), _OF_HOLD)
         else:
@@ -133,8 +138,8 @@ def _remove_cause(txn: Transaction, run_id: str, suffix: bytes = b"") -> None:
     assert entry is not None, "a counted run has no stored cause"
     txn.delete(_CAUSE_OF_RUN + run_id.encode() + suffix)
     txn.delete(_RUNS_OF_CAUSE + entry + run_id.encode())
-    # The entry is the cause, followed by eight bytes of time.
-    key = _CAUSES + entry[:-8]
+    # The entry is ``<cause><since>``.
+    key = _CAUSES + entry[:-_SINCE_BYTES]
     if remaining := keyspace.number_of(txn.get(key)) - 1:
         txn.put(key, keyspace.u64(remaining))
     else:
@@ -165,7 +170,8 @@ def find_failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
     read = decode_lightly if run.is_large else decode
     events: Iterator[Any] = (read(data[keyspace.STAMP_BYTES :]) for _, data in stored)
     # The last event is `RunEnded`, and a failure starts with the name of its error.
-    name = str(next(events).value[0])
+    run_ended = next(events)
+    name = str(run_ended.value[0])
     for event in islice(events, EVENTS_SEARCHED):
         has_failed = isinstance(event, StepEnd) and not event.ok
         # `CompensationFailed` wraps the error of a step that was to undo another, so any failed step matches it.
@@ -205,4 +211,4 @@ def runs_of(reader: Reader, cause: Cause) -> Iterator[tuple[int, str]]:
     prefix = _RUNS_OF_CAUSE + cause.key()
     for key, _ in reader.scan(prefix):
         rest = key[len(prefix) :]
-        yield keyspace.number_of(rest[:8]), rest[8:].decode()
+        yield keyspace.number_of(rest[:_SINCE_BYTES]), rest[_SINCE_BYTES:].decode()

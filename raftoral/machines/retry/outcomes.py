@@ -160,9 +160,9 @@ def record(
     first dropped event. That result would end its wait too early, ahead of the dropped ones. So it is dropped as well,
     and gets a rank. The records of an earlier retry stay, unless this history has decided the same wait.
     """
-    position = min(cut.dropped, default=len(events))
+    first_dropped = min(cut.dropped, default=len(events))
     recorder = _Recorder(txn, run, events, times, cut)
-    early = {at for at in cut.kept if at > position and recorder.can_repeat(events[at])}
+    early = {at for at in cut.kept if at > first_dropped and recorder.can_repeat(events[at])}
     cut = cut._replace(
         kept=[at for at in cut.kept if at not in early], dropped=sorted({*cut.dropped, *early})
     )
@@ -189,6 +189,11 @@ def record_pinned_children(
 
 def _put(txn: Transaction, run: Run, path: str, outcome: Outcome) -> None:
     txn.put(keyspace.outcome_key(run.id, path), pack_record(outcome))
+
+
+def _is_same_token(one: str, other: str) -> bool:
+    """Compare two stored tokens by their digests, since one token can be stored in several forms."""
+    return stored_tokens.digest(one) == stored_tokens.digest(other)
 
 
 class _Recorder:
@@ -364,6 +369,16 @@ class _Recorder:
         path = getattr(self._events[at], "path", "")
         return path in self._cut.undone or path in self._cut.cleanup
 
+    def _carriers_to_repeat(self, lasting: list[int]) -> list[str]:
+        """Return `Outcome.carriers` for a callback whose `_lasting_carriers` are at the positions ``lasting``.
+
+        `note_activity` discards the callback's result once all of these have been executed again. That can happen only
+        if every carrier is an activity after the cut. Otherwise the list is empty, and the result stays.
+        """
+        steps = [self._events[at] for at in lasting if at >= self._cut.dropped[0]]
+        names = [each.path for each in steps if isinstance(each, ActivityEnded)]
+        return names if len(names) == len(lasting) else []
+
     def _record_callback(self, path: str, ended_at: int | None) -> None:
         """Store or delete the record of a callback. ``ended_at`` is the position of its end, if it has one."""
         opened_at = self._starts[path]
@@ -376,22 +391,15 @@ class _Recorder:
         if is_requested_again or (end is not None and not self._stays(end)):
             self._delete(path)
             return
-        # `Outcome.carriers` lets `note_activity` discard the result once all of them have been executed again. That is
-        # possible only if every carrier is a dropped activity. Otherwise the list is empty, and the result stays.
-        steps = [self._events[at] for at in lasting if at >= self._cut.dropped[0]]
-        names = [each.path for each in steps if isinstance(each, ActivityEnded)]
-        carriers = names if len(names) == len(lasting) else []
+        carriers = self._carriers_to_repeat(lasting)
         callback = Outcome(
             CALLBACK, token=opening.token, opened=self._rank(opened_at), carriers=carriers
         )
         if end is None or ended_at is None:
             # The callback has no result in this history. If it has the token that an earlier retry recorded, that
             # record stays, with any result in it.
-            # A token can be stored in several forms, so the two are compared by their digests.
             earlier = find(self._txn, self._run, path, CALLBACK)
-            if earlier is not None and stored_tokens.digest(earlier.token) == stored_tokens.digest(
-                opening.token
-            ):
+            if earlier is not None and _is_same_token(earlier.token, opening.token):
                 callback = earlier._replace(opened=callback.opened)
             # No carrier has handed out the token, and only the run's end has opened the callback.
             elif not (lasting or opened_at in self._ordinary):
@@ -399,13 +407,15 @@ class _Recorder:
             # Refuse results for now if one could win a race that this callback had lost, or while it is undecided
             # whether the earlier result stays.
             may_have_lost = bool(self._group_ends) and opened_at < self._group_ends[-1]
-            if may_have_lost or (callback.event and callback.carriers):
+            is_result_undecided = bool(callback.event and callback.carriers)
+            if may_have_lost or is_result_undecided:
                 callback = callback._replace(is_withheld=True)
         else:
+            # A courier can respond before the step that sent it the token has ended. The result then ranks after the
+            # first such step.
+            first_carrier_at = lasting[0] if lasting else 0
             callback = callback._replace(
-                # A courier can respond before the step that sent it the token has ended. The result then ranks after
-                # the first such step.
-                rank=self._rank(max(ended_at, *lasting[:1], 0), after=True),
+                rank=self._rank(max(ended_at, first_carrier_at), after=True),
                 event=encode(end, floats=True),
                 is_withheld=bool(carriers),
             )

@@ -62,11 +62,18 @@ def top_level_id(run_id: str) -> RunId:
     return RunId(run_id.partition("/")[0])
 
 
+def _descendants_prefix(run_id: str) -> bytes:
+    """Return the prefix of the keys of all of a run's descendants.
+
+    A run's keys start with ``r/ID/``, where each slash inside the id is stored as the byte 1. So the keys of
+    ``order-7/0/pay`` start with ``r/order-7<1>0<1>pay/``, and the prefix for order-7 is ``r/order-7<1>``.
+    """
+    return keyspace.run_prefix(f"{run_id}/")[:-1]
+
+
 def _descendants(reader: Reader, run_id: str, after: str = "") -> Iterator[Run]:
     """Yield a run's descendants in this group, in the order of their keys. The caller may write between items."""
-    # A run's keys start with `r/ID/`, with the byte 1 for each slash of the id. Without its final "/", the prefix for
-    # "order-7/" is that of all descendants.
-    prefix = keyspace.run_prefix(f"{run_id}/")[:-1]
+    prefix = _descendants_prefix(run_id)
     last = after
     while True:
         # Start after all keys of the last run. They go on with "/" after its id, and "0" is the next byte.
@@ -165,7 +172,7 @@ def ancestors(reader: Reader, run_ids: Sequence[str]) -> Iterator[str]:
     For every other id and message it yields an empty string, so that the caller can pause during a long search.
     """
     for run_id in run_ids:
-        prefix = keyspace.run_prefix(f"{run_id}/")[:-1]
+        prefix = _descendants_prefix(run_id)
         yield "" if next(reader.scan(prefix), None) is None else run_id
     wanted = {*run_ids}
     for _, message in send_queue.messages(reader) if send_queue.count(reader) else ():
@@ -206,14 +213,14 @@ def command_for(
     run_id: RunId, request: str, home: Survey, surveys: Sequence[Survey]
 ) -> commands.Delete:
     """Return the command that deletes a surveyed family. ``home`` is the survey of the top-level run's group."""
-    others = [each for each in surveys if each.descendant]
+    with_descendants = [each for each in surveys if each.descendant]
     return commands.Delete(
         run_id,
-        Index(home.applied),
-        request,
-        sum(each.runs for each in surveys),
-        [each.descendant for each in others],
-        [each.applied for each in others],
+        index=Index(home.applied),
+        request=request,
+        runs=sum(each.runs for each in surveys),
+        descendants=[each.descendant for each in with_descendants],
+        indexes=[each.applied for each in with_descendants],
     )
 
 
@@ -266,15 +273,24 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         # Those are deleted now, so no counter is needed.
         generation_counters.drop(txn, run_id)
         notes.put(txn, receipt, command.runs, until)
-        # A message is routed by a run's id, so the command has the id of one descendant in each group. In a cluster
-        # that has added groups, an id does not determine its group, and the command also has the groups' numbers.
-        # Otherwise each message gets the number 0, which stands for the group that its id hashes to.
-        groups = chain(command.groups, repeat(0))
-        for descendant, index in zip(command.descendants, command.indexes, strict=True):
-            rest = commands.DeleteDescendants(run_id, Index(index), group=next(groups))
-            send_queue.post(context, Say(descendant, rest.encode()))
+        _post_descendant_deletions(context, run_id, command)
     state = UNFINISHED if retention.is_being_removed(txn, run_id) else DONE
     return ok_result(*results.Deleted(state, command.runs if earlier is None else earlier.number))
+
+
+def _post_descendant_deletions(
+    context: CommandContext, run_id: RunId, command: commands.Delete
+) -> None:
+    """Post a `DeleteDescendants` for each group that has descendants, with the log index at which it was surveyed.
+
+    A message is routed by a run's id, so each is addressed to one descendant in its group.
+    """
+    # Once a cluster has added groups, an id no longer determines its group, so the command lists the groups' numbers.
+    # Until then the list is empty, and each message gets 0, which means the group that its address hashes to.
+    groups = chain(command.groups, repeat(0))
+    for descendant, index in zip(command.descendants, command.indexes, strict=True):
+        deletion = commands.DeleteDescendants(run_id, Index(index), group=next(groups))
+        send_queue.post(context, Say(descendant, deletion.encode()))
 
 
 def delete_descendants(context: CommandContext, command: commands.DeleteDescendants) -> Result:
@@ -283,19 +299,19 @@ def delete_descendants(context: CommandContext, command: commands.DeleteDescenda
     if command.after and not runs.check_child_id(command.after).startswith(f"{run_id}/"):
         raise UsageError(f"{command.after:.200} is no descendant of run {run_id}")
     budget = KEYS_MAX - retention.continue_deletion(txn, KEYS_MAX)
-    # `after` is the last run that is dealt with. `here` is the last one seen, whose id routes the next message back to
-    # this group.
-    after = here = command.after
+    # `after` is the last run that is dealt with. The next message is addressed to `last_seen`, whose id routes it
+    # back to this group.
+    after = last_seen = command.after
     for run in _descendants(txn, run_id, after):
-        here = run.id
+        last_seen = run.id
         if budget <= 0:
             break
         after = run.id
         is_due = _is_as_surveyed(run, command.index)
         # A run that is skipped costs one unit too, so that the entry's work stays bounded.
         budget -= retention.delete_now(context, run, budget) if is_due else 1
-    if budget <= 0 and here:
-        send_queue.post(context, Say(here, replace(command, after=after).encode()))
+    if budget <= 0 and last_seen:
+        send_queue.post(context, Say(last_seen, replace(command, after=after).encode()))
         return ok_result(UNFINISHED)
     notes.drop(txn, notes.lock(run_id))
     return ok_result(DONE)

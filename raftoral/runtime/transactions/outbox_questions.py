@@ -79,7 +79,12 @@ class Questions:
         self._loop = asyncio.get_running_loop()
         self._checks_left = OUTAGE_CHECKS
         """Counts down to `is_overdue`. Any progress of the relay resets it."""
-        self._is_optional = self._is_logged = self.has_failed = False
+        self._is_optional = False
+        """Whether timers stop waiting when `_checks_left` runs out. The outbox then never becomes overdue."""
+        self._is_logged = False
+        """Whether the warning that timers no longer wait has been logged."""
+        self.has_failed = False
+        """Whether a pass of the relay has failed since its last progress."""
 
     def make_optional(self) -> None:
         """Let timers stop waiting for this outbox if it has never been read.
@@ -188,7 +193,8 @@ class OutboxAnswers:
         # `at` is the deadline in log time.
         at, times = due + run.clock_offset, self.by_run.get(run.id, _RunTimes())
         clear = max(times.clear, self._all_clear)
-        if due <= run.resumed_at and any(
+        was_resumed_since_due = due <= run.resumed_at
+        if was_resumed_since_due and any(
             each.has_failed or each.is_overdue for each in self._outboxes
         ):
             # An operator has resumed the run since the timer was due, and so decided not to wait for the outbox.
@@ -198,15 +204,24 @@ class OutboxAnswers:
             if not (outboxes := [each for each in self._outboxes if each.is_awaited()]):
                 return due
             self.by_run[run.id] = times._replace(asked=at)
-            self.unanswered += 1
-            offset = group_time.offset(self._port.reader)
-            on_clear = partial(self._on_clear, run.id, at, self._port.now(), offset)
-            on_overdue = partial(self._on_answer, run.id)
-            hubs = [*subscriptions.of_run(self._port.reader, run.id)] if run.subscribes else ()
-            question = Question(run.id, at - offset, on_clear, on_overdue, len(outboxes), hubs=hubs)
-            for each in outboxes:
-                each.add(question)
+            self._ask(outboxes, run, at)
         return clear - run.clock_offset
+
+    def _ask(self, outboxes: Sequence[Questions], run: Run, at: int) -> None:
+        """Ask each outbox to report once it has no pending signal for a run that was written by the log time ``at``."""
+        self.unanswered += 1
+        offset = group_time.offset(self._port.reader)
+        asked_at = self._port.now()
+        question = Question(
+            run.id,
+            until=at - offset,
+            on_clear=partial(self._on_clear, run.id, at, asked_at, offset),
+            on_overdue=partial(self._on_answer, run.id),
+            unanswered=len(outboxes),
+            hubs=[*subscriptions.of_run(self._port.reader, run.id)] if run.subscribes else (),
+        )
+        for each in outboxes:
+            each.add(question)
 
     def _on_clear(self, run_id: RunId, at: int, asked_at: int, offset: int, all_until: int) -> None:
         """Record that a run is clear until ``at``. That and ``asked_at`` are log times, and ``all_until`` is a date."""

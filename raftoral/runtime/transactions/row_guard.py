@@ -158,7 +158,7 @@ class RowGuard:
             return None
         # The watch was found by the activity's name. Two functions that are not registered may have one name, so check
         # that this very function uses that table.
-        function = attempts.implementation(call)[0]
+        function, _ = attempts.implementation(call)
         is_same = self._watches.by_table.get(table_of(function)) is watch
         return watch if is_same else None
 
@@ -198,14 +198,17 @@ class RowGuard:
                 state.reading = self._loop.create_task(self._read_children(state, wake))
             return Clearance(may_start=False)
         # The attempt itself looks for a few rows of its own table. More rows, or other tables, need a recent look-up.
-        ours = state.unvouched.get(own, []) if own else []
-        has_others = any(steps for watch, steps in state.unvouched.items() if watch is not own)
+        own_rows = state.unvouched.get(own, []) if own else []
+        has_other_tables = any(
+            steps for watch, steps in state.unvouched.items() if watch is not own
+        )
         # The last look-up must cover the history up to the event that led to this step (`wait.since`), and be recent.
-        is_current = (
+        has_recent_look_up = (
             state.found_until >= min(wait.since + 1, run.length)
             and self._loop.time() < state.found_at + LOOK_UP_VALID_S
         )
-        if state.is_suspect or ((has_others or len(ours) > ROWS_PER_ATTEMPT) and not is_current):
+        needs_look_up = has_other_tables or len(own_rows) > ROWS_PER_ATTEMPT
+        if state.is_suspect or (needs_look_up and not has_recent_look_up):
             self._look_up(cached, state, wake)
             return Clearance(may_start=False)
         if own is None:
@@ -214,7 +217,7 @@ class RowGuard:
         # commits.
         if wait.attempt == 1 and wait.outcome is AttemptOutcome.NOT_STARTED:
             state.first_attempts.setdefault(wait.path, run.length)
-        return Clearance(may_start=True, rows=[[*each] for each in ours])
+        return Clearance(may_start=True, rows=[[*each] for each in own_rows])
 
     def on_missing_row(self, cached: CachedRun, path: str = "") -> None:
         """Have the run's next step look up its whole history, which shows all that is lost.
@@ -273,8 +276,8 @@ class RowGuard:
             if new.path not in excused and (watch := self._watches.of_activity(new.activity)):
                 steps = state.unvouched.setdefault(watch, [])
                 # The new step has found the rows before that position, so its row replaces them.
-                if vouched := state.first_attempts.pop(new.path, 0):
-                    steps[:] = [each for each in steps if each.position >= vouched]
+                if vouched_until := state.first_attempts.pop(new.path, 0):
+                    steps[:] = [each for each in steps if each.position >= vouched_until]
                 steps.append(new)
         state.unread_children |= committed_steps.completed_children(
             reader, run, state.position, state.open_children
