@@ -1,7 +1,9 @@
 """Read `# raftoral: allow RPY10 because REASON` comments, for the lint and for warnings at run time.
 
 Each of Raftoral's checks of workflow code has a code such as ``RPY10``. A user who knows that a flagged line is correct
-writes such a comment on it, and must give a reason.
+writes such a comment on that line or above it, and must give a reason.
+
+`comments_in` parses the comments of a file. `allowed_lines` widens each from its line to the whole statement.
 """
 
 from __future__ import annotations
@@ -53,6 +55,7 @@ def comments_in(text: str) -> Iterator[Comment]:
                     yield parsed
                 else:
                     pending.append(parsed)
+        # This token is code, and not a line break or indentation. So the waiting comments apply to its line.
         elif token.type not in (tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT):
             yield from (each._replace(target=line) for each in pending)
             pending.clear()
@@ -62,6 +65,7 @@ def header_lines(node: ast.stmt | ast.ExceptHandler) -> tuple[int, int]:
     """Return the first and the last line of a statement; of a compound statement, those of its header."""
     body = getattr(node, "body", None)
     if isinstance(body, list) and body:
+        # The header ends before the body starts, or on the same line, as in `if done: return`.
         return node.lineno, max(node.lineno, body[0].lineno - 1)
     return node.lineno, node.end_lineno or node.lineno
 
@@ -72,7 +76,8 @@ def allowed_lines(text: str, code: str) -> set[int]:
         targets = {each.target for each in comments_in(text) if code in each.codes}
         nodes = ast.walk(ast.parse(text)) if targets else ()
     except SyntaxError, ValueError, tokenize.TokenError:
-        return set()  # The file has changed since it was imported.
+        # The text is no valid Python, as when the file has been edited since it was imported.
+        return set()
     lines = set(targets)
     for node in nodes:
         if isinstance(node, ast.stmt | ast.ExceptHandler):

@@ -59,8 +59,8 @@ _PREFIX_BYTES: Final = 2
 
 # The ways to `close` a run: to stop a child or a scheduled run that is no longer wanted.
 CANCEL, TERMINATE = "cancel", "terminate"
-# With these two, the parent still waits for the cancelled child's end. With the second, an ancestor then undoes work of
-# its own.
+# Two kinds of cancellation after which the parent still waits for the child's end. `CANCEL_IN_SAGA` adds that an
+# ancestor will then run compensations, the steps that undo its own work.
 CANCEL_AWAITED, CANCEL_IN_SAGA = "cancel awaited", "cancel in saga"
 CLOSED: Final = "its parent ended, or waits for it no longer"
 """The reason with which `close` cancels or terminates a run."""
@@ -77,7 +77,8 @@ class Begin:
     - ``policy``: what to do if the id is in use, such as joining that run.
     - ``queue``, ``key``, ``priority``, ``limits``: where the run waits before it starts, and that queue's limits.
 
-    ``restored``, ``labels``, ``cancel_after`` and ``reports_waits`` are copied to the `StartRun`.
+    ``restored``, ``labels``, ``cancel_after`` and ``reports_waits`` are options of the new run. They mean nothing to
+    the send queue, and are copied to the `StartRun`.
     """
 
     run_id: RunId
@@ -163,8 +164,9 @@ def encode(message: Message) -> bytes:
     """Return a message in its stored form."""
     match message:
         case Begin(run_id, parent, name, version, run_input, then, policy, restored):
-            # Each release has added fields at the end. Write only as many as the message uses, so that the earlier
-            # releases can read it.
+            # Releases have added fields at the end, and an earlier release cannot read a record with more fields than
+            # it knows. So write the shortest form that has all fields in use. The cases go from the longest to the
+            # shortest.
             fields = ["begin", run_id, parent, name, version, run_input, then, policy]
             queue_options = message.queue, message.key, message.priority, message.limits
             if message.raises:
@@ -179,7 +181,6 @@ def encode(message: Message) -> bytes:
                 return pack_record([*fields, restored, *queue_options, message.labels])
             if message.queue:
                 return pack_record([*fields, restored, *queue_options])
-            # Release 0.3 does not know ``restored``.
             return pack_record([*fields, restored] if restored else fields)
         case Ask(to, command, about, event):
             return pack_record(["ask", to, command, about, event])
@@ -200,6 +201,7 @@ def post(context: CommandContext, message: Message) -> int:
     number = keyspace.number_of(context.txn.get(keyspace.LAST_MESSAGE)) + 1
     context.txn.put(keyspace.LAST_MESSAGE, keyspace.u64(number))
     context.txn.put(keyspace.message_key(number), encode(message))
+    # "outbox" counts the pending messages. The event tells the node that there is something to send.
     keyspace.add(context.txn, "outbox", 1)
     context.events.append(SendQueueGrew(number))
     return number
@@ -309,13 +311,15 @@ def acknowledge(context: CommandContext, command: commands.MessagesDone) -> list
         match message:
             case None:
                 continue
+            # `close` was called while this start was pending, and has left its policy in `then`.
             case Begin(run_id, parent, then=then) if then:
-                # The stop is outdated if the parent was retried meanwhile, and wants the child again.
+                # That close is outdated if the parent was retried meanwhile, and wants the child again.
                 if not _is_requested_again(context.txn, parent, run_id):
                     _post_close(context, run_id, then)
             case Say(about=about) if about:
                 run = runs.find(context.txn, RunId(about))
-                # The run's end has been reported, so its record no longer needs to name this message.
+                # A run names the message that reports its end in `end_message`, and cannot be purged until that is
+                # cleared.
                 if run is not None and run.end_message == number:
                     runs.put(context.txn, run._replace(end_message=0), run)
             case _:
@@ -332,7 +336,8 @@ def find(reader: Reader, number: int) -> Message | None:
 
 def _is_requested_again(reader: Reader, parent: bytes, run_id: RunId) -> bool:
     """Return whether the parent has a child with this id open, and has not cancelled it."""
-    # These are the stored fields of `children.Parent` and `children.Child`. That module imports this one.
+    # The records are a `children.Parent` and a `children.Child`. That module imports this one, so their classes cannot
+    # be imported here, and the fields are unpacked by position.
     parent_id, _generation, path, *_ = unpack_record(parent)
     child = reader.get(keyspace.child_key(parent_id, path))
     if child is None:
@@ -397,7 +402,8 @@ def accept(context: CommandContext, group: int, number: int, low: int) -> bool:
 
 def record_receipt(txn: Transaction, group: int, number: int) -> bool:
     """Record that a message from ``group`` is handled, until the watermark passes it. Return False if it was before."""
-    # A receipt is stored like a run that the message has started, with an empty id, and is removed with those.
+    # The runs that messages have started are indexed by (group, number, run id). A receipt is an entry of that index
+    # with an empty id, so `_release_runs_of` removes it too.
     key = keyspace.started_by_key(group, number, run_id="")
     if txn.get(key) is not None:
         return False
@@ -456,7 +462,8 @@ def with_origin(context: CommandContext, run: Run) -> Run:
     Call this when a command starts or joins a run. ``context.origin`` is ``(group, number)``, or None if the command
     did not come from a send queue.
     """
-    # Of two messages, keep the later one, which the watermark passes last.
+    # A run names only one message, the one with the higher (group, number). Of two from the same group, that is the
+    # later one, which the watermark passes last.
     if context.origin is None or run.start_message >= context.origin:
         return run
     if run.start_message:

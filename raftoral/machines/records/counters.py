@@ -9,7 +9,8 @@ however many runs the Raft group stores. So each change of a run also updates th
     n/run/<run id>                  the cause under which a run was counted, to remove it again
 
 A run has such a cause if it has failed, is paused, or is *parked*: blocked until code or a person changes something. It
-can have a second cause at the same time: a *held* step, which waits for an operator's decision, its *verdict*.
+can have a second cause at the same time: a *held* step, which waits for an operator's decision, its *verdict*. Three
+rarer causes are counted in the same way: `OVERDUE`, `DELAYED` and `UNREAD`.
 
 A group starts counting at its first `CountRuns` command. Each such command backfills a batch of existing runs in
 order of start time, which includes those stored by older releases. The *cursor* is the index key of the last run
@@ -43,16 +44,19 @@ _CAUSES: Final = keyspace.count_key("cause/")
 _RUNS_OF_CAUSE: Final = keyspace.count_key("runs/")
 _CAUSE_OF_RUN: Final = keyspace.count_key("run/")
 _OF_HOLD: Final = b"\0"
-"""Follows the id in the key of a run's second cause: a step that needs a verdict."""
+"""Appended to ``n/run/<run id>`` for the cause of a held step, so that a run can store it beside that of its status."""
 
 _OF_UNREAD: Final = b"\1"
-"""Likewise for a *hub*, the built-in run that keeps the events of one key of a topic.
-
-Its cause is that an event has left it which no subscriber has read (`raftoral.machines.topics.receipts`).
-"""
+"""Appended likewise for the cause `UNREAD`."""
 
 OVERDUE, DELAYED, UNREAD = "overdue", "delayed", "unread"
-"""The kinds of cause for a run that its time limit has cancelled, one whose start is delayed, and such a hub."""
+"""The kinds of cause that are neither a status nor a held step:
+
+- `OVERDUE`: the run's time limit has cancelled it.
+- `DELAYED`: the run waits for its start time.
+- `UNREAD`: the run is a *hub*, a built-in run that keeps the published events of one key of a topic. It has dropped an
+  event that no subscriber had read (`raftoral.machines.topics.receipts`).
+"""
 
 _SINCE_BYTES: Final = 8
 """The length of ``<since>`` in a key: the time since which a run has had its cause."""
@@ -64,8 +68,8 @@ EVENTS_SEARCHED: Final = 200
 class Cause(NamedTuple):
     """Why runs have stopped.
 
-    ``kind`` is their status, the kind of their held step, or one of the three above. ``detail`` is the name of the
-    error, or the reason of the pause or block.
+    ``kind`` is their status, the kind of their held step, `OVERDUE`, `DELAYED` or `UNREAD`. ``detail`` is the name of
+    the error, or the reason of the pause or block.
     """
 
     kind: str
@@ -89,16 +93,16 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
     if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
     keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
-    # A cancelled run has a cause only if it is ``overdue``: its time limit has cancelled it.
+    # The status "cancelled" counts as a cause only if the run is ``overdue``: its time limit has cancelled it.
     if run.status in ("failed", "parked", "paused") or (run.overdue and run.status == "cancelled"):
         if delta > 0:
             _add_cause(txn, run, _cause_of_status(txn, run))
         else:
             _remove_cause(txn, run.id)
-    # ``first_hold`` is (kind, activity, error). A `CHECKED` step needs no operator yet, since the run is still trying
-    # to find out its outcome.
+    # The second cause is the run's first held step.
     if run.first_hold:
         kind, step, error = run.first_hold
+        # The run is still trying to find out whether this step has done its work, so no operator is needed yet.
         if kind == CHECKED:
             return
         if delta > 0:
@@ -111,11 +115,12 @@ def _cause_of_status(reader: Reader, run: Run) -> Cause:
     """Return the cause of a run that has failed, is parked or paused, or was cancelled by its time limit."""
     if run.status == "cancelled":
         return Cause(OVERDUE, run.name, run.version, step="", detail="")
-    # A run whose start is delayed until ``starts_at`` is stored as paused.
+    # A run whose start is delayed until ``starts_at`` is stored as paused. If a user has paused it too, that counts.
     if run.status == "paused" and run.starts_at and not run.user_paused:
         return Cause(DELAYED, run.name, run.version, step="", detail="")
     # An encrypted reason has other bytes in each run, so use the form that equal reasons share.
     step, detail = "", sealed_texts.comparable(run.reason)[:200]
+    # The run has failed. Its history shows the error, and the step that raised it.
     if not run.live:
         detail, event = find_failure(reader, run)
         step = "" if event is None else step_name(event)
@@ -165,6 +170,7 @@ def remove_unread(txn: Transaction, hub_id: str) -> None:
 
 def find_failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
     """Return a failed run's error name, and the event of the step that caused the error, if any."""
+    # Read the run's present history (its `generation`) from the end. Each stored event starts with a timestamp.
     stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
     # In a history with large values, leave those undecoded.
     read = decode_lightly if run.is_large else decode
@@ -191,7 +197,8 @@ def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
 
 def causes(reader: Reader, kind: str = "") -> Iterator[tuple[Cause, int]]:
     """Yield each cause with its number of runs, by kind; with ``kind``, only those of that kind."""
-    # The start of a packed `Cause` of that kind: each of the four other fields packs to one byte, which is cut off.
+    # The prefix of all causes of one kind is a packed record of five fields that ends after the first. To get it, pack
+    # None for the other four fields, which takes one byte each, and cut those four bytes off.
     prefix = pack_record([kind, *[None] * 4])[:-4] if kind else b""
     for key, data in reader.scan(_CAUSES + prefix):
         yield Cause(*unpack_record(key[len(_CAUSES) :])), keyspace.number_of(data)

@@ -9,8 +9,9 @@ So the retry stores an `Outcome` for each dropped wait, with a *rank* that order
 the timer that lost has none. The run's *owner*, the node that executes it, ends ranked waits first, in their order
 (`raftoral.owner.retracing`). A callback or a child would not send its result again, so its `Outcome` holds that too.
 
-A new retry drops only waits without an effect, such as timers. But a log may still hold the retry of an earlier
-release, which can go back before a compensated step, and then drops much more, as in this example.
+A retry of this release drops only waits without an effect, such as timers. But replicas must still apply the retries
+that earlier releases have written to the log. Those can cut before a step that was compensated (undone), and so drop
+signals, callbacks and children too.
 
 `raftoral.machines.retry.reuse` keeps the results of dropped activities. A *carrier* of a callback is a step that may
 have handed out its token, such as an activity that sends it to a courier (`raftoral.machines.retry.carriers`). If all
@@ -174,7 +175,10 @@ def record(
 def record_pinned_children(
     txn: Transaction, run: Run, events: Sequence[Event], times: Sequence[int], cut: Cut
 ) -> None:
-    """Store only the failures of children that must stay (`Cut.pinned`), for a run too old to keep other outcomes."""
+    """Like `record`, for a run that is too old to keep all outcomes. Store only the ends of *pinned* children.
+
+    Those are the children that must end as they did, even if the code changes their arguments (`Cut.pinned`).
+    """
     ends = [
         at
         for at in cut.dropped
@@ -197,7 +201,16 @@ def _is_same_token(one: str, other: str) -> bool:
 
 
 class _Recorder:
-    """Turns the dropped events of one history into records."""
+    """Turns the dropped events of one history into records.
+
+    A step is named by its *path*, and ``at`` is the position of an event. The `Cut` sorts the history like this:
+
+    - ``causes``: the events that made the run end, such as a declined charge. The retry is meant to change those.
+    - ``ordinary``: the events that would have happened without that end, such as a timer in another branch.
+    - ``handled``: the steps whose failures the code has caught. They must fail again in the same way.
+    - ``cleanup``: the steps that only cleaned up, as in a ``finally`` block. They are executed again.
+    - ``undone``: the steps that were compensated. They are executed again too.
+    """
 
     def __init__(
         self, txn: Transaction, run: Run, events: Sequence[Event], times: Sequence[int], cut: Cut
@@ -243,6 +256,7 @@ class _Recorder:
                 and event.path not in self._ended_callbacks
             ):
                 self._record_callback(event.path, ended_at=None)
+        # A wait's start comes before its end. So the start stores a record without a rank, and an end replaces that.
         for at in self._cut.dropped:
             match event := self._events[at]:
                 case CallbackOpened():
@@ -253,6 +267,7 @@ class _Recorder:
                     self._record_timer(event.path, at)
                 case CallbackEnded():
                     self._record_callback(event.path, at)
+                # A child that is `stopped` has ended only because this run cancelled it, so that end gets no record.
                 case ChildEnded(stopped=False) | ChildAbandoned():
                     self._record_child(event, at)
                 # The cases below apply only to events that are no part of the run's end.
@@ -315,7 +330,8 @@ class _Recorder:
         started = self._events[started_at]
         assert isinstance(started, TimerStarted), "a timer is started before it fires"
         timer = find(self._txn, self._run, path, TIMER)
-        # A timer with the same due time is the one that an earlier retry recorded, so its span and code stay.
+        # `span` and `code` let the owner tell whether the retried code starts the same timer. If a record with this due
+        # time exists, the timer was itself restored by an earlier retry, and the record has its original span.
         if timer is None or timer.due != started.due:
             span = started.due - self._times[started_at]
             timer = Outcome(TIMER, due=started.due, span=span, code=self._run.meaning_hash)
@@ -337,7 +353,10 @@ class _Recorder:
         return request
 
     def _is_own(self, path: str) -> bool:
-        """Return whether a child belongs to this run, rather than to the source of a fork."""
+        """Return whether this run has started a child.
+
+        A *fork* is a run that begins with a copy of another run's history. The children in that copy are the other's.
+        """
         return child_ids.is_own(self._request(path), self._run.id, self._run.key_generation)
 
     def _record_child(self, end: ChildEnded | ChildAbandoned, at: int) -> None:
@@ -386,7 +405,8 @@ class _Recorder:
         assert isinstance(opening, CallbackOpened), "a callback is opened before it ends"
         assert end is None or isinstance(end, CallbackEnded)
         lasting = self._lasting_carriers(path)
-        # The callback starts afresh if its token is handed out again in a new request, or if its failure is retried.
+        # The callback starts afresh, without a record, in two cases. Its carriers are executed again and none lasts, so
+        # the courier gets a new request. Or it has ended, and the retry is not to repeat that end.
         is_requested_again = not lasting and any(map(self._is_redone, self._carriers.get(path, ())))
         if is_requested_again or (end is not None and not self._stays(end)):
             self._delete(path)
@@ -401,11 +421,13 @@ class _Recorder:
             earlier = find(self._txn, self._run, path, CALLBACK)
             if earlier is not None and _is_same_token(earlier.token, opening.token):
                 callback = earlier._replace(opened=callback.opened)
-            # No carrier has handed out the token, and only the run's end has opened the callback.
+            # The callback was opened only because the run was ending, and no lasting carrier has handed out its token.
+            # So there is nothing to keep.
             elif not (lasting or opened_at in self._ordinary):
                 return
-            # Refuse results for now if one could win a race that this callback had lost, or while it is undecided
-            # whether the earlier result stays.
+            # Refuse new results for now in two cases. The callback was opened before a dropped race ended, so it may
+            # have lost that race, and a result would let it win. Or it has a result from an earlier retry, and
+            # `note_activity` has yet to decide whether that stays.
             may_have_lost = bool(self._group_ends) and opened_at < self._group_ends[-1]
             is_result_undecided = bool(callback.event and callback.carriers)
             if may_have_lost or is_result_undecided:

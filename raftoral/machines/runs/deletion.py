@@ -9,8 +9,11 @@ the order went first and the deleting node crashed, the child would be left. So 
    family must have ended, and be *quiescent*: no message about it is in flight.
 2. It locks the descendants against retries, and surveys again. Two equal surveys prove that no child was missed.
 3. It proposes `Delete` to the group of the top-level run. That entry decides. It removes the run, and puts a
-   `DeleteDescendants` for each other group into the *send queue*, whose messages are resent until they are handled. So
-   a crash cannot leave half a family.
+   `DeleteDescendants` for each group with descendants into the *send queue*, whose messages are resent until they are
+   handled. So a crash cannot leave half a family.
+
+A run gets a new history, its next *generation*, when it is retried, for example. A caller may name the generation that
+it means to delete. A run that has expired may leave a *tombstone*, which keeps its id reserved for a while.
 
 Invariants:
 
@@ -76,7 +79,7 @@ def _descendants(reader: Reader, run_id: str, after: str = "") -> Iterator[Run]:
     prefix = _descendants_prefix(run_id)
     last = after
     while True:
-        # Start after all keys of the last run. They go on with "/" after its id, and "0" is the next byte.
+        # Skip all keys of the last run. They start with `r/ID/`, and "0" is the byte after "/", so start at `r/ID0`.
         start = keyspace.run_prefix(last)[:-1] + b"0" if last else b""
         if (pair := next(reader.scan(prefix, start), None)) is None:
             return
@@ -136,7 +139,8 @@ def survey(
     """
     found = Survey(applied)
     if members:
-        # *Notes* are small records that outlive a deleted run, and then expire. Receipts and locks are stored as notes.
+        # If this request is a repetition, its first try has left a receipt. Receipts and locks are stored as *notes*:
+        # small records that hold a number, outlive a deleted run, and then expire.
         receipt = notes.find(reader, notes.receipt(run_id, request))
         found = found._replace(receipt=None if receipt is None else receipt.number)
         if (run := runs.find(reader, run_id)) is not None:
@@ -253,13 +257,14 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         raise UsageError(f"expected descendants of run {run_id}, each with an index")
     # The receipt lets a duplicate of the request get the same response, although the run is gone.
     receipt = notes.receipt(run_id, deduplication.check_request(command.request))
-    # A group has at most one unfinished removal of keys, so that is continued first.
+    # A long history takes several log entries to remove, and a group removes only one at a time. So first continue any
+    # earlier removal. `budget` is how many keys this entry may still delete after that.
     budget = KEYS_MAX - retention.continue_deletion(txn, KEYS_MAX)
     if (earlier := notes.find(txn, receipt)) is None:
         run = runs.find(txn, run_id)
         if run is not None and not _is_as_surveyed(run, command.index):
             raise Refused("run_conflict", f"run {run_id} was retried or started again just now")
-        # The run may be the built-in one for a key of a topic, for whose events other runs still wait.
+        # A topic keeps its published events in built-in runs, *hubs*. Refuse to delete one that still has subscribers.
         hubs.check_no_subscribers(txn, run_id)
         # The earlier removal has used up this entry. The proposer sends the command again.
         if budget <= 0:
@@ -267,10 +272,10 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         until = retention.age(context) + RECEIPT_MS
         if run is not None:
             retention.delete_now(context, run, budget)
-            # That is the age at which the run's id becomes free.
+            # Keep the receipt at least for as long as the run's id would have stayed reserved.
             until = max(until, run.ended_age + run.id_retention)
-        # A purged run leaves a counter, which keeps a later run with its id from reusing the ids of its descendants.
-        # Those are deleted now, so no counter is needed.
+        # A child's id has its parent's generation, the 0 in "order-7/0/pay". So an expired order-7 may leave a counter,
+        # from which a later order-7 numbers its generations. With the descendants deleted, no ids can collide.
         generation_counters.drop(txn, run_id)
         notes.put(txn, receipt, command.runs, until)
         _post_descendant_deletions(context, run_id, command)
@@ -307,6 +312,7 @@ def delete_descendants(context: CommandContext, command: commands.DeleteDescenda
         if budget <= 0:
             break
         after = run.id
+        # A descendant that was started or retried after the survey must stay.
         is_due = _is_as_surveyed(run, command.index)
         # A run that is skipped costs one unit too, so that the entry's work stays bounded.
         budget -= retention.delete_now(context, run, budget) if is_due else 1

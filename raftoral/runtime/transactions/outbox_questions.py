@@ -11,8 +11,11 @@ a minute is *overdue*. `raftoral.owner.outbox_timers` then blocks the runs that 
 `OutboxAnswers` keeps the responses outside the cache of runs, so a run may be dropped from memory while it waits.
 `raftoral.transactions.answers` gives them from the application's loop. Everything else happens on the node's.
 
-Three clocks meet here. Rows have *dates* of the wall clock. A Raft group's *log time* is a date plus
-`group_time.offset`. A run's own time is the log time minus `Run.clock_offset`.
+Three clocks meet here. They normally agree, but can differ, as after an operator has set a Raft group's time:
+
+    *date*        the wall clock                  in the rows of an outbox, and in a `Question`
+    *log time*    date + `group_time.offset`      in the state of `OutboxAnswers`
+    *own time*    log time - `Run.clock_offset`   in the deadlines of a run's timers
 """
 
 from __future__ import annotations
@@ -50,9 +53,11 @@ FIRST_READ_CHECKS: Final = 2
 class Question:
     """A request to report once no signal for a run is pending that was written by the date ``until``.
 
-    ``on_clear`` is called once no outbox has one. It gets ``all_until``, the date by which no signal for any run is
-    pending. ``on_overdue`` is called at most once before that. ``unanswered`` counts the outboxes that have yet to
-    respond.
+    The same object goes to every outbox, and ``unanswered`` counts those that have yet to respond. ``on_clear`` is
+    called when the last has. ``on_overdue`` is called at most once before that, if one of them is overdue.
+
+    Each response also says up to which date the outbox has no pending signal for any run. ``all_until`` is the earliest
+    of those dates, and is passed to ``on_clear``, which can save the questions of other runs.
     """
 
     run_id: str
@@ -104,7 +109,7 @@ class Questions:
             self._checks_left = 0
 
     def note_answers(self, clear: list[Question], all_until: int) -> None:
-        """Record that the outbox has no such signal for these questions, and none at all by the date ``all_until``."""
+        """Record that the questions ``clear`` are answered, and that no signal written by ``all_until`` is pending."""
         self._loop.call_soon_threadsafe(self._close, clear, all_until)
 
     @property
@@ -139,8 +144,11 @@ class Questions:
             # timer waits.
             if self.wake or self.open:
                 self._checks_left -= 1
+            # An optional outbox has run out of checks. Close its questions, so that their timers fire. Nothing is known
+            # about other runs, hence the date 0.
             if self.open and not self.is_awaited():
                 self._close([*self.open], all_until=0)
+            # Clearing `on_overdue` makes sure that each question is notified only once.
             for each in [*self.open] if self.is_overdue else ():
                 on_overdue, each.on_overdue = each.on_overdue, None
                 if on_overdue is not None:
@@ -197,10 +205,12 @@ class OutboxAnswers:
         if was_resumed_since_due and any(
             each.has_failed or each.is_overdue for each in self._outboxes
         ):
-            # An operator has resumed the run since the timer was due, and so decided not to wait for the outbox.
+            # An outbox is down, and an operator has resumed the run since the timer was due. That is the decision not
+            # to wait for the outbox, so the run counts as clear until the time of that resume.
             clear = max(clear, run.resumed_at + run.clock_offset)
         # Ask unless an earlier question or answer covers this deadline.
         if at > max(times.asked, clear):
+            # There is no outbox to wait for, so the timer may fire.
             if not (outboxes := [each for each in self._outboxes if each.is_awaited()]):
                 return due
             self.by_run[run.id] = times._replace(asked=at)
@@ -226,8 +236,10 @@ class OutboxAnswers:
     def _on_clear(self, run_id: RunId, at: int, asked_at: int, offset: int, all_until: int) -> None:
         """Record that a run is clear until ``at``. That and ``asked_at`` are log times, and ``all_until`` is a date."""
         self.unanswered -= 1
-        # The response says nothing about signals that were written after the question.
+        # Suppose that the question was asked at 12:00, and that the outboxes were empty, so `all_until` sets no limit.
+        # A signal may still be written at 12:01. So all runs are clear at most until the time of the question.
         self._all_clear = max(self._all_clear, min(asked_at, all_until + offset))
+        # The run has no entry if the executor has removed it meanwhile.
         if (times := self.by_run.get(run_id)) is not None:
             self.by_run[run_id] = times._replace(clear=max(times.clear, at))
             self._on_answer(run_id)

@@ -13,13 +13,18 @@ get a *look-up* just before the attempt. If a row is missing, the run is *parked
 Looking for all rows at each step would take quadratic time. But a database loses only its newest commits. So the row of
 a step *vouches* for the rows that the step has found, and later steps look for that row alone.
 
-An operator gives a lost step up by skipping its compensation. The step is then *excused*: at once for compensations,
-and for other steps once its saga has compensated. So a run has one `EarlierRows` for each set of excused steps.
+Suppose that an operator gives the lost debit up, by skipping its *compensation*, the step that would undo it. The debit
+is then *excused*: its row need not be found. That holds at once for the run's other compensations. For its ordinary
+steps it holds only after the saga around the debit has compensated. So the two kinds of step may need different rows,
+and a run has one `EarlierRows` for each set of excused steps.
 
 A *wait* is a pending step, and its *path* names it. The path of a compensation starts with `UNDO`. `committed_steps`
 reads the rows from a history, and `child_rows` those of completed children, which count as their parent's own. A
 `RowWatch` stands for one table. `remote_rows` serves the steps that workers execute, and `loss_reasons` words what the
 operator can do.
+
+The entry point is `RowGuard.before_attempt`. `on_loaded` and `on_settled` feed a second check, in which each `RowWatch`
+compares histories with its table in the background.
 """
 
 from __future__ import annotations
@@ -55,8 +60,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.transactions.row_watches import RowWatch, RowWatches
 
 ROWS_PER_ATTEMPT: Final = 32
-"""The most rows that an attempt looks for itself. If no step vouches for more than these, as after many parallel steps
-or when the run has just been loaded, the steps of the run share one look-up."""
+"""The most rows that an attempt looks for without a look-up. More may be unvouched after many parallel steps, or when
+the run has just been loaded. The steps of the run then share one look-up."""
 
 LOOK_UP_VALID_S: Final = 2.0
 """How long a look-up serves the steps that were requested before it."""
@@ -138,9 +143,11 @@ class RowGuard:
         """
         reader = self._port.reader
         if any(map(committed_steps.may_have_row, events)):
+            # The events have just been appended, so each gets the present time, on the run's own clock.
             times = [runs.clock(reader) - run.clock_offset] * len(events)
-            # For a fork or a completed run, `of_events` would read the first or the last event of the history. The
-            # stored state may be ahead of these events, and have another history by now. So present the run as neither.
+            # If the run is a fork (a copy of another run) or has completed, `of_events` reads more of its stored
+            # history. But later log entries may have replaced that history already. So pass it as an ordinary, running
+            # run.
             current = run._replace(forked_from="", status=runs.RUNNING)
             steps = committed_steps.of_events(reader, current, base, events, times)
             for watch in self._all:
@@ -185,7 +192,8 @@ class RowGuard:
         # compensated. A compensation may ignore all skipped steps, and any other step only those in both sets.
         excused = skipped if wait.path.startswith(UNDO) else skipped & replay.compensations.unwound
         state = self._update(cached, frozenset(excused))
-        # Park for a loss. Or park for too many misses, but only after the look-up that could name the lost steps.
+        # There are two reasons to park. A look-up has found a `loss`. Or attempts have missed a row `MISSES_MAX` times
+        # (`fallback`). In that case, first let the look-up finish (`is_suspect`), since it may name the lost steps.
         if state.loss is not None or (state.fallback and not state.is_suspect):
             why = state.fallback
             if state.loss is not None:
@@ -193,6 +201,7 @@ class RowGuard:
                 why = loss_reason(run, wait.path, state.loss, skipped, may_fork=may_fork)
             reason = calls.refusal(wait.effect.call.activity, wait.path, why)
             return Clearance(may_start=False, reason=reason)
+        # The rows of completed children must be found too. Postpone the step until their histories have been read.
         if state.unread_children:
             if state.reading is None or state.reading.done():
                 state.reading = self._loop.create_task(self._read_children(state, wake))
@@ -211,10 +220,11 @@ class RowGuard:
         if state.is_suspect or (needs_look_up and not has_recent_look_up):
             self._look_up(cached, state, wake)
             return Clearance(may_start=False)
+        # The step writes to no table that is watched here, so its attempt has nothing to look for.
         if own is None:
             return Clearance(may_start=True)
-        # A step vouches only for the rows that its first attempt looked for, since any attempt may be the one that
-        # commits.
+        # Suppose that attempt 1 looks for the rows of 10 events, and attempt 2 for those of 14. Either may be the one
+        # that commits. So the step's row can vouch only for the first 10.
         if wait.attempt == 1 and wait.outcome is AttemptOutcome.NOT_STARTED:
             state.first_attempts.setdefault(wait.path, run.length)
         return Clearance(may_start=True, rows=[[*each] for each in own_rows])
@@ -227,6 +237,7 @@ class RowGuard:
         """
         run, states = cached.core.run, cached.earlier_rows or {}
         scope, misses = (run.epoch, run.generation), Counter[str]()
+        # All that is known about the run's rows is reset below, except how often each step has missed one.
         for state in states.values():
             if state.scope == scope:
                 misses |= state.misses
@@ -271,11 +282,12 @@ class RowGuard:
         if state is None or state.scope != scope:
             state = states[excused] = EarlierRows(scope)
             cached.earlier_rows = states
+        # The events of an encrypted run must be decrypted to show which activity a step has called.
         decrypt = cached.core.decrypted.event if cached.core.decrypted else None
         for new in committed_steps.of_run(reader, run, state.position, decrypt):
             if new.path not in excused and (watch := self._watches.of_activity(new.activity)):
                 steps = state.unvouched.setdefault(watch, [])
-                # The new step has found the rows before that position, so its row replaces them.
+                # The new step has found the rows before `vouched_until`, so later steps need only its row for those.
                 if vouched_until := state.first_attempts.pop(new.path, 0):
                     steps[:] = [each for each in steps if each.position >= vouched_until]
                 steps.append(new)
@@ -338,8 +350,9 @@ class RowGuard:
             state.loss = loss
         else:
             state.is_suspect, state.found_until, state.found_at = False, position, self._loop.time()
-            # All rows were found. Keep only the newest of them, which a later loss would take first. Half the limit
-            # leaves room for new steps before the next look-up.
+            # All rows were found. A database loses its newest commits first, so it is enough to keep looking for the
+            # newest by commit time (`at`). Keeping half of `ROWS_PER_ATTEMPT` leaves room for new steps before the next
+            # look-up. The `later` rows were added during this look-up, which has not covered them.
             for steps in state.unvouched.values():
                 found = sorted((s for s in steps if s.position < position), key=lambda s: s.at)
                 later = [each for each in steps if each.position >= position]
