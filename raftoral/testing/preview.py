@@ -105,11 +105,8 @@ class Group:
         if self.runs > EXAMPLES_MAX:
             yield f"      and {self.runs - EXAMPLES_MAX:,} more, which `versions preview --json` lists"
         if self.sums and self.runs > 1:
-            yield (
-                f"      in all {self.total}"
-                # The text times a bool: it is added only if that is true.
-                + ", without what cannot be judged or would park" * is_partial
-            )
+            caveat = ", without what cannot be judged or would park" if is_partial else ""
+            yield f"      in all {self.total}{caveat}"
 
 
 class Preview:
@@ -148,9 +145,11 @@ class Preview:
         for each in result.differences:
             key = each.line, each.what
             is_kept = key in self.groups or len(self.groups) < GROUPS_MAX
-            key, each = (key, each) if is_kept else (_OTHERS, Difference(*_OTHERS, position=0))
+            # Unrelated values must not be added up, so the catch-all group gets a difference without values.
+            counted = each if is_kept else Difference(*_OTHERS, position=0)
+            key = key if is_kept else _OTHERS
             self.groups.setdefault(key, Group())
-            by_group.setdefault(key, []).append(each)
+            by_group.setdefault(key, []).append(counted)
         for key, differences in by_group.items():
             self.groups[key].add(run.id, differences)
         if result.reason:
@@ -174,7 +173,9 @@ class Preview:
     def counts(self) -> str:
         """Return how many runs have each outcome, such as ``5 are the same, 3 differ``."""
         counts = ((self.outcomes[each], verbs) for each, verbs in _VERBS.items())
-        return ", ".join(f"{count:,} {verbs[count != 1]}" for count, verbs in counts if count)
+        return ", ".join(
+            f"{count:,} {one if count == 1 else many}" for count, (one, many) in counts if count
+        )
 
     def first_finding(self) -> str:
         """Return the first line that follows the counts; empty if all runs are the same."""
@@ -239,7 +240,7 @@ class Comparer:
     def __init__(self, code: Workflow[..., Any] | Definition) -> None:
         # A `Begin` is the function that starts a workflow's code for a replay.
         self._code, self._begin = code, begin_of(code)
-        self._own: dict[bytes, Begin] = {}
+        self._begin_by_ir: dict[bytes, Begin] = {}
         """For each compiled `.rwf` program met so far, the function that starts a run of it."""
         self._watchdog = Watchdog(STEP_TIMEOUT_S)
         self._watchdog.start()
@@ -268,7 +269,7 @@ class Comparer:
             refused = Difference(line="", what="the input is refused", position=0, new=error)
             return WhatIf(Outcome.DIFFERS, [refused])
         # `what_if` replays this recorded run on the new code, and returns the differences as a `WhatIf`.
-        past = Past(RunId(view.run_id), view.events, view.times, self._own_code(view))
+        past = Past(RunId(view.run_id), view.events, view.times, self._recorded_code(view))
         try:
             with limit_steps(self._watchdog):
                 return what_if(past, self._begin, self._parameters, _respond)
@@ -283,21 +284,24 @@ class Comparer:
             # A `Definition` is a workflow in Raftoral's own language `.rwf`, and `ir` its compiled code. There, an
             # activity is [name, parameters, ...], and a parameter is [name, type, default].
             rows = language.load(self._code.ir).unit.activities
-            return [
-                each[0] for name, params, *_ in rows if name == call.activity for each in params
-            ]
+            declared = [params for name, params, *_ in rows if name == call.activity]
+            return [name for params in declared for name, *_ in params]
         if call.function is None or call.unbound:
             return []
         parameters = signature_of(call.function).parameters.values()
-        return [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+        return [
+            each.name
+            for each in parameters
+            if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)
+        ]
 
-    def _own_code(self, view: HistoryView) -> Begin | None:
+    def _recorded_code(self, view: HistoryView) -> Begin | None:
         """Return the code that a run had, if its history contains that. Only those of the language `.rwf` do."""
         if view.kind == "python" or not view.ir:
             return None
-        if view.ir not in self._own:
-            self._own[view.ir] = begin_of(select_code(view, None))
-        return self._own[view.ir]
+        if view.ir not in self._begin_by_ir:
+            self._begin_by_ir[view.ir] = begin_of(select_code(view, None))
+        return self._begin_by_ir[view.ir]
 
 
 def _respond(wait: UpdateWait, old: UpdateAnswered) -> UpdateAnswered:

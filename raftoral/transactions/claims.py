@@ -59,9 +59,11 @@ class OutboxClaim:
         standing = await self._report(UNKNOWN)
         if standing == UNKNOWN or (standing == HELD and time.monotonic() >= self._scan_at):
             finding = await self._read_receipts(caller)
-            # `UNKNOWN` is the empty string. If no receipt decides, the outbox becomes ours once it has rows to deliver,
-            # or if it was `HELD` until now.
-            standing = await self._report(finding or (OWN if has_rows or standing else UNKNOWN))
+            # No receipt decides. The cluster claims the outbox if it is about to deliver from it. It also claims a held
+            # one, since the receipts for which it was held are gone.
+            if finding == UNKNOWN and (has_rows or standing != UNKNOWN):
+                finding = OWN
+            standing = await self._report(finding)
             self._scan_at = time.monotonic() + SCAN_EVERY_S
         self._standing = standing
         return standing != HELD
@@ -73,21 +75,24 @@ class OutboxClaim:
         # the database, as the settings name them.
         table = ascii(f"{database.hint_address} {database.plain_name('outbox')}")
         label = database.label.encode("utf-8", "backslashreplace").decode()
-        # `with_receipts` calls a function with the node's service for outboxes, here `each`.
-        return await self._node.with_receipts(lambda each: each.claim_outbox(table, label, finding))
+        # `with_receipts` calls a function with the node's service for outboxes.
+        return await self._node.with_receipts(
+            lambda service: service.claim_outbox(table, label, finding)
+        )
 
     async def _read_receipts(self, caller: BackgroundCaller) -> str:
         """Return the standing that follows from the receipts in the table."""
-        # The ids of the clusters that the receipts name. A receipt's *receiver* starts with that id.
-        found = {split_receiver(each)[0] for each, *_ in await caller.execute(outbox.receivers)}
-        if not found:
+        # A receipt names its *receiver*: the id of a cluster, perhaps followed by one of its Raft groups.
+        receivers = [receiver for receiver, *_ in await caller.execute(outbox.receivers)]
+        clusters = {cluster for cluster, *_ in map(split_receiver, receivers)}
+        if not clusters:
             return UNKNOWN
-        if await self._node.with_receipts(lambda each: each.cluster()) in found:
+        if await self._node.with_receipts(lambda service: service.cluster()) in clusters:
             return OWN
         # An earlier restore of the same backup may have replaced all receipts with its own. So foreign receipts prove
         # nothing against a restored cluster. That has its own protection: it waits for an operator to reopen it.
         # `restores` is None unless this cluster was restored from a backup.
-        if await self._node.with_receipts(lambda each: each.restores()):
+        if await self._node.with_receipts(lambda service: service.restores()):
             return OWN
         # The id of a cluster for development or tests starts with `SCRATCH_CLUSTER`. Its receipts keep no other away.
-        return UNKNOWN if all(each.startswith(SCRATCH_CLUSTER) for each in found) else HELD
+        return UNKNOWN if all(each.startswith(SCRATCH_CLUSTER) for each in clusters) else HELD

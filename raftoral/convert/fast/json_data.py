@@ -91,8 +91,9 @@ def pack_and_copy(value: Any) -> tuple[bytes, Any] | None:
             return None
         if found is None or survey.has_huge_integer(data := bytes(buffer)):
             return None
-        tagged = _with_order_tags(data, Counter(found[0]))
-        return None if tagged is None else (tagged, found[1])
+        layouts, copy = found
+        tagged = _with_order_tags(data, Counter(layouts))
+        return None if tagged is None else (tagged, copy)
     return None
 
 
@@ -103,7 +104,9 @@ def _pack_unchanged(value: Any, survey: Survey, buffer: bytearray) -> tuple[list
     packing. So all steps are functions in C over lazy iterators, and one `any` calls them until one returns true.
     """
     containers, items = survey.containers, survey.items
-    maps, layouts, copies = [it for it in containers if type(it) is dict], list[Any](), list[Any]()
+    maps = [it for it in containers if type(it) is dict]
+    layouts: list[Any] = []
+    copies: list[Any] = []
     count_now = map(sum, [map(len, containers)])
     items_now = starmap(gc.get_referents, [containers])
     steps: Any = (
@@ -162,4 +165,5 @@ def pack_call(activity: str, values: list[Any]) -> tuple[bytes, bool] | None:
         return None
     if data is None or survey.has_huge_integer(data):
         return None
-    return data, len({*map(id, containers)}) < len(containers)
+    has_shared_part = len({*map(id, containers)}) < len(containers)
+    return data, has_shared_part

@@ -95,7 +95,7 @@ def append(context: CommandContext, command: commands.Emit) -> Result:
 
 def _trim(txn: Transaction, run_id: RunId, head: Head) -> Head:
     """Delete the oldest batches until the stream is within its limits."""
-    _, _, trimmed, size, batches = head
+    trimmed, size, batches = head.trimmed, head.size, head.batches
     if size <= STREAM_BYTES_MAX and batches <= BATCHES_MAX:
         return head
     oldest = []
@@ -131,8 +131,9 @@ def page(reader: Reader, run_id: RunId, head: Head, offset: int) -> list[tuple[i
     ):
         end, size = _end_of(key), size + len(batch)
         batches.append((end, batch))
-        # Stop at the end of the stream as ``head`` has it, or once the page is as large as one full batch.
-        if end == head.end or size >= BATCH_BYTES_MAX or end - start >= BATCH_ITEMS_MAX:
+        # A page stops growing once it has reached the limits of a single batch.
+        is_page_full = size >= BATCH_BYTES_MAX or end - start >= BATCH_ITEMS_MAX
+        if end == head.end or is_page_full:
             break
     return batches
 

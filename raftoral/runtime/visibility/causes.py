@@ -104,7 +104,8 @@ def need_of(run: runs.Run, steps: list[StandingView]) -> tuple[str, StandingView
     # `main_step` picks a held, cancelled or failing step, else a wait for a signal, else the oldest step.
     first = main_step(steps)
     # An unnamed sleep may only be the timeout of a wait for an update. The update then says more.
-    if first.kind == last_key(first.path) == "sleep":
+    is_unnamed_sleep = first.kind == last_key(first.path) == "sleep"
+    if is_unnamed_sleep:
         first = next((each for each in steps if each.kind == "update"), first)
     # The group's stored counters already have the runs that are paused, parked or held.
     if run.status != runs.RUNNING or first.held:
@@ -132,6 +133,13 @@ def held_cause(
     return in_doubt, (hold.since, run_id)
 
 
+class _CachedCause(NamedTuple):
+    """A result of `held_cause`, with a hash of what it was computed from."""
+
+    inputs_hash: int
+    result: tuple[Cause, tuple[int, str]]
+
+
 class HeldCauses:
     """A cache for `held_cause`, which scans a run's held steps.
 
@@ -141,8 +149,7 @@ class HeldCauses:
     RUNS_MAX: Final = 50_000
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[int, tuple[Cause, tuple[int, str]]]] = {}
-        """For each run, a hash of what its result was computed from, and that result."""
+        self._known: dict[str, _CachedCause] = {}
 
     def of(
         self, state: Reader, cause: Cause, since: int, run_id: str
@@ -150,11 +157,12 @@ class HeldCauses:
         """Return `held_cause`. A run's held steps change only with its record, so an equal record means no change."""
         inputs_hash = hash((state.get(keyspace.record_key(RunId(run_id))), cause, since))
         known = self._known.get(run_id)
-        if known is None or known[0] != inputs_hash:
+        if known is None or known.inputs_hash != inputs_hash:
             if len(self._known) >= self.RUNS_MAX:
                 self._known.clear()
-            known = self._known[run_id] = inputs_hash, held_cause(state, cause, since, run_id)
-        return known[1]
+            result = held_cause(state, cause, since, run_id)
+            known = self._known[run_id] = _CachedCause(inputs_hash, result)
+        return known.result
 
 
 def skipping_rows(state: Reader) -> Iterator[CauseRow]:
@@ -232,8 +240,9 @@ def merge_rows(rows: list[CauseRow], selection: Selection | None = None) -> list
         # A reason may end with advised commands, which name the run. They would give each run a cause of its own.
         cause = stored._replace(detail=without_commands(stored.detail))
         _, total, examples = by_cause.get(cause, (cause, 0, []))
-        by_cause[cause] = cause, total + number, sorted([*examples, *map(list, oldest)])[:EXAMPLES]
-    selected = (row for row in by_cause.values() if is_selected(row[0], selection))
+        oldest_first = sorted([*examples, *map(list, oldest)])
+        by_cause[cause] = cause, total + number, oldest_first[:EXAMPLES]
+    selected = (row for cause, row in by_cause.items() if is_selected(cause, selection))
     # One more than the limit, so that the caller can tell that some are left out.
     return _first_of_each_kind(sorted(selected, key=_urgency), CAUSES_MAX + 1)
 

@@ -9,7 +9,6 @@ run that may have one.
 from __future__ import annotations
 
 import asyncio
-from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from raftoral.ids import RunId
@@ -58,12 +57,15 @@ class Timers:
         for group, run in self._running():
             # A fast path. The group may have recorded that nothing happens in the run before `idle_until`. If that is
             # later than `until`, the run needs no replay.
-            if run.idle_until - group_time.offset(self._routing.state(group)) <= until:
+            idle_until = run.idle_until - group_time.offset(self._routing.state(group))
+            if idle_until <= until:
                 due += [each for each in await self._of_run(group, run) if each.at <= until]
             await asyncio.sleep(0)
         for group in self._executors:
             by_due = schedules.by_due(self._routing.state(group))
-            for at, schedule in takewhile(lambda each: each[0] <= until, by_due):
+            for at, schedule in by_due:
+                if at > until:
+                    break
                 due.append(DueView(at, "schedule", schedule))
         due += [each for each in self._starts_and_time_limits() if each.at <= until]
         return sorted(due, key=lambda each: (each.at, each.id, each.step))
