@@ -5,8 +5,9 @@ replays each of those runs on the new code, with the recorded results of its ste
 reports, for example, that one argument at one line differs in 31 runs, and by how much in all. A run *would park* if
 the new code has a bug on its path, which on a node blocks the run until the code is fixed.
 
-`raftoral.replay.checking.what_if` compares one run. Here, the differences are grouped by line and field. A group keeps
-only the id and one short text of each run, so a history is in memory only while it is compared.
+`Comparer` replays one run, through `raftoral.replay.checking.what_if`. `Preview` groups the differences by source line
+and field, and prints the report. A `Group` keeps only the id and one short text of each run, so a history is in memory
+only while it is compared.
 """
 
 from __future__ import annotations
@@ -83,6 +84,8 @@ class Group:
         self.examples.append((run_id, describe_change(differences[0]) if differences else ""))
         for each in differences:
             old, new = _amount(each.old), _amount(each.new)
+            # Both values are numbers. A change from 30 EUR to 33 EUR adds 3 to the sum for EUR, and a plain number has
+            # the currency "". A change of currency has no amount.
             if old and new:
                 (old_amount, old_currency), (new_amount, currency) = old, new
                 if old_currency == currency:
@@ -137,10 +140,12 @@ class Preview:
     def add(self, run: FinishedRun, result: WhatIf) -> None:
         """Count one run."""
         self.outcomes[result.outcome] += 1
+        # `times` has the time of each event, so the first one of the first history is the run's start.
         if run.histories and (started := run.histories[0].times[0]):
             self.oldest = min(self.oldest or started, started)
         if result.differences or result.outcome is Outcome.PARKS:
             self.example = self.example or run.id
+        # A loop may give a run many differences at one line. Collect them first, so that a group counts the run once.
         by_group: dict[tuple[str, str], list[Difference]] = {}
         for each in result.differences:
             key = each.line, each.what
@@ -194,6 +199,7 @@ class Preview:
             yield "  after a run's first difference, its steps still got their recorded results"
 
     def _findings(self) -> Iterator[str]:
+        """Yield the body of the report: the runs that would park, the differences, and the runs without a verdict."""
         for (outcome, reason), group in self.reasons.items():
             if outcome is Outcome.PARKS:
                 yield f"  WOULD PARK, {group.runs:,} of {self.runs:,}: {reason}"
@@ -263,6 +269,7 @@ class Comparer:
         return WhatIf(Outcome.UNKNOWN if run.gap else Outcome.SAME, [], run.gap)
 
     def _compare_history(self, view: HistoryView) -> WhatIf:
+        """Replay one history on the new code. A replay that hangs or fails becomes a result, and raises nothing."""
         try:
             check_input(self._code, decode(view.events[0]))
         except InvalidInput as error:
@@ -281,11 +288,13 @@ class Comparer:
     def _parameters(self, call: Invocation) -> list[str]:
         """Return the names of an activity's positional parameters, by which the report names a changed argument."""
         if isinstance(self._code, Definition):
-            # A `Definition` is a workflow in Raftoral's own language `.rwf`, and `ir` its compiled code. There, an
+            # A `Definition` has the compiled code (`ir`) of a workflow in Raftoral's own language `.rwf`. There, an
             # activity is [name, parameters, ...], and a parameter is [name, type, default].
             rows = language.load(self._code.ir).unit.activities
             declared = [params for name, params, *_ in rows if name == call.activity]
             return [name for params in declared for name, *_ in params]
+        # The names are unknown without the function. A method that is named without its object (`unbound`) has a `self`
+        # for which the call has no argument, so its names would be off by one.
         if call.function is None or call.unbound:
             return []
         parameters = signature_of(call.function).parameters.values()
@@ -306,6 +315,8 @@ class Comparer:
 
 def _respond(wait: UpdateWait, old: UpdateAnswered) -> UpdateAnswered:
     """Return the response that the new code's handler gives to a recorded update."""
+    # Both options are for a live node: whether it leaves a refused update out of the history, and a hook that restarts
+    # the handler's time limit.
     new = updates.respond(wait, old.update_id, old.value, omits_refusal=False, pace=lambda: None)
     return new.event
 

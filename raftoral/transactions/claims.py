@@ -52,10 +52,11 @@ class OutboxClaim:
 
     async def check(self, caller: BackgroundCaller, *, has_rows: bool) -> bool:
         """Return whether this cluster may use the outbox. ``has_rows`` says that there are rows to deliver."""
-        # `OWN` is final. And an outbox without rows to deliver needs no decision yet.
+        # `OWN` is final. And if an earlier check has left the outbox undecided, there is no need to ask again until it
+        # has rows to deliver.
         if self._standing == OWN or (self._standing == UNKNOWN and not has_rows):
             return True
-        # With `UNKNOWN`, this only reads the stored standing.
+        # Another process or an operator may have decided meanwhile. Reporting `UNKNOWN` only reads the stored standing.
         standing = await self._report(UNKNOWN)
         if standing == UNKNOWN or (standing == HELD and time.monotonic() >= self._scan_at):
             finding = await self._read_receipts(caller)
@@ -71,8 +72,9 @@ class OutboxClaim:
     async def _report(self, finding: str) -> str:
         """Report what this process has found, and return the standing that the cluster has stored."""
         database = self._source.database()
-        # The cluster identifies the outbox by `table`, and shows `label` to operators. `hint_address` is the server and
-        # the database, as the settings name them.
+        # The cluster identifies the outbox by `table`: the server and database as the settings name them
+        # (`hint_address`), and the table's name. It shows `label` to operators. Both are escaped, so that they can be
+        # encoded whatever characters the settings have.
         table = ascii(f"{database.hint_address} {database.plain_name('outbox')}")
         label = database.label.encode("utf-8", "backslashreplace").decode()
         # `with_receipts` calls a function with the node's service for outboxes.
@@ -89,10 +91,11 @@ class OutboxClaim:
             return UNKNOWN
         if await self._node.with_receipts(lambda service: service.cluster()) in clusters:
             return OWN
-        # An earlier restore of the same backup may have replaced all receipts with its own. So foreign receipts prove
-        # nothing against a restored cluster. That has its own protection: it waits for an operator to reopen it.
-        # `restores` is None unless this cluster was restored from a backup.
+        # Suppose that a backup is restored twice, as cluster B and later as cluster C. B may have replaced all receipts
+        # with its own, yet the outbox is C's as well. So other clusters' receipts prove nothing against a restored
+        # cluster, which is one that has `restores`. It has its own protection: it waits for an operator to reopen it.
         if await self._node.with_receipts(lambda service: service.restores()):
             return OWN
-        # The id of a cluster for development or tests starts with `SCRATCH_CLUSTER`. Its receipts keep no other away.
+        # The id of a cluster for development or tests starts with `SCRATCH_CLUSTER`. If only such clusters have
+        # delivered from this outbox, that is no reason to hold it.
         return UNKNOWN if all(each.startswith(SCRATCH_CLUSTER) for each in clusters) else HELD

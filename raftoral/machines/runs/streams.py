@@ -9,6 +9,9 @@ scan from a reader's offset finds the batch with its next item:
     key 8     items 3 to 7
     `Head`    end=8, batches=2
 
+A node that is writing a stream may have to drop items. It still counts them, with an `Emit` that has no batch, so the
+offsets of the stored batches can have gaps.
+
 A batch is opaque here, since it may be encrypted. The keys are below the run's prefix, so a stream is deleted with its
 run, and a run that never emits has none.
 """
@@ -71,23 +74,26 @@ def append(context: CommandContext, command: commands.Emit) -> Result:
     if not command.base < end <= INT_MAX or len(command.batch) > STORED_BATCH_BYTES_MAX:
         raise UsageError(f"a batch counts items, and has at most {STORED_BATCH_BYTES_MAX:,} bytes")
     run = runs.find(txn, command.run_id)
-    # The epoch rises whenever the run gets another node as its owner, so a former owner's batch is refused.
+    # Only the node that executes the run, its *owner*, may append. The run gets a higher `epoch` with each new owner,
+    # so a late batch of a former owner is refused.
     if run is None or not run.live or not run.owner or run.epoch != command.epoch:
         return refused_result("stale", "the run has ended, or has another owner")
     head = head_of(txn, run.id)
-    # The command is a duplicate, or was made for another state of the stream.
+    # A batch must start exactly where the stream ends. So a command that is proposed twice appends only once.
     if head.end != command.base:
         return refused_result("stale", "the stream has another length")
     head = head._replace(created=head.created or context.index, end=end)
     # A command without a batch only counts items that were dropped.
     if command.batch:
-        # An encrypted run must not store a plain batch.
+        # `check_sealed` refuses a plain batch, unless the run started plain and was encrypted later.
         if run.encrypted:
             check_sealed(run, unpack_value(command.batch))
         key = keyspace.batch_key(run.id, end)
         size = head.size + len(key) + len(command.batch)
+        # `head` already counts the new batch, but it is stored only afterwards, so the trim cannot delete it.
         head = _trim(txn, run.id, head._replace(size=size, batches=head.batches + 1))
         txn.put(key, command.batch)
+        # This is no event of the history. It tells the local node that the stream has new items.
         context.events.append(Emitted(run.id))
     txn.put(keyspace.stream_key(run.id), pack_record(head))
     return ok_result(end)
@@ -115,12 +121,14 @@ def has_applied(reader: Reader, command: commands.Emit) -> bool:
     """Return whether an `Emit` was applied, provided that its proposer has sent no later one."""
     end = command.base + command.count
     if command.batch:
+        # Compare the bytes, since another owner may have stored another batch that ends at the same offset.
         return reader.get(keyspace.batch_key(command.run_id, end)) == command.batch
     return head_of(reader, command.run_id).end == end
 
 
 def page(reader: Reader, run_id: RunId, head: Head, offset: int) -> list[tuple[int, bytes]]:
     """Return the first batches that end after ``offset``, as pairs (end, batch). Empty only if there are none."""
+    # A reader whose items have been trimmed continues with the oldest batch that is left.
     start = max(offset, head.trimmed)
     batches: list[tuple[int, bytes]] = []
     if start >= head.end:

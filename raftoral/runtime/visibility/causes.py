@@ -9,8 +9,12 @@ and each node reports its own runs as a `CauseRow`:
 `raftoral.runtime.visibility.counts` collects the rows. This module merges those with the same cause, sorts them by
 urgency, and adds the filter that selects their runs.
 
-A step is *held* while it waits for an operator's decision. It is *in doubt* if it may or may not have taken effect,
-which is the more urgent case.
+It also finds the causes that a group's stored counts do not show:
+
+- `need_of` judges a live run by its pending steps.
+- `held_cause` is for a run with a *held* step, one that waits for an operator's decision. Such a step is *in doubt* if
+  it may or may not have taken effect, which is the more urgent case.
+- `skipping_rows` reports the schedules that cannot start their runs.
 """
 
 from __future__ import annotations
@@ -86,6 +90,7 @@ def is_selected(cause: Cause, selection: Selection | None) -> bool:
 
 def listed_rows(merged: list[CauseRow], selection: Selection | None) -> list[CauseRow]:
     """Return as many of the merged rows as a response may have."""
+    # With a selection, each kind has its own limit, so that many causes of one kind cannot hide another kind.
     return merged[:CAUSES_MAX] if selection is None else _first_of_each_kind(merged, CAUSES_MAX)
 
 
@@ -103,13 +108,16 @@ def need_of(run: runs.Run, steps: list[StandingView]) -> tuple[str, StandingView
     """
     # `main_step` picks a held, cancelled or failing step, else a wait for a signal, else the oldest step.
     first = main_step(steps)
-    # An unnamed sleep may only be the timeout of a wait for an update. The update then says more.
+    # A sleep that the workflow has not named has just "sleep" as the last key of its path. It may only be the timeout
+    # of a wait for an update (a request from outside), which then tells an operator more.
     is_unnamed_sleep = first.kind == last_key(first.path) == "sleep"
     if is_unnamed_sleep:
         first = next((each for each in steps if each.kind == "update"), first)
-    # The group's stored counters already have the runs that are paused, parked or held.
+    # The group itself counts the runs that are paused, blocked or held, so they must not be counted here again.
     if run.status != runs.RUNNING or first.held:
         return None
+    # `run.held` is set while the run waits for a held step, which may be that of a child. It then needs an operator,
+    # and is not merely slow to cancel.
     if first.cancelling and not run.held:
         return "cancelling", first
     # With `unattended`, the workflow has declared that no person has to send the signal.
@@ -190,7 +198,8 @@ def view_of(cause: Cause, number: int, oldest: list[Any]) -> CauseView:
     if kind == SKIPPING:
         message = f"{detail} in a row, because its last run has not ended. End that run, and set `cancel_after`"
     elif kind == UNREAD:
-        # A topic has dropped an event that no subscriber has read. The example is the built-in run of the event's key.
+        # An event was published to a topic under some key, and was dropped before any subscriber read it. Each key has
+        # a built-in run that keeps its events, and that run is the row's example.
         message = (
             "its key is in the id. Handle it by hand, and `raftoral delete` that id once its run has completed, which "
             "is when the key has no subscriber and no kept event"
@@ -209,9 +218,10 @@ def with_hold_time(state: Reader, indexed_at: int, run_id: str) -> tuple[int, st
 
 
 def _where_of(cause: Cause, error: str) -> str:
-    """Return the filter that selects the runs of a cause."""
+    """Return the filter that selects the runs of a cause, such as ``workflow == "order" and version == 3 and ...``."""
     kind, workflow, version, step, *_ = cause
     if kind == SKIPPING:
+        # For this kind, `step` is the id of the schedule, which is the parent of the runs that it starts.
         return f"parent == {literal(step)}"
     if kind == UNREAD:
         return f"workflow == {literal(workflow)}"
@@ -237,7 +247,8 @@ def merge_rows(rows: list[CauseRow], selection: Selection | None = None) -> list
     """Merge the selected rows that have the same cause, and sort them by urgency."""
     by_cause: dict[Cause, CauseRow] = {}
     for stored, number, oldest in rows:
-        # A reason may end with advised commands, which name the run. They would give each run a cause of its own.
+        # The reason why a run is blocked may end with a command for the operator, which contains the run's id. Cut that
+        # off, or each run would have a cause of its own.
         cause = stored._replace(detail=without_commands(stored.detail))
         _, total, examples = by_cause.get(cause, (cause, 0, []))
         oldest_first = sorted([*examples, *map(list, oldest)])

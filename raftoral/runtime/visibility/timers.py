@@ -2,8 +2,16 @@
 
 In development, a workflow that sleeps for three days should not take three days to try. So the clock of a lone node can
 be moved ahead (`raftoral.runtime.cluster.dev_clock`). That needs to know when a run's next timer is due, and which
-other timers and schedules the jump would fire. Timeouts and retries show only in a replay, so this module loads each
-run that may have one.
+other timers and schedules the jump would fire. Those times come from three places:
+
+- The sleeps, timeouts and retries of a run's pending steps. They show only when the run's code is replayed against its
+  history, so this module loads each run that may have one.
+- A run's delayed start and its time limit, which its Raft group keeps in an index of *alarms*.
+- The next time of each schedule, which the group keeps in another index.
+
+Times are in milliseconds. An operator can set a group's clock back, but the timestamps of its log never decrease. After
+a correction by an hour, they are an hour ahead of the clock, and `group_time.offset` returns that hour. Alarms and
+`idle_until` are stored as such timestamps, so the offset is subtracted from them.
 """
 
 from __future__ import annotations
@@ -47,6 +55,7 @@ class Timers:
         for group, run in self._running():
             if run_id in self._ancestry(run):
                 times += [each.at for each in await self._of_run(group, run)]
+            # There may be many runs, so let the node's other tasks take a turn.
             await asyncio.sleep(0)
         times += [each.at for each in self._starts_and_time_limits() if each.id == run_id]
         return min(times, default=None)
@@ -76,7 +85,8 @@ class Timers:
             state = self._routing.state(group)
             for at, run_id in alarms.by_due(state):
                 run = runs.find(state, run_id)
-                # The same index has entries that only make the group check a run. Those are no timers.
+                # An alarm may also just make the group check a run, as when the run starts to wait for an operator and
+                # its time limit must be suspended. Its time is then neither of these two, and it is no timer.
                 if run is not None and at and at in (run.starts_at, run.cancels_at):
                     kind = "start" if run.starts_at else "time limit"
                     yield DueView(at - group_time.offset(state), kind, run_id)
@@ -96,7 +106,7 @@ class Timers:
             # Only a child has a slash in its id.
             if "/" not in run.id or (parent := parent_of(run.parent)) is None:
                 return
-            # The local group that has the parent, if any.
+            # The parent may be in another Raft group. `holder` returns None if no group of this node has it.
             group = self._routing.locator.holder(parent.id)
             run = None if group is None else runs.find(self._routing.state(group), RunId(parent.id))
 
@@ -110,7 +120,8 @@ class Timers:
         # `core` is the run's state machine. Without a `replay` of its code, its pending steps are unknown.
         if cached is None or cached.core.replay is None:
             return []
-        # A run that started before the group's time was set back still counts by the earlier clock.
+        # A run that started before the group's clock was set back still counts by the earlier clock. `ahead` is the
+        # difference, and converts the run's times to the group's.
         ahead = runs.clock_ahead(self._routing.state(group), run)
         return [
             DueView(at - ahead, kind, run.id, wait.path)
@@ -127,6 +138,7 @@ def _times_of(wait: Wait, core: RunOwner) -> Iterator[tuple[str, int | None]]:
     """
     if isinstance(wait, TimerWait):
         yield "sleep", wait.due
+    # These are a wait for a signal, a wait for an outside system to call back, and the call of an activity.
     if isinstance(wait, SignalWait | CallbackWait | ComputeWait):
         yield "timeout", wait.due
     # `beat` is the longest time that may pass between the callback's heartbeats.
