@@ -137,10 +137,9 @@ class PlainValues(Values):
 
     def fingerprint(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
         """Return the form in which a call's arguments are compared, and None: there is no second form."""
-        return [
-            [*map(self.encode, args)],
-            {name: self.encode(kwargs[name]) for name in kwargs},
-        ], None
+        plain_args = [*map(self.encode, args)]
+        plain_kwargs = {name: self.encode(kwargs[name]) for name in kwargs}
+        return [plain_args, plain_kwargs], None
 
     # -------------------------------------------------------------- fields added after the recording
     def is_equivalent(self, stored: Value, recorded: Value, source: object) -> bool:
@@ -159,24 +158,27 @@ class PlainValues(Values):
         field that holds its default in every object of its class. Each subset of candidates whose packed size
         matches is removed in turn, and the caller compares the digests.
         """
-        stored, defaults_by_class = (
-            self.fingerprint(args, kwargs)[0],
-            _defaulted_fields([args, kwargs]),
-        )
+        stored, _ = self.fingerprint(args, kwargs)
+        defaults_by_class = _defaulted_fields([args, kwargs])
         # The bytes that each (class, key) adds to the call, in all objects of the class together.
         sizes: dict[tuple[frozenset[str], str], int] = {}
+        # The fields in which some object has another value than the default.
+        ruled_out: set[tuple[frozenset[str], str]] = set()
         header_bytes = 0
         for record in _records(stored, defaults_by_class):
             keys = frozenset(record)
-            header_bytes += 2 * (len(keys) > 15)  # A map with 16 or more keys has a longer header.
+            # In MessagePack, a map with 16 or more keys has 2 more bytes of header. New fields may have caused that.
+            if len(keys) >= 16:
+                header_bytes += 2
             for key, default in defaults_by_class[keys].items():
+                field = keys, key
                 if pack(record[key], floats=True) != default:
-                    sizes[
-                        keys, key
-                    ] = -1  # One object has another value, so the field is no candidate.
-                elif sizes.get((keys, key), 0) >= 0:
-                    sizes[keys, key] = sizes.get((keys, key), 0) + len(pack(key)) + len(default)
-        fields = [field for field, size in sizes.items() if 0 < size <= added_bytes]
+                    ruled_out.add(field)
+                elif field not in ruled_out:
+                    sizes[field] = sizes.get(field, 0) + len(pack(key)) + len(default)
+        fields = [
+            field for field, size in sizes.items() if field not in ruled_out and size <= added_bytes
+        ]
         candidates = (
             subset
             for subset in islice(_subsets(fields), SUBSETS_MAX)
@@ -272,14 +274,11 @@ def _mark_defaults(stored: Any, defaults_by_class: _DefaultsByClass) -> Any:
     if isinstance(stored, dict):
         defaults = defaults_by_class.get(frozenset(stored), {})
         marks = bytes(
-            IMPLIED * (key in defaults and pack(item, floats=True) == defaults[key])
+            IMPLIED if key in defaults and pack(item, floats=True) == defaults[key] else 0
             for key, item in stored.items()
         )
-        return tagged(
-            "",
-            {key: _mark_defaults(item, defaults_by_class) for key, item in stored.items()},
-            marks,
-        )
+        items = {key: _mark_defaults(item, defaults_by_class) for key, item in stored.items()}
+        return tagged(tag="", payload=items, extra=marks)
     return (
         [_mark_defaults(item, defaults_by_class) for item in stored]
         if isinstance(stored, list)

@@ -71,7 +71,8 @@ def schema_of(kind: Any, ref_template: str, *, is_result: bool = False) -> tuple
         schema = collect(schema, named)
         if "$ref" in schema:
             return schema
-        name = re.sub(r"[^\w.-]", "_", kind.__name__, flags=re.ASCII) + f"{_SCOPE}{next(scopes)}"
+        safe_name = re.sub(r"[^\w.-]", "_", kind.__name__, flags=re.ASCII)
+        name = f"{safe_name}{_SCOPE}{next(scopes)}"
         referenced[name] = schema
         return {"$ref": ref_template.format(name=name)}
 
@@ -98,13 +99,17 @@ def schema_of(kind: Any, ref_template: str, *, is_result: bool = False) -> tuple
 
 def _use_stored_names(kind: Any, referenced: dict[str, Schema]) -> None:
     """Rename the properties of renamed fields in place, since results have the stored names."""
-    marked = filter(has_marks, parts_of(kind, declared_types))
-    layouts = [*filter(None, map(layout_of, marked))]
-    for name, schema in referenced.items() if layouts else ():
+    changed_classes = filter(has_marks, parts_of(kind, declared_types))
+    layouts = [*filter(None, map(layout_of, changed_classes))]
+    if not layouts:
+        return
+    for name, schema in referenced.items():
         properties = schema.get("properties", {})
-        titles = name.partition(_SCOPE)[0], schema.get("title", "").partition("[")[0]
-        own = (each for each in layouts if each.name in titles)
-        if names := next((each.renamed for each in own if each.renamed.keys() & properties), None):
+        component_name, _, _ = name.partition(_SCOPE)
+        class_name, _, _ = schema.get("title", "").partition("[")
+        namesakes = (each for each in layouts if each.name in (component_name, class_name))
+        renamings = (each.renamed for each in namesakes if each.renamed.keys() & properties)
+        if names := next(renamings, None):
             schema["properties"] = {names.get(key, key): item for key, item in properties.items()}
             schema["required"] = [names.get(key, key) for key in schema.get("required", ())]
 
@@ -125,10 +130,12 @@ def add_components(
         merged = dict(components)
         for name, each in referenced.items():
             renamed = _rename(each, names, ref_template)
-            if repr(merged.setdefault(names[name], renamed)) != repr(
-                renamed
-            ):  # A NaN may be in it.
-                numbers[name] += 1  # That changes the schemas that refer to it, so start again.
+            existing = merged.setdefault(names[name], renamed)
+            # Compare the texts, since a schema may contain a NaN, which does not equal another NaN.
+            if repr(existing) != repr(renamed):
+                # A different schema has this name, so try the next number. That changes the schemas that refer to this
+                # one, so start again.
+                numbers[name] += 1
                 break
         else:
             components.update(merged)

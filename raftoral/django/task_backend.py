@@ -55,15 +55,10 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        self.misplaced = {
-            key: "Move it into OPTIONS."
-            if str(key).upper() in _OPTIONS
-            else "Write it in capitals."
-            for key in params.keys() - {"OPTIONS", "QUEUES"}
-            if str(key).upper() in (*_OPTIONS, "OPTIONS", "QUEUES")
-        }
+        self.misplaced = _misplaced_keys(params)
         """The keys of its entry in ``TASKS`` that have no effect there, each with a remedy."""
-        for key in self.options.keys() - _OPTIONS:
+        if unknown := self.options.keys() - _OPTIONS:
+            key = next(iter(unknown))
             raise self._misconfigured(f"{key!r} is no option; use {', '.join(_OPTIONS)}")
         for key in ("REPEAT_INTERRUPTED", "PROCESS"):
             if self.options.get(key, False) not in (True, False):
@@ -146,9 +141,8 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         self.validate_task(task)
         module = task.func.__module__
         named = getattr(sys.modules.get(module), task.func.__qualname__, None)
-        if module == "__main__" or not (
-            isinstance(named, api.base.Task) and named.func == task.func
-        ):
+        is_found_by_name = isinstance(named, api.base.Task) and named.func == task.func
+        if module == "__main__" or not is_found_by_name:
             raise api.InvalidTask(
                 f"a node imports a task by its function's name, and {task.module_path} is no task there. "
                 "Decorate the function with @task, in a module other than __main__"
@@ -201,6 +195,21 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         if not apps.is_installed("raftoral.django"):
             hint = 'Add "raftoral.django" to INSTALLED_APPS, and run `manage.py migrate`.'
             yield checks.Warning("No task can be enqueued.", hint, id="raftoral.W001")
+
+
+def _misplaced_keys(params: dict[str, Any]) -> dict[str, str]:
+    """Return the keys that Django would silently ignore, each with a remedy.
+
+    One example is ``"CONCURRENCY"`` beside ``"OPTIONS"`` instead of inside it, and another is ``"queues"``.
+    """
+    remedies = {}
+    for key in params.keys() - {"OPTIONS", "QUEUES"}:
+        in_capitals = str(key).upper()
+        if in_capitals in _OPTIONS:
+            remedies[key] = "Move it into OPTIONS."
+        elif in_capitals in ("OPTIONS", "QUEUES"):
+            remedies[key] = "Write it in capitals."
+    return remedies
 
 
 def _in_utc(time: datetime) -> datetime:

@@ -252,9 +252,10 @@ def unescape(value: Any) -> Any:
     # The keys of a map may be escaped too. Its ``extra`` is then the list of its keys with their tags, or the one tag
     # that they share.
     extra = getattr(value, "extra", None)
-    originals = extra if type(extra) is list else ()
-    tags = {key: key.tag for key in originals if type(key) is TaggedText}
-    keys = [TEXT_PARSERS["$text"](key) if tags.get(key, extra) == "$text" else key for key in value]
+    original_keys = extra if type(extra) is list else ()
+    key_tags = {key: key.tag for key in original_keys if type(key) is TaggedText}
+    unescape_text = TEXT_PARSERS["$text"]
+    keys = [unescape_text(key) if key_tags.get(key, extra) == "$text" else key for key in value]
     items = [*map(unescape, value.values())]
     if keys == [*value] and all(map(is_, items, value.values())):
         return value
@@ -368,14 +369,15 @@ _TIMELESS: Final = _SCALARS | {float, Decimal, TaggedText}
 def is_equivalent(one: Any, other: Any) -> bool:
     """Return whether two stored values are equivalent, ignoring extra fields that have their default values."""
     if isinstance(one, dict) and isinstance(other, dict):
+        required = {key for each in (one, other) for key, _ in omit_marked(each, IMPLIED)}
         return all(
-            key in one and key in other and is_equivalent(one[key], other[key])
-            for key in {key for each in (one, other) for key, _ in omit_marked(each, IMPLIED)}
+            key in one and key in other and is_equivalent(one[key], other[key]) for key in required
         )
     if isinstance(one, list) and isinstance(other, list):
         shorter, longer = sorted((one, other), key=len)
         # The fields that only the longer record has must all have their defaults.
-        marks = marks_of(longer).ljust(len(longer), b"\0")[len(shorter) :]
-        return all(mark & IMPLIED for mark in marks) and all(map(is_equivalent, one, other))
+        padded_marks = marks_of(longer).ljust(len(longer), b"\0")
+        adds_only_defaults = all(mark & IMPLIED for mark in padded_marks[len(shorter) :])
+        return adds_only_defaults and all(map(is_equivalent, one, other))
     # `repr` tells apart values that Python calls equal, such as True and 1.
     return repr(normalize(one, whole=True)) == repr(normalize(other, whole=True))

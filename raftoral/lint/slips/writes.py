@@ -122,22 +122,26 @@ def _is_write_only(code: Code, parameter: str, *, is_container: bool) -> bool:
     # A call such as `x.add(...)` counts as a change only for a list, a dict or a set. The `add` of another object may
     # write to a database, which is not lost.
     if is_container:
-        return all(
-            each in written
-            or (
-                _changed_object(call := code.parents[each]) is getattr(each, "value", each)
-                and isinstance(code.parents[call], ast.Expr)
-            )
-            for each in uses
-        )
-    fields = {getattr(each, "attr", "") for each in written}
-    # The last condition rules out a method call, which may read the changed field.
-    return bool(fields) and all(
-        isinstance(each, ast.Attribute)
-        and (each in written or each.attr not in fields)
-        and getattr(code.parents[each], "func", None) is not each
-        for each in uses
-    )
+        return all(each in written or _is_mutating_statement(code, each) for each in uses)
+    written_fields = {getattr(each, "attr", "") for each in written}
+
+    def may_see_change(use: ast.AST) -> bool:
+        # The whole object is used, as in `save(order)`.
+        if not isinstance(use, ast.Attribute):
+            return True
+        reads_written_field = use not in written and use.attr in written_fields
+        # A method, as in `order.save()`, may read any field.
+        is_method_call = getattr(code.parents[use], "func", None) is use
+        return reads_written_field or is_method_call
+
+    return bool(written_fields) and not any(map(may_see_change, uses))
+
+
+def _is_mutating_statement(code: Code, use: ast.AST) -> bool:
+    """Return whether ``use`` is the ``items.append`` in a statement ``items.append(x)``, which drops the result."""
+    call = code.parents[use]
+    container = getattr(use, "value", use)
+    return _changed_object(call) is container and isinstance(code.parents[call], ast.Expr)
 
 
 def _is_checkpoint(code: Code, node: ast.AST) -> bool:
@@ -148,7 +152,9 @@ def _is_checkpoint(code: Code, node: ast.AST) -> bool:
 def _check_rebinding(code: Code) -> Found:
     """Report ``approved = True`` after ``approved = yield from Checkpoint(...)``."""
     for name, (first, *later) in code.bindings.items():
-        for node in later if later and _is_checkpoint(code, first) else ():
+        if not (later and _is_checkpoint(code, first)):
+            continue
+        for node in later:
             if not isinstance(node, ast.Assign) or _is_checkpoint(code, node):
                 continue
             # `approved = approved.value` or `approved = None` gives the handle up on purpose.
@@ -159,7 +165,8 @@ def _check_rebinding(code: Code) -> Found:
                 and getattr(code.parents[each], "attr", "") in ("set", "value")
                 for each in code.reads[name]
             )
-            if not is_unwrapped and (isinstance(node.value, ast.Constant) or not stays_handle):
+            may_be_checkpoint = stays_handle and not isinstance(node.value, ast.Constant)
+            if not (is_unwrapped or may_be_checkpoint):
                 yield (
                     node,
                     "this replaces the variable, and does not set the checkpoint",
@@ -192,10 +199,8 @@ def _is_shared(code: Code, field: ast.Attribute) -> bool:
         match node:
             # Any `x.items = ...` in the module may give the objects their own container.
             case ast.Assign([target], value) | ast.AnnAssign(target, _, ast.expr() as value):
-                if any(
-                    getattr(each, "attr", "") == field.attr
-                    for each in getattr(target, "elts", [target])
-                ):
+                targets = getattr(target, "elts", [target])
+                if any(getattr(each, "attr", "") == field.attr for each in targets):
                     return False
                 if node in kind.node.body and getattr(target, "id", "") == field.attr:
                     is_container = code.names.kind(value) in _CONTAINERS
@@ -236,11 +241,11 @@ def _free_variables(function: ast.AST) -> set[str]:
     own = _assigned(function) | {
         each.arg for each in ast.walk(function) if isinstance(each, ast.arg)
     }
-    body = getattr(function, "body", [])  # Defaults are evaluated at once.
-    nodes = (
-        each for part in (body if isinstance(body, list) else [body]) for each in ast.walk(part)
-    )
-    return {each.id for each in nodes if isinstance(each, ast.Name)} - own | _nonlocals(function)
+    # Only the body counts: in `lambda n=n: send(n)`, the default is evaluated at once. A lambda's body is no list.
+    body = getattr(function, "body", [])
+    parts = body if isinstance(body, list) else [body]
+    used = {each.id for part in parts for each in ast.walk(part) if isinstance(each, ast.Name)}
+    return (used - own) | _nonlocals(function)
 
 
 def _variable_of(node: ast.expr | None) -> str:
@@ -309,7 +314,7 @@ def _check_capture(
         if isinstance(node, ast.Yield | ast.YieldFrom | ast.Return) and not is_deferred:
             return
         if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Expr):
-            stored_in = _assigned(node) | _changed_in(node) - {""}
+            stored_in = _assigned(node) | (_changed_in(node) - {""})
         elif isinstance(node, _LOOPS) and closure in ast.walk(node):
             yields = (
                 each for each in ast.walk(node) if isinstance(each, ast.Yield | ast.YieldFrom)

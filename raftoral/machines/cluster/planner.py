@@ -144,7 +144,8 @@ def leaders(
     while changed:  # Each change narrows the gap between two nodes, so the loop terminates.
         changed = False
         for group, leader in chosen.items():
-            if leads[leader] - leads[other := least_loaded(group)] > 1:
+            other = least_loaded(group)
+            if leads[leader] - leads[other] > 1:
                 leads[leader] -= 1
                 leads[other] += 1
                 chosen[group], changed = other, True
@@ -234,8 +235,9 @@ class _MoveFinder:
         self._zones = management.zones_of(reader)
         size = management.replicas(reader)
         # The zone rule: a group keeps its majority after the loss of any one zone. That needs enough zones.
-        is_possible = zones.capacity(self._zones_of(load), size) >= size
-        self._zone_rule_size = size if is_possible and management.follows_zone_rule(reader) else 0
+        has_enough_zones = zones.capacity(self._zones_of(load), size) >= size
+        has_zone_rule = has_enough_zones and management.follows_zone_rule(reader)
+        self._zone_rule_size = size if has_zone_rule else 0
         """The number of voters by which the zone rule limits those in each zone; 0 if the rule does not apply."""
         self._emptiest_first = sorted(load, key=lambda node: (load[node], node))
         self._seats = {*management.seats(reader)}
@@ -301,10 +303,15 @@ class _MoveFinder:
         """
         load = self._load
         crowding = {group: self._crowding(members) for group, members in self._groups.items()}
-        # Pairs of (node, group): the fullest node first, then the most crowded group.
+
+        def giving_order(replica: tuple[NodeId, GroupId]) -> tuple[int, int, int]:
+            """Sort the fullest node first, then the most crowded group. The highest node id breaks a tie."""
+            node, group = replica
+            return -load[node], -crowding[group], -node
+
         replicas = sorted(
             ((out, group) for group, members in self._groups.items() for out in members),
-            key=lambda each: (-load[each[0]], -crowding[each[1]], -each[0]),
+            key=giving_order,
         )
         most = max(load.values(), default=0)
         for into in (node for node in self._emptiest_first if most - load[node] >= 2):
@@ -335,11 +342,13 @@ class _MoveFinder:
             return None
         is_busy = ratios[worst] > 1
         # A busy node gives a replica away, and an idle one takes one. The two nodes differ by exactly one replica.
+        takers = self._emptiest_first if is_busy else [worst]
         moves = [
             MoveMember(group, out, into)
             for group, members in targets.items()
-            for out in ({worst}.intersection(members) if is_busy else members)
-            for into in (self._emptiest_first if is_busy else [worst])
+            for out in members
+            if out == worst or not is_busy
+            for into in takers
             if load[out] - load[into] == 1 and self._can_move(group, out, into)
         ]
         best = min(moves, key=lambda move: _unevenness(_after(targets, move)), default=None)

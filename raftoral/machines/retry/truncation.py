@@ -262,7 +262,9 @@ def _start_of_end(
         return stopped_at, find_blame(stopped_at)
     # The run has failed. Its end started at the first step that is to blame. If no step is, the code has raised an
     # error of its own, and the end started with the compensations and the clean-up that followed.
-    blame, reopens = find_blame(None), options.reopens and stopped_at < end
+    blame = find_blame(None)
+    was_cancelled = stopped_at < end
+    reopens = options.reopens and was_cancelled
     failed_at = (
         min(blame.causes)
         if blame.causes
@@ -321,7 +323,9 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
             # If the steps that handed out a callback's token are all compensated, its result responds to a request that
             # was taken back. So the cut must drop that result too.
             stale = [
-                opened[path] for path, by in early_results.items() if undone_now.issuperset(by)
+                opened[path]
+                for path, senders in early_results.items()
+                if undone_now.issuperset(senders)
             ]
             cut_at = min([cut_at, *stale])
     # Clean-up runs again only if the cut drops it.
@@ -367,8 +371,10 @@ def cut_at_position(events: Sequence[Event], position: int, repeated: set[str]) 
         elif isinstance(event, ExternalResult) and event.path in waiting:
             # But not if the child ended because the run had cancelled it. The retry withdraws that cancellation.
             is_withdrawn = event.path in cancelled and steps.is_cancellation(event)
-            kept += [] if is_withdrawn else [at]
-    return Cut(kept, sorted({*range(position, end)} - {*kept}), undone)
+            if not is_withdrawn:
+                kept.append(at)
+    dropped = sorted({*range(position, end)} - {*kept})
+    return Cut(kept, dropped, undone)
 
 
 def has_unknown_outcome(failure: Value) -> bool:
@@ -404,7 +410,8 @@ def move_before_compensated(events: Sequence[Event], cut_at: int) -> int:
             break
         # This yields one item if the event at `position` ends a compensation, and otherwise none.
         for path, ok in compensation_results(events[position : position + 1]).items():
-            cut_at = min(cut_at, first_ends.get(path, cut_at)) if ok else cut_at
+            if ok:
+                cut_at = min(cut_at, first_ends.get(path, cut_at))
     return cut_at
 
 
@@ -418,8 +425,10 @@ def start_of_compensations(events: Sequence[Event], *, or_end: bool = False) -> 
     undone = compensation_results(events)
     cleanup = steps.cleanup_steps(events)
     cut_at = end
+    if not (undone or cleanup):
+        return end
     # Go back over the compensations and the clean-up at the end, until the run's last real progress.
-    for position in reversed(range(end if undone or cleanup else 0)):
+    for position in reversed(range(end)):
         match events[position]:
             case event if getattr(event, "path", "") in cleanup:
                 cut_at = position

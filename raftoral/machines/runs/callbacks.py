@@ -171,7 +171,8 @@ class Open:
 
     def overdue(self, now: Millis) -> str:
         """Return the name of the timeout that has expired at ``now``, or an empty string."""
-        return overdue(self.due or None, self.beaten_at + self.beat if self.beat else None, now)
+        heartbeat_due = self.beaten_at + self.beat if self.beat else None
+        return overdue(self.due or None, heartbeat_due, now)
 
 
 def overdue(due: int | None, heartbeat_due: int | None, now: Millis) -> str:
@@ -224,7 +225,8 @@ def record_request(context: CommandContext, run: Run, event: history.CellSet) ->
         # 0 means no deadline. Adding the offset converts a time in the run's history to the timestamp of a log entry.
         due = callback.due and callback.due + run.clock_offset
         # Nobody can decide an approval before it is listed. So if the callback has ended already, it has timed out.
-        state = approvals.TIMED_OUT if callback.outcome not in (b"", ABANDONED) else approvals.OPEN
+        has_ended = callback.outcome not in (b"", ABANDONED)
+        state = approvals.TIMED_OUT if has_ended else approvals.OPEN
         record = approvals.Record(tag, path, run.name, run.generation, context.now, due, state)
         approvals.add(context.txn, run, record, event)
 
@@ -317,7 +319,8 @@ def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
         return
     # 2. The callback ends as it did before a retry. Otherwise: 3. it has timed out.
     outcome = record and _before_retry(context.txn, run, event.path, record.token)
-    if record and outcome and outcome.event and record.outcome in (b"", ABANDONED):
+    has_no_result = record and record.outcome in (b"", ABANDONED)
+    if record and has_no_result and outcome and outcome.event:
         _close(context.txn, run.id, event, replace(record, outcome=_digest_of(outcome)))
     else:
         time_out(context, run, event)
@@ -509,8 +512,10 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
         # A retry has dropped this callback's events. If it had ended (`outcome.event`), respond as if it still had that
         # result. But a step that hands out the token (one of the `carriers`) may be executed again. The holder may then
         # be responding to that new request, so a reopened callback is treated as it is.
-        is_pending = record is not None and not record.outcome and not outcome.carriers
-        if outcome.event and (record is None or is_pending):
+        is_reopened = record is not None and not record.outcome
+        may_send_token_again = bool(outcome.carriers)
+        keeps_old_result = record is None or (is_reopened and not may_send_token_again)
+        if outcome.event and keeps_old_result:
             ended = Open(
                 digest, due=Millis(0), beat=0, beaten_at=Millis(0), outcome=_digest_of(outcome)
             )

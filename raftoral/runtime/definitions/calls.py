@@ -104,16 +104,18 @@ class CallChecks:
 
         Its live runs may still have that earlier code. ``amends`` lists the hashes of the earlier revisions.
         """
-        key = self._routing.topology, caller.name, caller.version
-        amended = catalog.find(*key) if caller.live_runs else None
-        revisions = (catalog.revision(*key, each) for each in (amended.amends if amended else ()))
+        topology, name, version = self._routing.topology, caller.name, caller.version
+        current = catalog.find(topology, name, version) if caller.live_runs else None
+        earlier_hashes = current.amends if current else ()
+        revisions = (catalog.revision(topology, name, version, each) for each in earlier_hashes)
         return {child for each in revisions if each for child in children_of(each.ir)}
 
     async def _in_use(self, names: Collection[str]) -> list[tuple[Definition, int]]:
         """Return the `.rwf` versions in use that may call one of these workflows, each with its number of live runs."""
         # A topic is a workflow whose name has a prefix. A source names the topic without it.
         written = (each.removeprefix(topic_ids.PREFIX) for each in names)
-        topology, mention = self._routing.topology, re.compile("|".join(map(re.escape, written)))
+        topology = self._routing.topology
+        any_name = re.compile("|".join(map(re.escape, written)))
         code = {
             (each.name, each.version): each
             for each in (catalog.all_definitions(topology) if names else ())
@@ -121,7 +123,9 @@ class CallChecks:
         }
         # A fast path: counting runs asks all groups, so first look for the names in the sources. An amended version may
         # have made the call in its earlier code.
-        relevant = [key for key, each in code.items() if each.amends or mention.search(each.source)]
+        relevant = [
+            key for key, each in code.items() if each.amends or any_name.search(each.source)
+        ]
         if not relevant:
             return []
         try:
@@ -189,7 +193,7 @@ class CallChecks:
             arriving = _reached(given, lambda key: given.get(key) or catalog.find(topology, *key))
             callers = await self._with_calls([(each, None) for each in arriving.values()])
             warnings += await self._compare(
-                callers, given, lambda _: True, trusts_peers=trusts_peers
+                callers, given, select=lambda _: True, trusts_peers=trusts_peers
             )
             warnings += await self._compare_activities(
                 [each for each in definitions if each.kind == "rwf"], trusts_peers=trusts_peers
@@ -200,7 +204,7 @@ class CallChecks:
                 (code, live) for code, live in in_use if (code.name, code.version) not in arriving
             ]
             callers = await self._with_calls(others)
-            warnings += await self._compare(callers, given, changed.__contains__)
+            warnings += await self._compare(callers, given, select=changed.__contains__)
         except Unavailable as error:
             warnings.append(CallWarningView("", f"not all calls are checked: {error}"))
         return warnings
@@ -242,9 +246,8 @@ class CallChecks:
     async def _log_python_targets(self) -> None:
         async def compare() -> list[CallWarningView]:
             deployed = catalog.all_definitions(self._routing.topology)
-            names = {
-                each.name for each in deployed if each.kind == "python"
-            } - self._loader.registry.newest_versions.keys()
+            python_names = {each.name for each in deployed if each.kind == "python"}
+            names = python_names - self._loader.registry.newest_versions.keys()
             callers = await self._with_calls(await self._in_use(names))
             return await self._compare(callers, {}, lambda key: key[0] in names)
 
@@ -312,9 +315,8 @@ class CallChecks:
         if call.version:
             return call
         topology = self._routing.topology
-        versions = [*catalog.shares(topology, call.name)] or catalog.version_numbers(
-            topology, call.name
-        )
+        taking_new_runs = [*catalog.shares(topology, call.name)]
+        versions = taking_new_runs or catalog.version_numbers(topology, call.name)
         versions += [version for name, version in given if name == call.name]
         return replace(call, version=max(versions, default=0))
 
@@ -366,8 +368,10 @@ class CallChecks:
                 if each[at] is not None
             ]
             is_draft = catalog.state_of(self._routing.topology, *call.target).state == catalog.DRAFT
-            # No node has this workflow's code. That is expected of a draft, which waits for enough nodes to get it.
-            if not known and is_complete and not is_draft and call.verb != "compute":
+            is_on_no_node = not known and is_complete
+            is_workflow = call.verb != "compute"
+            # Missing code is expected of a draft, a version that takes no runs yet.
+            if is_on_no_node and is_workflow and not is_draft:
                 text = "no node has its code, so those runs park; keep that version in the registry"
                 known = [[Caution(text)]]
             results[call] = max(known, key=len, default=[])

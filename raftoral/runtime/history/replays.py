@@ -109,14 +109,12 @@ class Replays:
             process = self._process_for(definition, schemas)
             (loaded,) = unpack_record(await process.request("open", *key))
             while loaded < run.events:
-                steps = await self._histories.public_page(
+                page = await self._histories.public_page(
                     GroupId(run.group), RunId(run.id), run.generation, loaded
                 )
-                if steps.generation != run.generation or not steps.events:
+                if page.generation != run.generation or not page.events:
                     raise Unavailable(f"run {run_id} has just started a new generation; try again")
-                (loaded,) = unpack_record(
-                    await process.request("extend", steps.events, steps.times)
-                )
+                (loaded,) = unpack_record(await process.request("extend", page.events, page.times))
             response = await process.request("stops", first, last, whole)
         return cast("ReplayView", _REPLAY(response)[0])
 
@@ -141,10 +139,10 @@ class Replays:
         if self._closed:
             raise NodeStopped("this node is stopping; use another node")
         name, process = _name_of(definition), self._process
-        if process is not None and (
-            process.has_exited or process.definitions.get(name, definition) != definition
-        ):
-            process.close()
+        if process is not None:
+            has_other_code = process.definitions.get(name, definition) != definition
+            if process.has_exited or has_other_code:
+                process.close()
         if process is None or process.has_exited:
             process = self._process = _Process(self._working_folder)
         if name not in process.definitions:
@@ -239,8 +237,8 @@ class _Process:
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._loop.sock_sendall(self._socket, data)
-                # Read the frame's length, and then that many bytes.
-                return await self._read(*LENGTH.unpack(await self._read(LENGTH.size)))
+                (length,) = LENGTH.unpack(await self._read(LENGTH.size))
+                return await self._read(length)
         except TimeoutError:
             self.close()
             raise LimitExceeded(

@@ -44,11 +44,12 @@ def first_difference(old: History, counts: Mapping[Route, int]) -> Difference | 
     """Return the earliest difference, given how many events each run repeats. Children win ties."""
     # Each is (time, order among events of that time, route, event number). Only forks number their events across runs;
     # otherwise the deepest run comes first.
-    differences = [
-        (run.times[at], run.sequence[at] if run.sequence else -len(route), route, at)
-        for route, at in counts.items()
-        if at < len((run := old.at(route)).times)
-    ]
+    differences: list[tuple[int, int, Route, int]] = []
+    for route, at in counts.items():
+        run = old.at(route)
+        if at < len(run.times):
+            order = run.sequence[at] if run.sequence else -len(route)
+            differences.append((run.times[at], order, route, at))
     if not differences:
         return None
     _time, _order, first_route, number = min(differences)
@@ -81,8 +82,8 @@ class Replayed:
         self._replay((), code, started)
         self.difference = first_difference(old, self._counts)
         # Dropping the consequences in one run may remove the cause of an event in a further run.
-        while self.difference and (lower := dict(self._first_consequences())):
-            self._counts |= lower
+        while self.difference and (lower_counts := dict(self._first_consequences())):
+            self._counts |= lower_counts
 
     def _replay(self, route: Route, code: Code, started: h.RunStarted) -> None:
         """Count the events that replay on ``code``, for the run at ``route`` and then for its descendants."""
@@ -122,14 +123,17 @@ class Replayed:
                 case h.CancelRequested(reason) | h.RunEnded("terminated", [_, reason, *_]) if route:
                     # The parent has closed this child, by abandoning it or by ending. Is that event of the parent
                     # dropped?
-                    before = runs[route[:-1]].trace.events[: self._counts[route[:-1]]]
-                    closed = {e.path for e in before if isinstance(e, h.ChildAbandoned)}
-                    return (
-                        reason == CLOSED and route[-1] not in closed and bool(dropped[route[:-1]])
-                    )
+                    parent, own_path = route[:-1], route[-1]
+                    kept_by_parent = runs[parent].trace.events[: self._counts[parent]]
+                    abandoned = {e.path for e in kept_by_parent if isinstance(e, h.ChildAbandoned)}
+                    is_closed_by_parent = reason == CLOSED
+                    parent_keeps_cause = own_path in abandoned or not dropped[parent]
+                    return is_closed_by_parent and not parent_keeps_cause
+                case _ if isinstance(event, h.MailReceived):
+                    _path, message_id, *_ = event
+                    return message_id in unsent
                 case _:
-                    # The event's second field is the id of the message.
-                    return isinstance(event, h.MailReceived) and event[1] in unsent
+                    return False
 
         for route, run in runs.items():
             for position, event in enumerate(run.trace.events[: self._counts[route]]):
@@ -154,7 +158,8 @@ class Replayed:
         started = {e.path for e in run.trace.events[:cut] if isinstance(e, h.ChildRequested)}
         children, unused = {}, {**run.unused_children}
         for path, child in run.children.items():
-            if path in started or (path == NEXT and cut == len(events)):
+            is_kept_restart = path == NEXT and cut == len(events)
+            if path in started or is_kept_restart:
                 children[path] = self._truncated((*route, path), cut_of)
             else:
                 unused[path] = child
@@ -176,13 +181,15 @@ def _replaying_count(code: Code, run_id: RunId, events: Sequence[bytes]) -> int:
     Like `raftoral replay`, this also compares the steps, since a replay notices an inserted checkpoint only later.
     """
     # The first divergence, or None.
-    found = explain(run_id, code.begin(), events)
-    end = len(events) if found is None or found.position is None else found.position
+    divergence = explain(run_id, code.begin(), events)
+    end = len(events) if divergence is None or divergence.position is None else divergence.position
     with closing(Replay(run_id, code.begin(), lockstep=True, known=events)) as replay:
         for count, data in enumerate(events[:end]):
-            wait = replay.waits.get(path_of(event := h.decode(data)))
-            if found and wait and getattr(event, "ok", True) and not code.accepts(wait, event):
-                return count  # Its declared type has changed, which the code notices only later.
+            event = h.decode(data)
+            wait = replay.waits.get(path_of(event))
+            has_value = getattr(event, "ok", True)
+            if divergence and wait and has_value and not code.accepts(wait, event):
+                return count
             try:
                 replay.feed(data)
             except NonDeterminismError:
