@@ -62,6 +62,8 @@ class PlainValues(Values):
 
     def encode_as(self, value: object, kind: Any, at: str = "") -> Value:
         """Return a value as plain data, after coercing its strings and checking that it can be read as ``kind``."""
+        # `coerce_strings` works on plain data. It turns "1h" into a `timedelta` where `kind` declares one, and its
+        # result is encoded again.
         plain = self.encode(coerce_strings(self.encode(value), kind, at))
         from_plain(plain, kind, at)
         return plain
@@ -88,7 +90,9 @@ class PlainValues(Values):
         """Return an activity's result as plain data, after checking that it can be read as ``kind``."""
         plain = self.encode(value)
         if type(plain) not in PRIMITIVE_TYPES:
+            # Pack and unpack the value, to get what a replay will read. Packing refuses what cannot be stored.
             data = pack_value(plain, floats=self.allows_floats(kind))
+            # Refuse what would come back as another type, such as a set without a declared type.
             check_declared(value, Any if kind is None else kind)
             plain = unpack(data)
         from_plain(plain, kind)
@@ -105,14 +109,19 @@ class PlainValues(Values):
         plain = stored = self.encode(value)
         if type(plain) not in PRIMITIVE_TYPES:
             floats = self.allows_floats(kind)
+            # Pack and unpack the value, so that the workflow continues with what a replay will read. The size is
+            # practically unlimited here.
             packed = pack({"value": plain}, floats=floats, bytes_max=2**31)
             stored = unpack(packed)["value"]  # type: ignore[call-overload, index]
         if value is None:
             return plain, None
+        # An undeclared `kind` is the class of the checkpoint's first value. If that was None, there is no type to read
+        # the value as.
         if kind is type(None):
             return plain, copy_value(value)
         restored = from_plain(stored, kind)
-        # A bare container declares no element type, so each element is read back as its own class.
+        # A bare container, such as `list` without `[Item]`, would come back from `from_plain` with maps in place of its
+        # objects. So copy the original items instead.
         return plain, kind(copy_value(value)) if kind in BARE_CONTAINERS else restored
 
     def mark_unchecked(self, given: Value) -> Value:
@@ -125,6 +134,8 @@ class PlainValues(Values):
 
     def allows_floats(self, kind: Any) -> bool:
         """Return whether the type declares a float. The result of an activity called by name may always hold one."""
+        # Such an activity has the `kind` None. `ALL_OR_NOTHING` reads annotations as release 0.3 did: if one of a
+        # class cannot be resolved, all count as `Any`.
         return kind is None or ALL_OR_NOTHING.mentions_float(kind)
 
     def read(self, stored: Value, kind: Any, at: str = "") -> Any:
@@ -137,6 +148,7 @@ class PlainValues(Values):
 
     def fingerprint(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
         """Return the form in which a call's arguments are compared, and None: there is no second form."""
+        # `Values` has two forms, without and with the fields that hold their defaults. Plain data cannot tell those.
         plain_args = [*map(self.encode, args)]
         plain_kwargs = {name: self.encode(kwargs[name]) for name in kwargs}
         return [plain_args, plain_kwargs], None
@@ -179,6 +191,7 @@ class PlainValues(Values):
         fields = [
             field for field, size in sizes.items() if field not in ruled_out and size <= added_bytes
         ]
+        # The subsets whose sizes add up to `added_bytes`, less up to `header_bytes` that the longer headers explain.
         candidates = (
             subset
             for subset in islice(_subsets(fields), SUBSETS_MAX)
@@ -201,7 +214,11 @@ class RwfValues(PlainValues):
             return unpack(pack_value(self._without_deques(plain), floats=True))
 
     def _without_deques(self, plain: Any) -> Any:
-        """Convert the deques that `to_plain` leaves, since replays depend on its refusal of them."""
+        """Convert the deques in a value to lists.
+
+        `to_plain` leaves a deque as it is, and packing then refuses it. Old histories depend on that refusal, so
+        `to_plain` cannot change.
+        """
         if isinstance(plain, deque):
             plain = self.encode([*plain])
         if isinstance(plain, dict):
@@ -214,11 +231,17 @@ RWF_VALUES: Final = RwfValues(validating=False)
 
 
 def _defaulted_fields(source: object) -> _DefaultsByClass:
-    """Return the fields of the objects in ``source`` that hold their constant default, last field first."""
+    """Return the fields that hold their default, in the first object of each class that is found in ``source``.
+
+    For ``Order(id=1, note="")``, that is ``{frozenset({"id", "note"}): {"note": pack("")}}``. The last field comes
+    first, since new fields are usually added at the end.
+    """
     by_class: _DefaultsByClass = {}
     seen: set[type] = set()
     pending: list[Any] = [source]
+    # Visit every part of `source`. The list grows meanwhile.
     for value in pending:
+        # A layout lists the fields of a dataclass, a model or the like. Other classes have none.
         layout = layout_of(type(value))
         if layout is None:
             if isinstance(value, Mapping):
@@ -249,6 +272,7 @@ def _records(stored: Any, defaults_by_class: _DefaultsByClass) -> Iterator[dict[
 
 def _subsets(fields: list[Any]) -> Iterator[Sequence[Any]]:
     """Yield subsets of fields, most likely first: new fields are usually few and adjacent."""
+    # First every run of adjacent fields, and then the other combinations. Some are yielded twice.
     for start, end in combinations(range(len(fields) + 1), 2):
         yield fields[start:end]
     for count in range(2, len(fields)):
@@ -278,6 +302,7 @@ def _mark_defaults(stored: Any, defaults_by_class: _DefaultsByClass) -> Any:
             for key, item in stored.items()
         )
         items = {key: _mark_defaults(item, defaults_by_class) for key, item in stored.items()}
+        # The empty tag names no class. It only lets the map carry `marks`, one byte of flags for each key.
         return tagged(tag="", payload=items, extra=marks)
     return (
         [_mark_defaults(item, defaults_by_class) for item in stored]

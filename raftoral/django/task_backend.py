@@ -2,6 +2,9 @@
 
 `enqueue` calls no node. It inserts a row into the *outbox*, a table in the project's database, so a task runs only if
 the caller's transaction commits. A node then starts a run for that row (`raftoral.django.task_runs`).
+
+A *node* is a Raftoral server, and a *run* is one execution of a workflow; each task becomes one run. `api` has the
+names of Django's Tasks API. A `Call` is the stored form of a task with its arguments.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ CONCURRENCY: Final = 4
 
 _OPTIONS: Final = ("CONCURRENCY", "REPEAT_INTERRUPTED", "PROCESS", "DATABASE")
 _NAME_MAX: Final = 200
-"""The longest label, and the longest name of a queue."""
+"""The most characters in a run's label, and in the name of a queue in the cluster."""
 
 
 class Backend(api.BaseTaskBackend):  # type: ignore[misc]
@@ -56,7 +59,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         self.misplaced = _misplaced_keys(params)
-        """The keys of its entry in ``TASKS`` that have no effect there, each with a remedy."""
+        """The keys in the wrong place or case, each with a remedy. A system check reports them."""
         if unknown := self.options.keys() - _OPTIONS:
             key = next(iter(unknown))
             raise self._misconfigured(f"{key!r} is no option; use {', '.join(_OPTIONS)}")
@@ -83,6 +86,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         default = 1 if self.has_sqlite else CONCURRENCY
         names = self.queues or {api.base.DEFAULT_TASK_QUEUE_NAME}
         given = self.options.get("CONCURRENCY", default)
+        # CONCURRENCY is a map by queue, or one number for all queues.
         limits = {**given} if isinstance(given, Mapping) else dict.fromkeys(names, given)
         for name, limit in limits.items():
             if name not in names:
@@ -119,8 +123,10 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
 
         call = self._call_of(task, args, kwargs)
         run_id, database = id_of(call), Database(self.database)
+        # A start time of 0 means at once. A `run_after` before 1970 would be negative, and becomes 0 too.
         due = millis_since_epoch(call.run_after) if call.run_after else 0
         times = StartTimes(start_at=Millis(max(0, due)))
+        # A label lets users find the runs of a task. Of a long path, keep the end, which has the function's name.
         labels = {"task": call.path[-_NAME_MAX:]}
         # The row starts a run of `DJANGO_TASK`, the one workflow of all tasks, with the call as its input.
         start = outbox.start_message(DJANGO_TASK, {"call": call}, run_id, labels, times)
@@ -140,6 +146,8 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
 
         self.validate_task(task)
         module = task.func.__module__
+        # A node will import the task by its name, so that name must lead to this same task. `__main__` would be another
+        # module there.
         named = getattr(sys.modules.get(module), task.func.__qualname__, None)
         is_found_by_name = isinstance(named, api.base.Task) and named.func == task.func
         if module == "__main__" or not is_found_by_name:
@@ -156,6 +164,8 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             path=task.module_path,
             arguments=arguments,
             backend=self.alias,
+            # `queue_name` and `priority` are Django's. `queue` and `queue_priority` below are their forms in the
+            # cluster.
             queue_name=str(task.queue_name),
             priority=int(task.priority),
             run_after=task.run_after and _in_utc(task.run_after),
@@ -167,6 +177,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             process=bool(self.options.get("PROCESS")),
             # The run's id is a digest of the call, so this gives equal calls different ids.
             nonce=os.urandom(16).hex(),
+            # `signed` fills this in.
             signature="",
         )
         # A node runs only signed calls, since anyone who may start runs could otherwise call any task.
@@ -177,6 +188,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         from raftoral.django import task_results
 
         try:
+            # The id of a task is a UUID, so any other text names no task.
             run_id = str(UUID(str(result_id)))
         except ValueError:
             raise api.exceptions.TaskResultDoesNotExist(result_id) from None
@@ -185,8 +197,9 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         call, outcome = found
         try:
             task = outcomes.find_task(call)
-        except Exception:  # The result outlives the task's code.
-            # A `Task` with the same path, which cannot be called.
+        except Exception:
+            # The function may have been renamed, or its module may fail to import. The result must stay readable, so
+            # use a `Task` with the same path, which cannot be called.
             task = outcomes.substitute_task(call)
         return outcomes.task_result(run_id, call, task, outcome)
 
@@ -216,7 +229,7 @@ def _in_utc(time: datetime) -> datetime:
     if timezone.is_naive(time):
         time = timezone.make_aware(time, timezone.get_default_timezone())
     try:
-        # A subclass, such as that of a library that freezes the clock, is not stored.
+        # Going through a string gives a plain `datetime`, even for the subclass of a library that freezes the clock.
         return datetime.fromisoformat(time.astimezone(UTC).isoformat())
     except OverflowError:
         raise api.InvalidTask(f"run_after is out of range in UTC: {time}") from None

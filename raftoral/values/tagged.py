@@ -13,6 +13,9 @@ A *record* is an object stored as its fields. Its *marks* are flags per field, s
 ``Item(sku="a")`` with the default ``count=1`` is the `TaggedMap` ``{"sku": "a", "count": 1}``, whose ``tag`` is
 ``@Item`` and whose ``extra`` is ``bytes([0, IMPLIED])``. Comparisons skip ``count``, so the value equals one that was
 stored before the class had that field.
+
+The second half of the module takes tags off again: `flatten` for the plain data of old releases, `unescape` for a
+caller without declared types, and `normalize` and `is_equivalent` for comparisons.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ SPAN: Final = "$timedelta"
 NUMBER: Final = "$number"
 """A JSON number with a fraction. It becomes a `Decimal` where one is declared, and a float otherwise."""
 DEFAULTS: Final = "$defaults:"
-"""The start of the tag of a run's input, which lists the arguments that equal their defaults."""
+"""A run's input may have a tag that starts with this, and goes on to list the arguments that equal their defaults."""
 TEXT_PARSERS: Final[dict[str, Any]] = {
     "$int": int,
     "$float": float,
@@ -95,7 +98,7 @@ class TaggedInt(Tagged, int):
     """A tagged integer. For a member of an enum, ``extra`` holds its name."""
 
     is_new_member = False
-    """Whether it was written from an enum member in this process; see `raftoral.values.member_names`."""
+    """Whether this process has made it from an enum member, rather than read it from storage."""
 
 
 class TaggedFloat(Tagged, float):
@@ -113,6 +116,7 @@ class TaggedDecimal(Tagged, Decimal):
 class Moment(Tagged, datetime):
     """A timestamp that keeps its microseconds and UTC offset. ``extra`` holds its zone name and fold."""
 
+    # The default copy of a `datetime` or a `timedelta` would lose the tag. Both are immutable, so none is needed.
     def __deepcopy__(self, _memo: object) -> Self:
         return self
 
@@ -146,6 +150,8 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 def tagged(tag: str, payload: Any, extra: Any = None) -> Any:
     """Attach a tag to a plain value. Raises `KeyError` or `ValueError` if the value cannot carry this tag."""
     kind = type(payload)
+    # The payload of a timestamp is its ISO 8601 text, and that of a duration is its microseconds as text. The innermost
+    # tag, which comes last, decides.
     if kind is str and tag.endswith(MOMENT):
         value = Moment.fromisoformat(payload)
     elif kind is str and tag.endswith(SPAN):
@@ -189,7 +195,7 @@ def outer_tag(value: Any) -> str:
 def marks_of(value: Any) -> bytes:
     """Return the marks of a record; empty for any other value."""
     extra = getattr(value, "extra", None)
-    # A record that is stored by position has ``[marks, *field names]``.
+    # A record that is stored as a list has `[marks, *field names]` in `extra`. A map has just the marks.
     if type(value) is TaggedList and type(extra) is list and extra:
         extra = extra[0]
     return extra if type(extra) is bytes else b""
@@ -200,6 +206,7 @@ def omit_marked(value: Any, mark: int) -> Any:
     marks = marks_of(value)
     if not marks:
         return value.items()
+    # There is one byte for each field, except that trailing zeros are left out.
     pairs = zip_longest(value.items(), marks[: len(value)], fillvalue=0)
     return [pair for pair, flags in pairs if not flags & mark]
 
@@ -230,6 +237,7 @@ def flatten(value: Any, *, packable: bool = False, dump: Callable[[Any], Any] | 
         return span_of(millis_of(cast("timedelta", value)))
     if kind is Moment:
         return _flatten_timestamp(value, packable)
+    # A huge integer, a NaN or the like, which is stored as a string.
     if value.tag in TEXT_PARSERS and not packable:
         return TEXT_PARSERS[value.tag](value)
     return payload_of(value)
@@ -242,10 +250,12 @@ def unescape(value: Any) -> Any:
     (``$text``). Other tags stay, and a value that needs no change is returned itself.
     """
     if type(value) is TaggedText:
+        # The innermost tag says how the string is stored.
         _, _, tag = value.tag.rpartition(NESTED)
         return TEXT_PARSERS[tag](value) if tag in ("$text", "$int") else value
     if isinstance(value, list):
         items = [*map(unescape, value)]
+        # `is_` compares by identity: has every item come back unchanged?
         return value if all(map(is_, items, value)) else items
     if not isinstance(value, dict):
         return value
@@ -259,7 +269,7 @@ def unescape(value: Any) -> Any:
     items = [*map(unescape, value.values())]
     if keys == [*value] and all(map(is_, items, value.values())):
         return value
-    # The new map has no marks, so leave out the fields that they would hide.
+    # The result is a plain `dict`, which has no marks. Drop the `HIDDEN` fields, or they would become visible.
     shown = dict(omit_marked(value, HIDDEN))
     return {key: item for old, key, item in zip(value, keys, items, strict=True) if old in shown}
 
@@ -321,7 +331,7 @@ def normalize(
         return value
     if kind is Moment:
         timestamp = _flatten_timestamp(value, packable=True)
-        # The flat form has only milliseconds, so compare the remaining microseconds beside it.
+        # `_flatten_timestamp` keeps only milliseconds, so compare the remaining microseconds beside it.
         micros = value.microsecond % 1000  # type: ignore[attr-defined]
         return [timestamp, micros] if micros else timestamp
     return payload_of(value)
@@ -345,10 +355,12 @@ def _normalize_list(
     value: list[Any], mark: int, *, whole: bool, left_out: list[Any] | None
 ) -> list[Any]:
     """Normalize a list, or a record that is stored by position, which can omit only its last fields."""
+    # A long list of floats has no tags. Only `whole` could change its items.
     if not whole and is_vector(value):
         return [*value]
     end = len(value)
-    # Trailing zeros are removed from marks. So with fewer marks than fields, the last field has none, and stays.
+    # Omit fields from the end while they have `mark`. Trailing zeros are left out of the marks. So if there are fewer
+    # marks than fields, the last field is unmarked, and nothing is omitted.
     if type(value) is TaggedList and len(marks := marks_of(value)) == end:
         while end and marks[end - 1] & mark:
             end -= 1
@@ -369,13 +381,15 @@ _TIMELESS: Final = _SCALARS | {float, Decimal, TaggedText}
 def is_equivalent(one: Any, other: Any) -> bool:
     """Return whether two stored values are equivalent, ignoring extra fields that have their default values."""
     if isinstance(one, dict) and isinstance(other, dict):
+        # A key may be missing from one side only if the other side has its default value.
         required = {key for each in (one, other) for key, _ in omit_marked(each, IMPLIED)}
         return all(
             key in one and key in other and is_equivalent(one[key], other[key]) for key in required
         )
     if isinstance(one, list) and isinstance(other, list):
         shorter, longer = sorted((one, other), key=len)
-        # The fields that only the longer record has must all have their defaults.
+        # These may be records that are stored by position. The fields that only the longer one has must all have their
+        # defaults. A plain list has no marks, so its length must be equal.
         padded_marks = marks_of(longer).ljust(len(longer), b"\0")
         adds_only_defaults = all(mark & IMPLIED for mark in padded_marks[len(shorter) :])
         return adds_only_defaults and all(map(is_equivalent, one, other))

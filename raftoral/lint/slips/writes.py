@@ -6,6 +6,9 @@ these is a *slip* (RPY38), a misuse that Python accepts:
     approved.value = True                        # only `yield from approved.set(True)` records it
     yield from Compute("fee", add_fee, order)    # sets `order.total` in a copy, and the code then reads `order`
 
+Here `approved` is a *checkpoint*: the handle of a value that is recorded in the history. `Compute` is the step that
+calls a function.
+
 The module also reports state that is shared by accident: a constant idempotency key, a container in the body of a
 class, and a closure that reads a loop's variable after the loop has moved on.
 
@@ -51,10 +54,12 @@ def check(code: Code) -> Found:
                     "this does not record the value",
                     f"write `yield from {ast.unparse(owner)}.set(...)`",
                 )
+            # `Compute(key, function, ...)`.
             case ast.Call(callee, [_, function, *_]) if code.library_name(callee) == "Compute":
                 for name in sorted(_changed_by_step(code, function)):
                     yield function, _LOST_CHANGE.format(name), _FIX
                 yield from _check_capture(code, node, function)
+            # `step.compensate(function)`: a saga calls that function later, if it must undo the step.
             case ast.Call(ast.Attribute(_, "compensate"), [function, *_]) if code.names.effect(
                 node
             ):
@@ -67,6 +72,7 @@ def check(code: Code) -> Found:
                     "all runs share this key, so the service does the work only once",
                     "build it from the run's data, or use the default key",
                 )
+            # A call of an inner generator. Its body reads the loop's variables only once it is iterated.
             case ast.Call(callee) if code.names.kind(node) == "flow":
                 if getattr(code.names.target(callee), "is_generator", False):
                     yield from _check_capture(code, node, callee)
@@ -91,6 +97,7 @@ def check_arguments(code: Code) -> Iterator[tuple[tuple[ast.AST, str, str], bool
                 for name in sorted(_changed_by_call(code, function, args, step.keywords)):
                     is_read = any(each.lineno > (step.end_lineno or 0) for each in code.reads[name])
                     if is_read and _is_of_workflow(code, name):
+                        # A slip that is not certain is reported as a warning.
                         is_certain = name in _only_changed(code, function, args, step.keywords)
                         yield (function, _LOST_CHANGE.format(name), _FIX), is_certain
             case _:
@@ -100,7 +107,7 @@ def check_arguments(code: Code) -> Iterator[tuple[tuple[ast.AST, str, str], bool
 def _only_changed(
     code: Code, callee: ast.expr, args: list[ast.expr], keywords: list[ast.keyword]
 ) -> set[str]:
-    """Return the variables that a function changes without using the change, so that it is meant for the caller."""
+    """Return the variables that a call changes without using the change itself, which must thus be for the caller."""
     if not isinstance(target := code.names.target(callee), Function):
         return set()
     inner = Code.of(code.names.project, target)
@@ -151,6 +158,7 @@ def _is_checkpoint(code: Code, node: ast.AST) -> bool:
 
 def _check_rebinding(code: Code) -> Found:
     """Report ``approved = True`` after ``approved = yield from Checkpoint(...)``."""
+    # `first` and `later` are the places that bind the variable, in source order.
     for name, (first, *later) in code.bindings.items():
         if not (later and _is_checkpoint(code, first)):
             continue
@@ -159,12 +167,13 @@ def _check_rebinding(code: Code) -> Found:
                 continue
             # `approved = approved.value` or `approved = None` gives the handle up on purpose.
             is_unwrapped = ast.unparse(node.value) in ("None", f"{name}.value", f"{name}.get()")
-            # If it is used as a handle afterwards, it is another checkpoint, or Python raises an error.
+            # Does later code use `approved.set` or `approved.value`?
             stays_handle = any(
                 each.lineno > (node.end_lineno or 0)
                 and getattr(code.parents[each], "attr", "") in ("set", "value")
                 for each in code.reads[name]
             )
+            # Then the new value may be another checkpoint, as in `approved = other`. A constant cannot be one.
             may_be_checkpoint = stays_handle and not isinstance(node.value, ast.Constant)
             if not (is_unwrapped or may_be_checkpoint):
                 yield (
@@ -183,6 +192,7 @@ def _changed_object(node: ast.AST) -> ast.expr | None:
             owner, _, ast.Store() | ast.Del()
         ):
             return owner
+        # `self.items += [x]` changes the list in place.
         case ast.AugAssign(ast.Attribute() as target):
             return target
         case _:
@@ -192,16 +202,18 @@ def _changed_object(node: ast.AST) -> ast.expr | None:
 def _is_shared(code: Code, field: ast.Attribute) -> bool:
     """Return whether a field is a container in the body of a plain class, and no object gets its own."""
     kind = code.names.kind(field.value)
+    # The kind of an object is its class. A base class, such as a model's, may give each object its own copy.
     if not isinstance(kind, Class) or kind.node.bases:
         return False
     is_container = False
     for node in (*ast.walk(kind.module.tree), *code.nodes):
         match node:
-            # Any `x.items = ...` in the module may give the objects their own container.
             case ast.Assign([target], value) | ast.AnnAssign(target, _, ast.expr() as value):
                 targets = getattr(target, "elts", [target])
+                # Any `x.items = ...` may give the objects their own container.
                 if any(getattr(each, "attr", "") == field.attr for each in targets):
                     return False
+                # `items = []` in the body of the class.
                 if node in kind.node.body and getattr(target, "id", "") == field.attr:
                     is_container = code.names.kind(value) in _CONTAINERS
             case _:
@@ -213,6 +225,7 @@ def _is_shared(code: Code, field: ast.Attribute) -> bool:
 def _closure(code: Code, function: ast.expr) -> ast.AST | None:
     """Return the lambda or the inner function that an expression refers to."""
     match code.bindings.get(getattr(function, "id", "")), code.names.target(function):
+        # A variable whose only binding is `f = lambda: ...`.
         case [ast.Assign(_, ast.Lambda() as assigned)], _:
             return assigned
         # A function that is defined inside another one.
@@ -277,15 +290,20 @@ def _changed_by_call(
 
 def _changed_by_step(code: Code, function: ast.expr) -> set[str]:
     """Return the workflow's variables that a step visibly changes."""
+    # With no arguments, this finds the object of a method, as in `Compute(key, order.add_fee)`. The step's arguments
+    # are left to `check_arguments`.
     changed = _changed_by_call(code, function, args=[], keywords=[])
     if (closure := _closure(code, function)) is not None:
-        # What the closure changes itself, and through the calls in it. Only outer variables count in the end.
+        # The step is a lambda or an inner function. Collect what it changes: directly, by assigning a `nonlocal`, and
+        # through the calls in it.
         inside = _changed_in(closure) | (_nonlocals(closure) & _assigned(closure))
         for call in ast.walk(closure):
             if isinstance(call, ast.Call):
                 inside |= _changed_by_call(code, call.func, call.args, call.keywords)
+                # It calls another closure, which can reach the workflow's variables without an argument.
                 if (inner := _closure(code, call.func)) is not None:
                     changed |= (_changed_in(inner) | _nonlocals(inner)) & _free_variables(inner)
+        # Leave out the closure's own variables.
         changed |= inside & _free_variables(closure)
     return {name for name in changed if _is_of_workflow(code, name)}
 
@@ -300,8 +318,8 @@ def _check_capture(
 ) -> Found:
     """Report a closure that reads a loop's variable after the loop has moved on.
 
-    In ``[Compute(str(n), lambda: send(n)) for n in items]``, each lambda runs later, and sees the last `n`. A
-    compensation ``is_deferred``: it runs later even if its step is yielded at once.
+    In ``[Compute(str(n), lambda: send(n)) for n in items]``, each lambda runs later, and sees the last `n`.
+    ``is_deferred`` is set for a compensation, which runs later even if its step is yielded at once.
     """
     if (closure := _closure(code, function)) is None:
         return
@@ -314,7 +332,9 @@ def _check_capture(
         if isinstance(node, ast.Yield | ast.YieldFrom | ast.Return) and not is_deferred:
             return
         if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Expr):
+            # Such as `step` in `step = ...`, or `steps` in `steps.append(...)`. "" stands for no variable.
             stored_in = _assigned(node) | (_changed_in(node) - {""})
+        # Only a loop that contains the closure's definition counts.
         elif isinstance(node, _LOOPS) and closure in ast.walk(node):
             yields = (
                 each for each in ast.walk(node) if isinstance(each, ast.Yield | ast.YieldFrom)

@@ -6,7 +6,11 @@ not reach every node. Each of the other four gets a *seat*: it joins one group w
 (execute) runs without changing a quorum. A node's *share* is the fraction of all new runs that it owns (`shares`).
 
 The functions are pure. The leader of group 0, which manages the cluster, calls `next_move` and proposes the move
-that it returns. A group is *stable* if it has the members that were planned for it. Invariants:
+that it returns. A group's *target* members are those that were planned for it, and it is *stable* once it has them. A
+*learner* is a member without a vote. The module also picks each group's preferred leader (`leaders`), and predicts the
+nodes' shares (`expected_shares`).
+
+Invariants:
 
 - Nothing moves while a node is leaving, except away from a new member that went down before it could vote
   (`replace_stalled`).
@@ -62,7 +66,8 @@ def next_move(
     if leaving := management.leaving_nodes(reader):
         return Plan(None, f"nothing moves while node {leaving[0]} leaves")
     targets = management.groups(reader)
-    # A group that is growing by a live node counts as changing until that node has caught up.
+    # `incoming_node` is the node that a group is growing by, until it has caught up, and otherwise `NO_NODE`. While
+    # that node is up, the group counts as changing. If it is down, the group must be free to change again.
     stable = [
         group_id
         for group_id in management.stable_groups(reader)
@@ -161,7 +166,8 @@ def expected_shares(
     """
     up = {*up}.difference(storage_only)
     members = management.target_members(reader)
-    # `shares` plans nothing if every node can lead a group.
+    # `planned` is empty if there are no more nodes than groups. Every node can then lead a group, and the leaders own
+    # the new runs.
     weights = shares.planned(reader) or _leaders_shares(reader, up, storage_only)
     return shares.by_node(
         {
@@ -181,8 +187,8 @@ def _leaders_shares(
     for group, voters in targets.items():
         living = [node for node in voters if node in up]
         leading = [preferred[group]] if preferred.get(group) in living else living
-        # These are weights: each member counts 1, and the leader gets those of all voters. If the preferred leader is
-        # down, any living voter may lead, so they divide that weight.
+        # These are weights. With three voters and one learner, the learner gets 1 and the leader 3. If the preferred
+        # leader is down, any living voter may lead, so they divide the 3.
         found[group] = dict.fromkeys(learners.get(group, ()), 1.0)
         found[group] |= {node: len(voters) / len(leading) for node in leading}
     return found
@@ -195,7 +201,11 @@ def _revert_move(
     responsive: Collection[NodeId],
     up: Collection[NodeId],
 ) -> Plan | None:
-    """Return a plan that reverts a move whose target node has stopped responding; None if there is none."""
+    """Return a plan that reverts a move whose new node has stopped responding; None if there is none.
+
+    Suppose that a replica is moving from node 1 to node 4, and node 4 goes silent. If node 1 is up and still a member,
+    the plan moves the replica back to it.
+    """
     for unresponsive in sorted({*members} - {*responsive}):
         if before := _former_member(reader, group, up):
             why = f"node {unresponsive} was being added to group {group} and does not respond"
@@ -234,11 +244,12 @@ class _MoveFinder:
         """The number of replicas on each node that may vote and has responded recently."""
         self._zones = management.zones_of(reader)
         size = management.replicas(reader)
-        # The zone rule: a group keeps its majority after the loss of any one zone. That needs enough zones.
+        # The *zone rule* is that a group keeps its majority after the loss of any one zone. Of five voters, a zone may
+        # then have two. `capacity` is how many voters the zones can hold under that limit.
         has_enough_zones = zones.capacity(self._zones_of(load), size) >= size
         has_zone_rule = has_enough_zones and management.follows_zone_rule(reader)
         self._zone_rule_size = size if has_zone_rule else 0
-        """The number of voters by which the zone rule limits those in each zone; 0 if the rule does not apply."""
+        """The size of a group, from which the limit for each zone follows; 0 if the zone rule does not apply."""
         self._emptiest_first = sorted(load, key=lambda node: (load[node], node))
         self._seats = {*management.seats(reader)}
         """The ``(group, node)`` of every seat."""
@@ -249,8 +260,8 @@ class _MoveFinder:
         for group, members in self._groups.items():
             why = f"it has {len(members)} of {management.replicas(self._reader)} replicas"
             if management.may_shrink(self._reader, members):
-                # Remove an unresponsive member first: removing another could leave no spare voter. Then prefer the best
-                # spread over the zones, and then the fullest node.
+                # Choose the member to remove. One that is down goes first, since removing a live one could leave no
+                # spare voter. Then prefer the best spread over the zones, then the fullest node, then the highest id.
                 *_, out = max(
                     (node not in up, self._zone_gain(group, node, NO_NODE), self._load[node], node)
                     for node in members
@@ -284,6 +295,7 @@ class _MoveFinder:
             used = self._zones_of(members)
             if len({*used}) < min(zone_count, len(members)):
                 why = f"group {group} spans {len({*used})} zones and could span more"
+            # `critical` returns the zones without which the group has no majority.
             elif self._zone_rule_size and zones.critical(used):
                 why = f"group {group} would lose its majority with one zone"
             else:
@@ -313,6 +325,7 @@ class _MoveFinder:
             ((out, group) for group, members in self._groups.items() for out in members),
             key=giving_order,
         )
+        # A move between nodes that differ by one replica would only swap their numbers, so it takes two.
         most = max(load.values(), default=0)
         for into in (node for node in self._emptiest_first if most - load[node] >= 2):
             # Prefer the group in which the node has a seat: it has that group's data, and needs no snapshot.
@@ -326,9 +339,9 @@ class _MoveFinder:
     def even_out_shares(self) -> Plan | None:
         """Return a move that helps a node whose share of the new runs is off by more than `SHARE_TOLERANCE`.
 
-        Removals can leave some groups only on nodes with many replicas, and others only on nodes with few. The two
-        nodes of the move swap their numbers of replicas, so the balance is kept. Each such move lowers
-        `_unevenness`, so they come to an end.
+        Suppose that each node has one or two replicas, and all members of some group have two. They own runs of two
+        groups, and have no idle member to pass work to. Moving a replica from a node with two to a node with one mixes
+        the groups, and the replicas stay balanced. Each such move must lower `_unevenness`, so the moves end.
         """
         load, targets = self._load, management.groups(self._reader)
         # Wait until all groups are stable, and every node has a replica.
@@ -338,6 +351,7 @@ class _MoveFinder:
         # A node with exactly an even share has the ratio 1.
         ratios = {node: share * len(totals) for node, share in totals.items() if node in load}
         worst = max(ratios, key=lambda node: abs(ratios[node] - 1), default=NO_NODE)
+        # `worst` is `NO_NODE`, which is false, if no shares are planned.
         if not worst or abs(ratios[worst] - 1) <= SHARE_TOLERANCE:
             return None
         is_busy = ratios[worst] > 1
@@ -401,7 +415,7 @@ def _after(
 def _unevenness(targets: Mapping[GroupId, Collection[NodeId]]) -> int:
     """Return a measure that is lowest when the nodes with many replicas are spread evenly over the groups."""
     load = Counter(node for members in targets.values() for node in members)
-    # The sum of the squares of each group's crowding.
+    # Sum the squares of each group's crowding. Crowdings of 5 and 5 give 50, whereas 4 and 6 give 52.
     return sum(sum(load[node] for node in members) ** 2 for members in targets.values())
 
 
@@ -436,12 +450,17 @@ class _SeatFinder:
                 continue
             if node not in self._load:
                 return Plan(Seat(group, node, takes=False), "it has not responded for a long time")
+            # The node has got a replica, or has a second seat.
             if self._load[node] or counts[node] > 1:
                 return Plan(Seat(group, node, takes=False), "it is in another group")
         return None
 
     def _add(self, waiting: list[NodeId]) -> Plan | None:
-        """Return a seat in the smallest stable group. Nodes that a smaller, changing group needs wait for it."""
+        """Return a seat for one of the ``waiting`` nodes, or the reason why they must wait.
+
+        Seats go to the smallest groups. Suppose that a changing group has 3 members, and the stable ones have 4. A
+        single node then waits for the changing group. Of two nodes, one is left for it, and the other is seated now.
+        """
         sizes, reason = dict(self._sizes), f"{_subject('node', waiting)} in no group"
         waits = f"{reason}, and {'waits' if len(waiting) == 1 else 'wait'}"
         # Once the changing groups are stable, a node with several replicas can give one away.
@@ -454,12 +473,14 @@ class _SeatFinder:
         if not supports(management.cluster_format(self._reader), Seat.tag):
             return Plan(None, f"{reason} until the upgrade is finished; see `raftoral upgrade`")
         for _ in waiting:
+            # The smallest group; among equals, a stable one.
             group = min(sizes, key=lambda each: (sizes[each], each not in self._stable))
+            # A node that has just left the group may still be deleting its data, and cannot return yet.
             moved_out = management.moved_out_nodes(self._reader, group)
             free = [node for node in waiting if node not in moved_out]
             if free and group in self._stable:
                 return Plan(Seat(group, free[0], takes=True), "it is in no group")
-            # No waiting node can enter that group yet. Count one for it, and see whether the next may go elsewhere.
+            # No waiting node can enter that group yet. Reserve one node for it, and try to seat the next.
             sizes[group] += 1
         return Plan(None, f"{waits} for a group that is changing")
 

@@ -17,6 +17,8 @@ This module only places the cut. Its caller passes in which failures are to blam
 `raftoral.machines.retry.inference` for a command of release 0.5 or earlier. `raftoral.machines.retry.effectless` then
 refuses a cut that drops work, such as that compensation.
 
+*Clean-up* is what the code does while an exception propagates, as in a `finally` block.
+
 Steps are named by their paths, and the compensation of ``reserve`` has the path ``undo/reserve``. A step is *open* if
 it has started and not ended.
 
@@ -233,8 +235,9 @@ def is_extended(events: Sequence[Event]) -> bool:
 def _history_full_position(events: Sequence[Event]) -> int | None:
     """Return the position of the `HistoryFull` that ended a run, if a retry may raise its limits; else None."""
     match events[0], events[-1]:
-        # A failure is a list that starts with the error's name. A run's *rules* are flags for the behaviour of the
-        # release that started it.
+        # The run has ended because its history was too long; a failure is a list that starts with the error's name. The
+        # release that started the run must support extending it, which its `rules` say, and the capacity must still be
+        # able to grow.
         case RunStarted(rules=rules), RunEnded("failed" | "terminated", [name, *_]) if (
             name == HISTORY_TOO_LONG
             and rules_of(rules).extends_full_history
@@ -242,7 +245,8 @@ def _history_full_position(events: Sequence[Event]) -> int | None:
         ):
             full = (at for at, event in enumerate(events) if isinstance(event, HistoryFull))
             at, capacity = next(full, None), capacity_of(events)
-            # The history ran out of bytes, not events, and a higher capacity would add no more bytes.
+            # A run with `large_values` reaches its highest limit of bytes before `CAPACITY_MAX`. If its history has hit
+            # that limit, and not the limit of events, a higher capacity would not help.
             is_final = rules_of(rules).large_values and has_all_bytes(at or 0, capacity)
             return None if is_final else at
         case _:
@@ -258,6 +262,7 @@ def _start_of_end(
         return full_at, find_blame(full_at)
     # The run was cancelled or terminated.
     if end_of(events).status != "failed":
+        # To keep the cancellation, only the termination at the very end counts as the stop.
         stopped_at = end if options.keeps_cancel else stopped_at
         return stopped_at, find_blame(stopped_at)
     # The run has failed. Its end started at the first step that is to blame. If no step is, the code has raised an
@@ -265,6 +270,8 @@ def _start_of_end(
     blame = find_blame(None)
     was_cancelled = stopped_at < end
     reopens = options.reopens and was_cancelled
+    # The same code would raise the same error again, so `start_of_compensations` may refuse the retry. Other code, or a
+    # dropped cancellation, can change the outcome, so `or_end` lifts that refusal.
     failed_at = (
         min(blame.causes)
         if blame.causes
@@ -289,7 +296,7 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
     """
     end = len(events) - 1
     origin, blame = _start_of_end(events, find_blame, options)
-    # Clean-up is what the code does while an exception propagates, as in a `finally` block.
+    # Start with the cut at `origin`, and with the clean-up steps that belong to the run's end.
     cut_at, cleanup = origin, steps.final_cleanup(events, origin)
     # The position at which each callback was opened.
     opened = {
@@ -297,8 +304,9 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
         for position, each in enumerate(events)
         if isinstance(each, CallbackOpened)
     }
-    # Maps each callback that was completed early to the steps that may have handed out its token. It is early if its
-    # result came before any of those steps had returned, and so precedes them in the history.
+    # A courier may complete a callback while the step that sent it the token is still running. The result then precedes
+    # that step in the history, and a cut before the step would keep it. This maps each such callback to the steps that
+    # may have sent its token.
     early_results = carriers.early_results(events) if _keeps_outcomes(events[0]) else {}
     # The dropped failures, by path: those that are attempted again, and those that stay because the code handled them.
     repeated: set[str] = set()
@@ -320,8 +328,8 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
                 cut_at = min(cut_at, opened.get(event.path, cut_at))
         if early_results:
             undone_now = compensated_steps(events[cut_at:])
-            # If the steps that handed out a callback's token are all compensated, its result responds to a request that
-            # was taken back. So the cut must drop that result too.
+            # If those steps are all compensated, the result responds to a request that was taken back. So the cut goes
+            # before the callback's opening.
             stale = [
                 opened[path]
                 for path, senders in early_results.items()
@@ -330,11 +338,13 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
             cut_at = min([cut_at, *stale])
     # Clean-up runs again only if the cut drops it.
     cleanup &= steps.cleanup_steps(events[cut_at:])
+    # A step that is attempted again may take a lock again, so the clean-up that followed it must run again too.
     cleanup |= steps.cleanup_after_repeated(events, cut_at, repeated)
     failed = {getattr(events[position], "path", "") for position in blame.causes}
     has_only_cleanup_failed = failed <= steps.cleanup_steps(events)
-    # If only clean-up has failed and no successful compensation is dropped, that clean-up is an ordinary failed step.
-    # Its next attempt must keep its idempotency key, whereas the steps in `cleanup` get new ones.
+    # Suppose that the work has succeeded, and only the release of a lock has failed. Unless the cut drops a successful
+    # compensation, that release is an ordinary failed step. Its next attempt must keep its idempotency key, whereas the
+    # steps in `cleanup` get new ones.
     if has_only_cleanup_failed and not any(compensation_results(events[cut_at:]).values()):
         cleanup -= failed
     cut = cut_at_position(events, cut_at, repeated | cleanup)
@@ -353,8 +363,9 @@ def cut_at_position(events: Sequence[Event], position: int, repeated: set[str]) 
     end = len(events) - 1
     undone = compensated_steps(events[position:end])
     restarted = repeated | undone
-    # A step that restarts loses its recorded attempts, so that it has all attempts of its policy again. `Remembered`
-    # events, the intermediate results of activities, move out of the history (`reuse.store_parts`).
+    # Keep the events before the cut, with two exceptions. A step that restarts loses its recorded attempts
+    # (`AttemptState`), so that its retry policy starts afresh. The intermediate results of activities (`Remembered`)
+    # are kept outside the history instead.
     kept = [
         at
         for at, event in enumerate(events[:position])
@@ -365,11 +376,11 @@ def cut_at_position(events: Sequence[Event], position: int, repeated: set[str]) 
     waiting = open_steps(events[at] for at in kept).keys() - repeated
     cancelled: set[str] = set()
     for at, event in enumerate(events[position:end], position):
-        # The run has cancelled this child, and still waits for its end.
+        # Note the children that the run has cancelled after the cut, while still waiting for their end.
         if isinstance(event, ChildAbandoned) and event.awaited:
             cancelled.add(event.path)
         elif isinstance(event, ExternalResult) and event.path in waiting:
-            # But not if the child ended because the run had cancelled it. The retry withdraws that cancellation.
+            # If the child has ended only because of that cancellation, its end is dropped with it.
             is_withdrawn = event.path in cancelled and steps.is_cancellation(event)
             if not is_withdrawn:
                 kept.append(at)
@@ -434,6 +445,7 @@ def start_of_compensations(events: Sequence[Event], *, or_end: bool = False) -> 
                 cut_at = position
             case ActivityEnded(path) | StepSkipped(path) if path.startswith(UNDO):
                 cut_at = position
+            # A step has succeeded, and no compensation of it has ended.
             case ActivityEnded(path, ok=True) if path not in undone:
                 break
             # The result of a child or a callback, a received message, a fired timer or a recorded value.
@@ -442,6 +454,7 @@ def start_of_compensations(events: Sequence[Event], *, or_end: bool = False) -> 
             case _:
                 pass
     if undone and cut_at == end and not or_end:
+        # For the advice: the first end of a compensated step, or else the position right after the run's start.
         first = next((at for at, event in enumerate(events) if _is_end_of(event, undone)), 1)
         raise UsageError(
             f"the workflow itself ended this run, some time after it had taken back `{min(undone)}`, and "

@@ -11,7 +11,9 @@ node that executes it. The functions here apply the commands of both to the Raft
 A token identifies its run and step and contains a secret, so its holder can complete that step and no other. A callback
 is completed only once: repeating the same completion succeeds, and a different one is rejected.
 
-Three things complicate that:
+A run gets a new history when it is retried or restarts, and its *generation* is the number of that history.
+
+Three things complicate a callback:
 
 - If the callback's branch has lost a race, the code can no longer read a result. The owner marks the callback as
   *abandoned*, so that the courier gets a refusal, and not a false success.
@@ -239,7 +241,8 @@ def result_digest(ok: bool, value: Value) -> bytes:
 def record_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Store the record for a `CallbackOpened` event."""
     record = Open(stored_tokens.digest(event.token), event.due, event.beat, context.time_of(run))
-    # A retry keeps an unread result, which belongs to this callback only if its token is the same.
+    # Suppose that a result was accepted but not yet read, and then the run was retried, and opens the callback again.
+    # With the same token, the result counts. With another token, it is discarded, and a note says so.
     if accepted := callback_results.find(context.txn, run.id, event.path):
         if accepted.token == record.token:
             record = replace(record, outcome=accepted.outcome)
@@ -256,7 +259,10 @@ def record_completed(txn: Transaction, run: Run, event: CallbackEnded) -> None:
 
 
 def still_abandoned(reader: Reader, run: Run, kept: Sequence[Event]) -> list[str]:
-    """Return the abandoned callbacks whose branches are closed in the events that a retry keeps."""
+    """Return the paths of the callbacks that stay abandoned after a retry, which keeps the events ``kept``.
+
+    A callback that has lost a race stays abandoned if the end of that race, its `BranchesClosed`, is kept.
+    """
     # The paths inside a group of branches start with `group/`, or with `group[` in a fan-out.
     closed = tuple(
         event.path + separator
@@ -275,7 +281,10 @@ def still_abandoned(reader: Reader, run: Run, kept: Sequence[Event]) -> list[str
 
 
 def restore_marks(txn: Transaction, run: Run, paths: Iterable[str]) -> None:
-    """Mark rebuilt callbacks as abandoned, so that their holders are refused before the run has an owner again."""
+    """Mark the callbacks from `still_abandoned` again, after a retry has rebuilt their records as pending.
+
+    Their holders are thus refused even before the run has an owner again.
+    """
     for path in paths:
         if (record := find(txn, run.id, path)) and not record.outcome:
             _mark(txn, run.id, path, replace(record, outcome=ABANDONED))
@@ -313,15 +322,17 @@ def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
     # 1. The holder's result waits outside the history, and the owner has now read it.
     if record and (accepted := callback_results.find(context.txn, run.id, event.path)):
         is_same = result_digest(event.ok, event.value) == accepted.outcome
+        # Any other end, such as a timeout that the owner has proposed meanwhile, comes too late.
         if not (is_same or _is_sealed_result(context.txn, run, event)):
             raise Refused("stale", "a result arrived first")
         callback_results.remove(context.txn, run.id, event.path)
         return
-    # 2. The callback ends as it did before a retry. Otherwise: 3. it has timed out.
+    # 2. The callback had ended before a retry (`outcome.event`). The retried run has reopened it, and repeats that end.
     outcome = record and _before_retry(context.txn, run, event.path, record.token)
     has_no_result = record and record.outcome in (b"", ABANDONED)
     if record and has_no_result and outcome and outcome.event:
         _close(context.txn, run.id, event, replace(record, outcome=_digest_of(outcome)))
+    # 3. It has timed out.
     else:
         time_out(context, run, event)
 
@@ -329,7 +340,9 @@ def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
 def _is_sealed_result(reader: Reader, run: Run, event: CallbackEnded) -> bool:
     """Return whether ``event`` can be the encrypted form of a plain result from before the run became encrypted.
 
-    The group cannot decrypt it, so it compares only success or failure, and the name of a failure.
+    Suppose that a result is accepted in plain form, and the run is then switched to encryption (``was_plain``). The
+    owner reads the result, and proposes it *sealed*, that is encrypted, so the digests differ. The group cannot decrypt
+    it, so it compares only success or failure, and the name of a failure.
     """
     data = callback_results.event_of(reader, run.id, event.path) if run.was_plain else None
     stored: Any = data and history.decode(data)
@@ -353,6 +366,7 @@ def time_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
     if record is None or record.outcome:
         raise Refused("stale", f"no callback `{event.path}` waits")
     match event.value:
+        # A failure is `[name, message, details]`.
         case [str(name), str(), dict()] if not event.ok and name in (TIMEOUT, HEARTBEAT_TIMEOUT):
             if record.overdue(context.time_of(run)) != name:
                 raise Refused("early", f"callback `{event.path}` is not due for {name}")
@@ -383,6 +397,7 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
     if command.abandoned:
         asks.withdraw(context, run, command.path)
     record = find(context.txn, run.id, command.path)
+    # Only a pending callback can become abandoned, and the reverse. One that has ended stays as it is.
     old, new = (b"", ABANDONED) if command.abandoned else (ABANDONED, b"")
     if record is None or record.outcome != old:
         return ok_result("unchanged")
@@ -401,10 +416,11 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _find_by_token(context, command.token)
-    # The result waits outside the history, like mail, if it could overtake another message. That may be so if the run
-    # has had other messages. It may also be so if the application relays signals from a table in its database (an
-    # *outbox*), since an earlier one may still be on its way.
+    # With `is_mail`, the result waits outside the history until the owner reads it, as a signal does, so that it cannot
+    # overtake an earlier message. That does not apply to approvals, or to log entries from before the feature.
     is_mail = context.supports("ordered_inlets") and not path.endswith(DECISION)
+    # If the run has no other messages, there is nothing to overtake. But that is unknown if the application relays
+    # signals from a table in its database (an *outbox*): an earlier one may still be on its way.
     if is_mail and not command.has_outbox:
         is_mail = _has_other_inlets(context.txn, run)
     return complete_step(context, run, path, record, command.value, ok=command.ok, is_mail=is_mail)
@@ -412,6 +428,7 @@ def complete(context: CommandContext, command: commands.CompleteCallback) -> Res
 
 def _has_other_inlets(reader: Reader, run: Run) -> bool:
     """Return whether a run can have other messages than this result: from a topic, another callback or a mailbox."""
+    # One of these is the callback that is being completed, so two are enough to know.
     callbacks = [*islice(reader.scan(keyspace.callback_key(run.id, "")), 2)]
     return run.subscribes or len(callbacks) > 1 or mail.has_had_any(reader, run.id)
 
@@ -428,8 +445,10 @@ def append_unread_results(context: CommandContext, run: Run) -> Run:
     if oldest is not None and not _has_open_group(context.txn, run):
         oldest = None
     for path, each in results.items():
+        # Messages are ordered by (time of arrival, index in the log).
         is_first = oldest is None or (each.at, each.log_index) < oldest
         event = callback_results.event_of(context.txn, run.id, path)
+        # After a retry, the callback may not have been opened again yet. Its result then keeps waiting.
         if is_first and event and find(context.txn, run.id, path):
             callback_results.remove(context.txn, run.id, path)
             run = append_events(context, run, run, [event])
@@ -470,9 +489,11 @@ def complete_step(
         history.check(event)
     except CorruptionError:
         raise UsageError("a failure must be a list of a name, a message and a map") from None
+    # The holder repeats the same completion.
     if record.outcome and record.outcome == result_digest(ok, value):
         return ok_result("seen")
     _check_pending(context.txn, run, path, record)
+    # A retry withholds the callback until the steps that came before its result have ended again.
     if (outcome := _before_retry(context.txn, run, path, record.token)) and outcome.is_withheld:
         raise _not_reached(run, path)
     record_completed(context.txn, run, event)
@@ -509,9 +530,10 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
             f"run {token.run_id} not found; finished runs are deleted after their retention time",
         )
     if outcome := _before_retry(context.txn, run, token.path, digest):
-        # A retry has dropped this callback's events. If it had ended (`outcome.event`), respond as if it still had that
-        # result. But a step that hands out the token (one of the `carriers`) may be executed again. The holder may then
-        # be responding to that new request, so a reopened callback is treated as it is.
+        # The token is from before a retry. Suppose that the courier has delivered a result (`outcome.event`), and
+        # repeats its request now. That result still counts, so respond as for a callback that has ended with it. The
+        # exception is a reopened callback whose `carriers`, the steps that hand out the token, may be executed again.
+        # The courier may then be responding to a new request, so the current record decides.
         is_reopened = record is not None and not record.outcome
         may_send_token_again = bool(outcome.carriers)
         keeps_old_result = record is None or (is_reopened and not may_send_token_again)
@@ -562,9 +584,10 @@ def _check_pending(reader: Reader, run: Run, path: str, record: Open) -> None:
 
 
 def _how_it_ended(reader: Reader, run: Run, path: str, record: Open) -> str:
-    """Describe the end of a callback, which is usually among the last events of the history."""
+    """Describe the end of a callback. The search runs backwards, since that end is usually among the last events."""
     for position in map(Position, reversed(range(run.length))):
         data = runs.event(reader, run, position)
+        # Decode only the events of this kind.
         event = history.decode(data) if history.is_kind(data, history.CallbackEnded) else None
         if not isinstance(event, history.CallbackEnded) or event.path != path:
             continue

@@ -9,6 +9,9 @@ A version is *in use* if it gets a share of the new runs, has a schedule or live
 The cluster stores no types of Python workflows and activities. Only a node with their code knows those, so other nodes
 send it the calls to compare.
 
+The same goes for the activities that a `.rwf` file declares: a deploy compares them with their Python functions. The
+module also lists a workflow's callers, and logs warnings when a node starts or a called version is retired.
+
 A *difference* between a call and its target refuses new code that makes the call. A *caution*, such as that no node has
 the target's code, only warns.
 
@@ -121,8 +124,8 @@ class CallChecks:
             for each in (catalog.all_definitions(topology) if names else ())
             if each.kind == "rwf"
         }
-        # A fast path: counting runs asks all groups, so first look for the names in the sources. An amended version may
-        # have made the call in its earlier code.
+        # Counting runs asks all groups, so first rule out the versions whose source has none of the names. One with
+        # `amends` stays: its code was replaced, and the earlier code may have made the call.
         relevant = [
             key for key, each in code.items() if each.amends or any_name.search(each.source)
         ]
@@ -139,10 +142,11 @@ class CallChecks:
         for each in counts:
             if each.status in runs.LIVE:
                 live[each.workflow, each.version] += each.runs
-        # The versions that are in use by themselves: for live runs, a schedule, or a share of the new runs.
+        # The *roots* are the versions that are in use by themselves: for live runs, a schedule, or a share of the new
+        # runs. A schedule without a version gets 0, which matches no code.
         roots = {*live, *((each.spec.name, each.spec.version or 0) for each in schedules)}
         roots.update(key for key, _ in catalog.encoded_in_use(topology))
-        # Following their calls to other versions is needed only if some relevant version is no root.
+        # If all relevant versions are roots, they are known to be in use. Otherwise follow the calls of the roots.
         used = roots if roots.issuperset(relevant) else _reached(roots, code.get)
         return [(code[key], live[key]) for key in relevant if key in used]
 
@@ -162,8 +166,8 @@ class CallChecks:
         # Import this first, so that the import does not count against that limit.
         await preload("raftoral.registry.child_calls")
         try:
-            # The guard enforces the limit through the `watchdog`. The tuple says what the time is charged to: a trial
-            # of code, of no particular workflow.
+            # The guard enforces the limit through the `watchdog`, and accounts for time by (kind of work, workflow,
+            # version). This work belongs to no single workflow.
             return await self._guard.run_job(
                 (TRIAL, "", 0), lambda watchdog: [*map(function, watchdog.each(items))]
             )
@@ -181,7 +185,8 @@ class CallChecks:
         """
         given = {(each.name, each.version): each for each in definitions}
         topology, warnings = self._routing.topology, list[CallWarningView]()
-        # The `.rwf` versions whose code is new. The meaning hash identifies a version's code.
+        # The `.rwf` versions whose code differs from what is deployed, or that are new. `meaning_hash` is the hash of a
+        # version's code.
         changed = {
             key
             for key, each in given.items()
@@ -200,6 +205,7 @@ class CallChecks:
             )
             # Then the calls that the other versions in use make of the changed ones.
             in_use = await self._in_use({name for name, _ in changed})
+            # The calls of those in `arriving` have been compared above.
             others = [
                 (code, live) for code, live in in_use if (code.name, code.version) not in arriving
             ]
@@ -247,6 +253,7 @@ class CallChecks:
         async def compare() -> list[CallWarningView]:
             deployed = catalog.all_definitions(self._routing.topology)
             python_names = {each.name for each in deployed if each.kind == "python"}
+            # `newest_versions` has the names of the workflows in this node's own code.
             names = python_names - self._loader.registry.newest_versions.keys()
             callers = await self._with_calls(await self._in_use(names))
             return await self._compare(callers, {}, lambda key: key[0] in names)
@@ -269,7 +276,11 @@ class CallChecks:
         *,
         trusts_peers: bool = True,
     ) -> list[CallWarningView]:
-        """Return the warnings for the calls whose targets ``select`` accepts. ``given`` replaces deployed code."""
+        """Return the warnings for the calls whose targets ``select`` accepts.
+
+        ``given`` has the versions that are about to be deployed. A call is compared with those in preference to the
+        deployed ones. ``trusts_peers`` is as in `check`.
+        """
         topology = self._routing.topology
         calls = [
             (caller, self._pinned(each, given))
@@ -297,7 +308,8 @@ class CallChecks:
                 return [child_calls.unknown_target(call, known, "the cluster")]
             if target.kind == "rwf":
                 return child_calls.differences(call, unit_of(target.ir))
-            # For a Python definition that is about to be deployed, only the caller of the deploy has the code.
+            # The target is a Python workflow. If it is only about to be deployed, its types are known to the process
+            # that deploys it, and are not in `given`. So nothing is compared here.
             return [] if call.target in given else self._compare_here(call)
 
         results = dict(zip(distinct, await self._in_job(compare, distinct), strict=True))
@@ -311,7 +323,11 @@ class CallChecks:
         ]
 
     def _pinned(self, call: Call, given: Iterable[Key]) -> Call:
-        """Give a call without a version the newest one that takes new runs, or is about to."""
+        """Return the call with a version, if it names none.
+
+        That is the newest among the versions that take new runs and those in ``given``. If none takes new runs, all
+        deployed versions count.
+        """
         if call.version:
             return call
         topology = self._routing.topology
@@ -336,8 +352,9 @@ class CallChecks:
     async def _serve_calls(self, calls: list[Any]) -> Any:
         """Compare calls for a peer, and return ``[differences of each call..., positions of the cautions]``.
 
-        A call's item is None if this node lacks its target. Cautions travel as plain strings, so the last item says
-        which results consist only of those.
+        A call's item is None if this node lacks its target. A `Caution` is a subclass of `str`, and that class is lost
+        on the wire. So the last item says which results consist only of cautions. In
+        ``[["a difference"], None, ["a caution"], [2]]``, it is the third.
         """
         from raftoral.registry.child_types import are_cautions
 
@@ -370,10 +387,11 @@ class CallChecks:
             is_draft = catalog.state_of(self._routing.topology, *call.target).state == catalog.DRAFT
             is_on_no_node = not known and is_complete
             is_workflow = call.verb != "compute"
-            # Missing code is expected of a draft, a version that takes no runs yet.
+            # Missing code is expected of a *draft*: a Python version that waits for its code to reach enough nodes.
             if is_on_no_node and is_workflow and not is_draft:
                 text = "no node has its code, so those runs park; keep that version in the registry"
                 known = [[Caution(text)]]
+            # Nodes may have different code during a rollout. Keep the result with the most findings.
             results[call] = max(known, key=len, default=[])
         return results
 

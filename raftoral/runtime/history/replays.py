@@ -46,7 +46,7 @@ RESPONSE_TIMEOUT_S: Final = 60.0
 IDLE_S: Final = 300.0
 _WORKFLOW: Final = record_reader(tuple[WorkflowView])
 _REPLAY: Final = record_reader(tuple[ReplayView])
-"""These two decode a response of the process, which is a record with one view."""
+"""These two decode a response of the process: a tuple whose only item is the view."""
 
 
 class Replays:
@@ -95,23 +95,28 @@ class Replays:
         """
         # With `or_copy`, this node's replica will do if the run's group has no majority.
         run = await self._lookup.show(run_id, or_copy=True)
+        # If only one end of the range is given, the range is that one event. `run.events` is the number of events.
         first = first or last or run.events
         last = last or first
         if not 0 < first <= last < first + WINDOW_MAX:
             raise InvalidInput(
                 f"request 1 to {WINDOW_MAX} events, counted from 1, not {first} to {last}"
             )
+        # `meaning_hash` is the hash of the code that the run is on. It selects among the revisions of a version.
         definition = await self._definitions.show(run.name, run.version, run.meaning_hash)
-        # A retry starts a new history (`generation`), and a later run may have the same id, so both are in the key.
+        # The process caches histories under this key. The id is not enough: a retry gives the run a new history, with
+        # the next `generation` number, and a later run may reuse the id.
         key = [_name_of(definition), run.id, run.generation, run.started_at]
         schemas = await self._schemas(definition)
         async with self._lock:
             process = self._process_for(definition, schemas)
+            # `loaded` is the number of events that the process has. Send it the others, page by page.
             (loaded,) = unpack_record(await process.request("open", *key))
             while loaded < run.events:
                 page = await self._histories.public_page(
                     GroupId(run.group), RunId(run.id), run.generation, loaded
                 )
+                # The history has been replaced since the run was looked up, so the pages would not fit together.
                 if page.generation != run.generation or not page.events:
                     raise Unavailable(f"run {run_id} has just started a new generation; try again")
                 (loaded,) = unpack_record(await process.request("extend", page.events, page.times))
@@ -119,15 +124,16 @@ class Replays:
         return cast("ReplayView", _REPLAY(response)[0])
 
     async def _schemas(self, definition: Definition) -> Schemas:
-        """Return a workflow's JSON schemas, which the application's models may compute."""
+        """Return a workflow's JSON schemas. Building them may run the application's code, so it has a time limit."""
         if self._last_schemas is not None:
             cached_for, schemas = self._last_schemas
             if cached_for == definition:
                 return schemas
-        # The guard charges the time to this key: the kind of code, and its workflow.
+        # The guard accounts for time by (kind of work, workflow, version).
         key = (SCHEMA, definition.name, definition.version)
         function = partial(self._loader.schemas, definition)
         try:
+            # There is no run, so `run_id` is only a phrase that stands in its place.
             schemas = await self._guard.call(key, function, CONVERSION_S, run_id="its description")
         except TooSlow as error:
             raise UsageError(f"a JSON schema of {definition} {error.reason}") from None
@@ -140,14 +146,17 @@ class Replays:
             raise NodeStopped("this node is stopping; use another node")
         name, process = _name_of(definition), self._process
         if process is not None:
+            # A name that the process does not know yet counts as the same code.
             has_other_code = process.definitions.get(name, definition) != definition
+            # `close` frees the socket and waits for the exit, so a new process is started below.
             if process.has_exited or has_other_code:
                 process.close()
         if process is None or process.has_exited:
             process = self._process = _Process(self._working_folder)
         if name not in process.definitions:
             workflow = self._loader.local_workflow(definition.name, definition.version)
-            # The function's module, file, name and first line; empty if this node has no such function.
+            # Where the process finds a Python workflow: its module, file, name and first line. These placeholders stay
+            # for a workflow in Raftoral's own language, `.rwf`, and if this node lacks the function.
             location = ["", "", "", 1]
             if workflow is not None and definition.kind == "python":
                 function = inspect.unwrap(workflow.function)
@@ -158,7 +167,7 @@ class Replays:
                     function.__qualname__,
                     code.co_firstlineno,
                 ]
-            # The names of the workflow's queries. For the `.rwf` language, they are in the compiled code, `ir`.
+            # The names of the workflow's queries. A `.rwf` workflow has them in its compiled code, `ir`.
             queries = [*workflow.queries] if workflow else []
             if definition.kind == "rwf":
                 queries = [*lang.compile.interface(definition.ir).queries]
@@ -260,7 +269,8 @@ class _Process:
         self._idle_timer.cancel()
         self._process.kill()
         self._process.wait()
-        # A request in flight is still reading from the socket, and will fail now.
+        # Killing the process makes a request in flight fail. It still uses the socket until then, so close that
+        # afterwards.
         if self._request_task is None or self._request_task.done():
             self._socket.close()
         else:

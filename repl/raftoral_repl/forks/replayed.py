@@ -9,7 +9,9 @@ So each run is replayed on its own history first, and the earliest difference in
 `raftoral_repl.reloading` simulates. An event is also dropped if its cause in another run is: a child cannot keep a
 signal that its parent has not sent yet.
 
-A *route* is the sequence of step paths from the top-level run to a child run.
+A *route* is the sequence of step paths from the top-level run to a child run. A `History` is one run with its
+``children``; ``trace.history`` has its encoded events, and ``trace.events`` the decoded ones. A run that has restarted
+has its continuation as a child under the path `NEXT`. A *fork* is a history that the debugger has simulated.
 """
 
 from __future__ import annotations
@@ -42,12 +44,13 @@ Difference: TypeAlias = "tuple[Route, int]"
 
 def first_difference(old: History, counts: Mapping[Route, int]) -> Difference | None:
     """Return the earliest difference, given how many events each run repeats. Children win ties."""
-    # Each is (time, order among events of that time, route, event number). Only forks number their events across runs;
-    # otherwise the deepest run comes first.
+    # Each is (time, order among events of that time, route, event number), so the smallest is the earliest.
     differences: list[tuple[int, int, Route, int]] = []
     for route, at in counts.items():
         run = old.at(route)
+        # A run that repeats all its events has no difference.
         if at < len(run.times):
+            # `sequence` numbers the events across all runs of the tree. Without it, the deepest run comes first.
             order = run.sequence[at] if run.sequence else -len(route)
             differences.append((run.times[at], order, route, at))
     if not differences:
@@ -88,15 +91,21 @@ class Replayed:
     def _replay(self, route: Route, code: Code, started: h.RunStarted) -> None:
         """Count the events that replay on ``code``, for the run at ``route`` and then for its descendants."""
         run = self._old.at(route)
+        # The first event names the code's version and hash, so it is rewritten for the new code.
         events = [start_on(code, started), *run.trace.history[1:]]
         self._runs[route] = code, events
         self._counts[route] = _replaying_count(code, run.trace.run_id, events)
+        # An ended child that diverges goes back to its old code, and keeps all its events.
         if route in self._ended and self._counts[route] < len(events):
             self._runs[route] = run.trace.code, [*run.trace.history]
             self._counts[route] = len(events)
             self.outdated.append(route)
+        # `meaning_hash` is the hash of the workflow's code. A parked run was stopped by a bug, which may be in code
+        # that the hash does not cover.
         elif started.meaning_hash != code.definition.meaning_hash or run.is_parked:
             self.is_same_code = False
+        # The version that the parent has asked for; 0 means the newest. It is the second choice, after the version that
+        # the child has run on.
         requested = {e.path: e.version for e in run.trace.events if isinstance(e, h.ChildRequested)}
         for path, child in run.children.items():
             name, version = child.started.name, requested.get(path, 0)
@@ -117,18 +126,23 @@ class Replayed:
 
         def lacks_cause(route: Route, event: h.Event) -> bool:
             match event:
+                # The parent has learned of a child's end. That end is gone if the child loses any event. If the child
+                # has restarted, its last continuation counts.
                 case h.ChildEnded(path) if path in runs[route].children:
                     # The child's end is dropped if any of its events is.
                     return bool(dropped[self._old.newest_route((*route, path))])
+                # A child is cancelled or terminated. The top-level run, whose route is empty, has no parent to cause
+                # that.
                 case h.CancelRequested(reason) | h.RunEnded("terminated", [_, reason, *_]) if route:
-                    # The parent has closed this child, by abandoning it or by ending. Is that event of the parent
-                    # dropped?
+                    # A parent closes its child, with the reason `CLOSED`, by abandoning it or by ending. The cause is
+                    # kept if that `ChildAbandoned` is, or if the parent loses no event, and so keeps its end.
                     parent, own_path = route[:-1], route[-1]
                     kept_by_parent = runs[parent].trace.events[: self._counts[parent]]
                     abandoned = {e.path for e in kept_by_parent if isinstance(e, h.ChildAbandoned)}
                     is_closed_by_parent = reason == CLOSED
                     parent_keeps_cause = own_path in abandoned or not dropped[parent]
                     return is_closed_by_parent and not parent_keeps_cause
+                # A signal or an update has been received.
                 case _ if isinstance(event, h.MailReceived):
                     _path, message_id, *_ = event
                     return message_id in unsent
@@ -146,8 +160,10 @@ class Replayed:
         if self.difference is None:
             return self._truncated((), lambda run: len(run.times))
         route, number = self.difference
+        # A run always keeps its first event, the start.
         cut = max(1, number)
         clock = self._old.at(route).times[cut - 1]
+        # `cut_of` says how many events each run of the tree has at that moment.
         cut_of = cut_points(self._old, route, cut, clock)
         return replace(self._truncated((), cut_of), clock=clock)
 
@@ -158,6 +174,7 @@ class Replayed:
         started = {e.path for e in run.trace.events[:cut] if isinstance(e, h.ChildRequested)}
         children, unused = {}, {**run.unused_children}
         for path, child in run.children.items():
+            # A continuation has no `ChildRequested`. It exists if the run keeps all its events.
             is_kept_restart = path == NEXT and cut == len(events)
             if path in started or is_kept_restart:
                 children[path] = self._truncated((*route, path), cut_of)
@@ -169,6 +186,8 @@ class Replayed:
             times=run.times[:cut],
             sequence=run.sequence[:cut],
             derived=frozenset(each for each in run.derived if each < cut),
+            # The recorded results after the cut, and the children that have not started, stay for the simulation to
+            # reuse.
             unused_events=[*run.external_events(cut)],
             children=children,
             unused_children=unused,
@@ -178,16 +197,21 @@ class Replayed:
 def _replaying_count(code: Code, run_id: RunId, events: Sequence[bytes]) -> int:
     """Return how many events replay on the code.
 
-    Like `raftoral replay`, this also compares the steps, since a replay notices an inserted checkpoint only later.
+    A replay alone may fail too late: it notices an inserted checkpoint only at a later event. So `explain`, which
+    compares the steps, gives an upper bound, and the replay looks for an earlier failure.
     """
-    # The first divergence, or None.
     divergence = explain(run_id, code.begin(), events)
     end = len(events) if divergence is None or divergence.position is None else divergence.position
+    # With `lockstep`, the code never runs ahead of the events that it has been fed.
     with closing(Replay(run_id, code.begin(), lockstep=True, known=events)) as replay:
         for count, data in enumerate(events[:end]):
             event = h.decode(data)
+            # What the code waits for at this event's step, if anything.
             wait = replay.waits.get(path_of(event))
+            # `ok` is false for a step that has failed. Its value is an error, to which no declared type applies.
             has_value = getattr(event, "ok", True)
+            # Suppose that the edit has changed a step's result type. The code may diverge only where it uses the
+            # result, but the recorded result itself must go. If nothing diverges, it can stay.
             if divergence and wait and has_value and not code.accepts(wait, event):
                 return count
             try:
