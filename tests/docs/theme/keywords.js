@@ -20,7 +20,7 @@ const KEYWORDS = {
   "docs/write/state.html": "progress, custom status",
   "docs/write/parallel.html": "fork and join",
   "docs/write/sagas.html": "rollback, undo previous steps when a later one fails",
-  "docs/write/schedules.html": "recurring cron job, timezone, duplicates, multiple instances",
+  "docs/write/schedules.html": "recurring cron job, periodic task, timezone, duplicates, multiple instances",
   "docs/write/schedules.html#test-a-schedule": "logical date",
   "docs/write/schedules.html#overlapping-failed-and-missed-runs": "prevent overlapping runs, cron job timeout, downtime, disable catchup, coalesce",
   "docs/integrate/transactions.html#start-or-signal-in-your-transaction": "transactional outbox, dual write, enqueue a task after the commit",
@@ -37,5 +37,6 @@ const KEYWORDS = {
   "docs/operate/failover.html#spread-nodes-over-availability-zones": "multi-AZ, rack awareness",
   "docs/operate/tls.html": "HTTPS, SSL, certificates",
   "docs/integrate/workers.html": "remote worker, GPU, worker pool",
+  "docs/reference/messages.html#signals": "signal ordering",
   "docs/ship/rollback.html": "revert a deploy, downgrade",
 };
