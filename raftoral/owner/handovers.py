@@ -77,7 +77,8 @@ class Handovers(Attempts):
             is_stopping = any(wait.cancelling or wait.due for wait in self._attempts.values())
             # Wait for the attempts, unless they need this owner to act: to continue after a part, to be cancelled, or
             # to meet a deadline.
-            if self._answers or (self._attempts and not (self._parts or is_stopping)):
+            attempts_need_owner = self._parts or is_stopping
+            if self._answers or (self._attempts and not attempts_need_owner):
                 return NOTHING
         if self._in_flight.is_paced:
             return NOTHING
@@ -98,11 +99,11 @@ class Handovers(Attempts):
         if self.held or not self.idle():  # With `held`, this node is giving up all its runs anyway.
             return ready
         # Steps that wait in a queue do not count for `idle`, so look at each.
-        for path, is_held in self._permits.items():
+        for path, is_admitted in self._permits.items():
             wait = self.replay.waits.get(path) if self.replay else None
             # A step that has or awaits a queue's permit goes first. But one that only awaits a slot may find no worker
             # for long, and can wait at the next owner too.
-            if is_held or not (isinstance(wait, ComputeWait) and self._needs_slot_permit(wait)):
+            if is_admitted or not (isinstance(wait, ComputeWait) and self._needs_slot_permit(wait)):
                 return ready
         self.leaving = True
         # The first such step gives the reason. `unplaced` is its wait, unless this node has already tried the step.
@@ -125,16 +126,14 @@ class Handovers(Attempts):
             return False
         if wait.path in self._unrunnable:
             return True
-        # This step can run here. Start it if this node has not made an attempt yet, so that each owner makes progress.
-        # Also start it if other work delays the handover anyway, if it has a deadline, or if no other member is up.
-        if (
-            not self._has_attempted
-            or self._attempts
-            or self._permits
-            or self._claimed
-            or wait.effect.options.deadline is not None
-            or not self._other_members()
-        ):
+        # This step can run here. Start it if no attempt has ended on this node yet, so that each owner makes progress.
+        if not self._has_attempted:
+            return False
+        # Other steps delay the handover anyway, so nothing is gained by leaving this one.
+        if self._attempts or self._permits or self._claimed:
+            return False
+        # Its deadline might pass during the handover, or no other member is up to take the run.
+        if wait.effect.options.deadline is not None or not self._other_members():
             return False
         self._left_waiting[wait.path] = None
         return True

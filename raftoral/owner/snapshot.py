@@ -194,7 +194,8 @@ class Snapshot:
         """Replace an `itertools.count`, which cannot be rewound, by the one that ``text`` describes."""
         try:
             # `text` is the counter's earlier `repr`, such as `count(5, 2)`.
-            fresh = count(*literal_eval(f"[{text.partition('(')[2][:-1]}]"))
+            _, _, arguments = text.removesuffix(")").partition("(")
+            fresh = count(*literal_eval(f"[{arguments}]"))
         except ValueError, SyntaxError:
             return False
         holders = [
@@ -273,9 +274,8 @@ class Snapshot:
         if base not in _CONSTANT_BASES and base.__module__ != "zoneinfo":
             # A built-in iterator, whose position shows in its length hint. `_random` has the base of `random.Random`.
             has_position = base.__module__ == "builtins" and hasattr(base, "__length_hint__")
-            self.is_complete &= (
-                has_position or base in _READABLE_BASES or base.__module__ == "_random"
-            )
+            is_random_generator = base.__module__ == "_random"
+            self.is_complete &= has_position or base in _READABLE_BASES or is_random_generator
             self._visit_content(variable, item)
         self._visit_fields(variable, item)
 
@@ -435,7 +435,8 @@ def _is_only_read(watch: _Watch, now: list[Any]) -> bool:
     size = len(watch.before)
     if watch.is_added_by_read is None or not _is_same(watch.before, now[:size]):
         return False
-    return all(map(watch.is_added_by_read, now[size::2], now[size + 1 :: 2]))
+    added_keys, added_values = now[size::2], now[size + 1 :: 2]
+    return all(map(watch.is_added_by_read, added_keys, added_values))
 
 
 def _iterator_state(iterator: Any) -> list[Any]:
@@ -469,7 +470,8 @@ def _refill_buffer(container: Any, state: list[Any]) -> None:
 
 
 def _rewrite(stream: Any, state: list[Any]) -> None:
+    content, position = state
     stream.seek(0)
     stream.truncate()
-    stream.write(state[0])
-    stream.seek(state[1])
+    stream.write(content)
+    stream.seek(position)

@@ -57,8 +57,11 @@ def with_end(core: RunOwner, settle: Settle, code: object) -> Settle:
     if type(event) is not history.ActivityEnded or not event.ok:
         return settle
     # A replay converts the result to the activity's declared type. Only a primitive of that very type stays as it is.
-    own, declared = type(event.value), replay.rules.hints.result_type(code.activity.function)
-    if own not in PRIMITIVE_TYPES or (NoneType if declared is None else declared) not in (own, Any):
+    actual = type(event.value)
+    declared = replay.rules.hints.result_type(code.activity.function)
+    if declared is None:
+        declared = NoneType
+    if actual not in PRIMITIVE_TYPES or declared not in (actual, Any):
         return settle
     end = history.encode(history.RunEnded("completed", event.value))
     return replace(settle, events=[*settle.events, end])

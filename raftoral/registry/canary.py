@@ -172,8 +172,10 @@ def _is_higher(count: int, total: int, other_count: int, other_total: int) -> bo
 
 def _log_likelihood_ratio(count: int, total: int, rate: float) -> float:
     """Return the log of how much likelier ``count`` of ``total`` is under its own rate than under ``rate``."""
-    # The observed and the expected number, of the runs that count and of the others.
-    counts = (count, total * rate), (total - count, total * (1 - rate))
+    hits = count, total * rate
+    misses = total - count, total * (1 - rate)
     return sum(
-        seen * log(seen / expected) if expected else inf for seen, expected in counts if seen
+        seen * log(seen / expected) if expected else inf
+        for seen, expected in (hits, misses)
+        if seen
     )

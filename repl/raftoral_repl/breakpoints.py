@@ -59,12 +59,7 @@ class Breakpoint:
             hits = _watch_hits(trace, self.what, self._names)
         elif self.kind == "catch":
             raised = ((at, stop.error) for at, stop in enumerate(trace.stops) if stop.error)
-            hits = {
-                at: ""
-                for at, error in raised
-                # The text of an error starts with its name, which a colon or a bracket ends.
-                if self.what in ("", error.partition(":")[0].partition(" (")[0])
-            }
+            hits = {at: "" for at, error in raised if self.what in ("", _error_name(error))}
         else:
             hits = dict.fromkeys(stops_at(trace, self.what), "")
         if self.condition and hits:
@@ -105,6 +100,13 @@ class Breakpoint:
         return self._hits.setdefault(trace, {})
 
 
+def _error_name(text: str) -> str:
+    """Return the name at the start of an error's text, such as ``Declined`` for ``Declined: no funds``."""
+    head, _, _ = text.partition(":")
+    name, _, _ = head.partition(" (")
+    return name
+
+
 def parse_line(place: str) -> tuple[str, int] | None:
     """Parse ``12`` or ``app.py:12`` into file and line; return None for any other string."""
     match = re.fullmatch(r"(?:(.*):)?([0-9]{1,9})", place)
@@ -129,20 +131,24 @@ def stops_at(trace: Trace, place: str) -> list[int]:
     place = trace.code.callee_name(place)
     pairs = zip(trace.event_stops, trace.events, strict=False)
     indexes = [at for at, event in pairs if place in _event_locations(trace, event)]
-    # If no event matches, take the name for a function, and find the first stop of each of its calls.
-    called: dict[Frame, int] = {}
-    for at, stop in enumerate(trace.stops if not indexes else ()):
-        if stop.frame.name == f"{place}()" or (
-            stop.frame.function == place and stop.kind == "statement"
-        ):
-            called.setdefault(stop.frame, at)
-    indexes = indexes or [*called.values()]
+    indexes = indexes or _function_entries(trace, place)
     if not indexes and place not in (*EVENT_KINDS, *trace.code.callables(), *trace.waits):
         raise UsageError(
             f"no step, activity or function `{place}` in this history"
             f"{did_you_mean(place, [*known_locations(trace), *trace.code.callables()])}"
         )
     return indexes
+
+
+def _function_entries(trace: Trace, function: str) -> list[int]:
+    """Return the index of the first stop in each call of a function."""
+    first_stops: dict[Frame, int] = {}
+    for at, stop in enumerate(trace.stops):
+        if stop.frame.name == f"{function}()" or (
+            stop.frame.function == function and stop.kind == "statement"
+        ):
+            first_stops.setdefault(stop.frame, at)
+    return [*first_stops.values()]
 
 
 def known_locations(trace: Trace) -> list[str]:
@@ -177,12 +183,14 @@ def matches_file(file: str, name: str) -> bool:
 
 def _watch_hits(trace: Trace, expression: str, names: Mapping[str, Typed]) -> dict[int, str]:
     """Return the statements that change the value of an expression, tracking each frame separately."""
-    texts, hits = trace.evaluate_everywhere(expression, names), {}
+    texts = trace.evaluate_everywhere(expression, names)
+    hits: dict[int, str] = {}
     last: dict[Frame, int] = {}
     for at, stop in enumerate(trace.stops):
         if stop.kind == "statement":
             # A stop precedes its statement, so a change that shows here was made by the frame's previous statement.
-            before, last[stop.frame] = last.get(stop.frame), at
+            before = last.get(stop.frame)
+            last[stop.frame] = at
             if before is not None and at in texts and texts.get(before) != texts[at]:
                 hits[before] = f"this statement sets it to {texts[at]:.80}" + (
                     f" (was {texts[before]:.80})" if before in texts else ""

@@ -160,12 +160,12 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
     steps: list[Step] = []
     counts: defaultdict[str, int] = defaultdict(int)
     # The index in `steps` of the latest step at each path.
-    open_at: dict[str, int] = {}
+    latest_at: dict[str, int] = {}
     for position, event in enumerate(events):
         step = _step_of(event)
         if step is None:
             continue
-        index = open_at.get(step.path)
+        index = latest_at.get(step.path)
         if index is not None and step.kind not in _ONE_STEP_PER_EVENT:
             before = steps[index]
             # This is another event of a known step. It may say more than the first: a timer's start does not show what
@@ -173,7 +173,7 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
             if step.kind != WAIT and before.arguments is None:
                 steps[index] = _with_location(step, before.position, before.count)
             continue
-        open_at[step.path] = len(steps)
+        latest_at[step.path] = len(steps)
         steps.append(_with_location(step, position, _next_count(step, counts)))
     return steps
 
@@ -414,8 +414,10 @@ class _Lookahead:
             return self._feed_renamed()
         position, path = min(candidates)
         # An interruption was recorded before this answer, and must be fed first.
-        if self._interruptions and self._interruptions[0][0] < position:
-            return False
+        if self._interruptions:
+            interrupted_at, _ = self._interruptions[0]
+            if interrupted_at < position:
+                return False
         self._answered.add(path)
         _, event = self._answers[path].popleft()
         wait = self._replay.waits[path]
@@ -542,10 +544,12 @@ def _innermost_branch(path: str, groups: set[str]) -> tuple[str, str]:
     # Compensations, which undo earlier steps, can end in any order. So each counts as a branch of its own.
     if path.startswith(UNDO):
         return path.removesuffix(OUTCOME), ""
-    innermost = "", ""
+    innermost, its_group = "", ""
     for group in groups:
         rest = path[len(group) :] if path.startswith(group) else ""
         segment = _SEGMENT.match(rest)
         if segment is not None and segment.end() < len(rest):
-            innermost = max(innermost, (group + segment[0], group), key=lambda each: len(each[0]))
-    return innermost
+            branch = group + segment.group()
+            if len(branch) > len(innermost):
+                innermost, its_group = branch, group
+    return innermost, its_group

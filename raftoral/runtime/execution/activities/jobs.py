@@ -201,11 +201,12 @@ def read_arguments(
     data is passed on as it is.
     """
     # `hints` has the type of each parameter, and `raw` the names of the parameters that may get raw data.
-    hints, raw = rules.hints.of(function), converted_parameters(function) if by_name else ()
+    hints = rules.hints.of(function)
+    to_validate = converted_parameters(function) if by_name else ()
 
     def convert(data: bytes, name: str) -> Any:
         # A value that was stored from objects is not raw, whoever has made the call.
-        if (plain or name in raw) and not holds_objects(value := unpack_trusted(data)):
+        if (plain or name in to_validate) and not holds_objects(value := unpack_trusted(data)):
             if plain:
                 return fast.read_unchecked(data, Any, rules.values, name)
             return read_argument(function, value, name)

@@ -53,7 +53,7 @@ def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = Tr
     cached = executor.cached.get(run_id)
     # `core` is the run's state machine. Either this node's code cannot run the step, or the node is leaving.
     if cached is not None and (
-        cached.core.is_unrunnable(path) or (is_due and _is_left(cached, path))
+        cached.core.is_unrunnable(path) or (is_due and _is_left_to_next_owner(cached, path))
     ):
         return "node that can run it"
     slot_permit = None if cached is None else cached.permits.get(path)
@@ -67,7 +67,7 @@ def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = Tr
     return "" if attempt is None else attempt.waits_for
 
 
-def _is_left(cached: CachedRun, path: str) -> bool:
+def _is_left_to_next_owner(cached: CachedRun, path: str) -> bool:
     """Return whether this node leaves a step's next attempt to the next owner, because it is stopping or leaving."""
     core = cached.core
     wait = core.replay.waits.get(path) if core.replay and core.is_owner else None
