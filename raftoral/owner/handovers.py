@@ -12,7 +12,9 @@ A handover that names no next owner counts as this node's *refusal*, and once al
 is *parked*: stopped until code is deployed. If this node has left a step waiting, it names a member instead, since the
 run may have to come back for that step.
 
-`raftoral.owner.obstacles` has the other reasons for a handover, for which `_hand_over` and `_hand_over_settled` act.
+An `Obstacle` is a reason why this node cannot go on with a run, with a text and a kind. If it concerns the whole run,
+`_hand_over` gives the run up at once, or `_hand_over_settled` after a last *settlement*: the Raft proposal that appends
+the run's new events to its history.
 
 The methods return a `Ready`, the actions that the node then performs. They use these fields of `raftoral.owner.state`,
 most of which are keyed by a step's *path*, its unique name in the run:
@@ -56,7 +58,8 @@ class Handovers(Attempts):
 
     def _hand_over(self, why: Obstacle) -> Ready:
         """Stop acting for the run, and return the action that passes it to another node."""
-        # Remember the reason, so that the handover is proposed again if this proposal is lost or has to wait.
+        # Remember the reason, unless an earlier one already calls for a handover (`refuses_run`). The handover is then
+        # proposed again if this proposal is lost or has to wait.
         if not self.obstacles.refuses_run:
             self.obstacles[Handling.HAND_OVER] = why
         if self._in_flight.is_paced:
@@ -68,18 +71,23 @@ class Handovers(Attempts):
     def _hand_over_settled(self, replay: Replay, why: Obstacle) -> Ready:
         """Commit the results of the attempts in flight, start nothing, and then hand the run over.
 
-        This is for code that lacks a field which the run's stored values have, as after a rollback.
+        Suppose that the history has an ``Order`` with a ``coupon``, and this node's code was rolled back to a class
+        without that field. It must not go on with such values. But the results of running activities are worth keeping.
         """
-        # Events that the code has yielded since then may lack that field, and a settlement would include them.
+        # A settlement includes all events that the code has yielded, and a new one might lack the field. So results are
+        # committed only if every yielded event has already been proposed. Otherwise the run is handed over without
+        # them.
         if replay.yielded == self._in_flight.yielded:
             if self._unsent and (settle := self._build_settlement(replay)):
                 return Ready(settle, self._in_flight.round)
             is_stopping = any(wait.cancelling or wait.due for wait in self._attempts.values())
-            # Wait for the attempts, unless they need this owner to act: to continue after a part, to be cancelled, or
-            # to meet a deadline.
+            # Wait for uncommitted results and for running attempts. But some attempts need this owner to act, which it
+            # no longer does. One may be blocked after saving an intermediate result (`_parts`), or may have to be
+            # stopped, because it is cancelled or has a deadline (`due`).
             attempts_need_owner = self._parts or is_stopping
             if self._answers or (self._attempts and not attempts_need_owner):
                 return NOTHING
+        # As in `_hand_over`, do not overtake a large event.
         if self._in_flight.is_paced:
             return NOTHING
         self.leaving = True
@@ -91,6 +99,7 @@ class Handovers(Attempts):
             path: why for path, why in self._unrunnable.items() if path in replay.waits
         }
         if not self._unrunnable:
+            # `_mark` makes the owner look at these steps again.
             self._mark(self._left_waiting)
             self._left_waiting.clear()
 
@@ -101,14 +110,16 @@ class Handovers(Attempts):
         # Steps that wait in a queue do not count for `idle`, so look at each.
         for path, is_admitted in self._permits.items():
             wait = self.replay.waits.get(path) if self.replay else None
-            # A step that has or awaits a queue's permit goes first. But one that only awaits a slot may find no worker
-            # for long, and can wait at the next owner too.
+            # A step that its queue has admitted, or has yet to admit, runs before the handover. The exception is one
+            # that is not admitted and also needs room on a worker or in a crowded pool (a *slot permit*). That may take
+            # long, and it can wait at the next owner just as well.
             if is_admitted or not (isinstance(wait, ComputeWait) and self._needs_slot_permit(wait)):
                 return ready
         self.leaving = True
-        # The first such step gives the reason. `unplaced` is its wait, unless this node has already tried the step.
+        # The first unrunnable step gives the reason. `unplaced` is that step's wait, from which the node may choose a
+        # next owner that can run it. It is None if the step was refused only after this node had tried to start it.
         path, (why, unplaced) = next(iter(self._unrunnable.items()))
-        # The path of a saga's compensation starts with `UNDO`.
+        # A path that starts with `UNDO` belongs to a compensation, a step that undoes an earlier one.
         kind = Kind.MISSING_COMPENSATION if path.startswith(UNDO) else Kind.MISSING_ACTIVITY
         return ready._replace(hand_over=why, kind=kind, unplaced=unplaced)
 

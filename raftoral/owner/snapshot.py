@@ -84,7 +84,11 @@ _VALUES_MODULE: Final = "raftoral.values"
 """This module and `_EFFECTS_PACKAGE` are not opaque: the objects that they define belong to one run."""
 
 _WATCHES_PER_PASS: Final = 5_000
-"""After so many, `after_conversion` lets the node send its heartbeats, so that a large state causes no election."""
+"""How many watches are handled without a break.
+
+A large state would block the node's loop, and Raft would elect another leader. So between passes this module calls
+`after_conversion`, the hook with which long conversions of values let the node send its heartbeats.
+"""
 
 _UNSET: Final = object()
 """The content of an empty closure cell or slot."""
@@ -136,10 +140,13 @@ class Snapshot:
         self._room = inf if items_max is None else items_max
         self._watches: list[_Watch] = []
         self._counters: list[tuple[str, Any, str]] = []
-        """Each `itertools.count`, between the variable that leads to it and its `repr`, which shows its state."""
+        """(variable, counter, its `repr`) for each `itertools.count`. Only the `repr` shows a counter's state."""
         # Objects that count as seen are never visited. The values keep them alive, so that no id is used twice.
         self._seen = {id(each): each for each in _preexisting_objects(workflow)}
+        # The handler itself is visited even if it is a global function.
         self._seen.pop(id(handler), None)
+        # A breadth-first walk over (the name of the variable that leads to an object, that object). The name is for
+        # messages. A bound method's object is reached under the name `self`.
         self._queue: deque[tuple[str, Any]] = deque([("self", handler)])
         next_pass = _WATCHES_PER_PASS
         while self._queue:
@@ -153,6 +160,7 @@ class Snapshot:
                     after_conversion()
 
     def _spend(self, items: int) -> None:
+        """Count ``items`` against ``items_max``."""
         self._room -= items
         if self._room < 0:
             raise TooLarge
@@ -166,6 +174,7 @@ class Snapshot:
         )
 
     def _in_passes(self) -> Iterator[_Watch]:
+        """Yield all watches, with a break for the node after every `_WATCHES_PER_PASS`."""
         for start in range(0, len(self._watches), _WATCHES_PER_PASS):
             if start:
                 after_conversion()
@@ -198,6 +207,7 @@ class Snapshot:
             fresh = count(*literal_eval(f"[{arguments}]"))
         except ValueError, SyntaxError:
             return False
+        # Write the new counter into each watched variable or container that held the old one.
         holders = [
             watch for watch in self._watches if any(each is counter for each in watch.before)
         ]
@@ -253,7 +263,11 @@ class Snapshot:
             self.is_complete = False
 
     def _visit_class(self, variable: str, kind: type) -> None:
-        """Watch a class that the run may have defined. Only its public attributes are free of Python's caches."""
+        """Watch a class, unless it is immutable or a global of a module.
+
+        Any other class may have been defined by the run, which could keep state in its attributes. Python keeps caches
+        in those that start with an underscore, so only the public ones are compared, and the snapshot is incomplete.
+        """
         if is_immutable_class(kind) or is_global(kind):
             return
         self.is_complete = False
@@ -261,6 +275,7 @@ class Snapshot:
         def read() -> list[Any]:
             return [value for name, value in vars(kind).items() if not name.startswith("_")]
 
+        # The class was defined inside a function. A change of it is detected, but not reverted.
         if "<locals>" in kind.__qualname__:
             self._follow(variable, self._watch(variable, read, None))
 
@@ -270,9 +285,11 @@ class Snapshot:
         if not is_immutable_class(kind):
             self._visit_attribute(variable, item, "__class__")
         base = native_base(kind)
-        # `ZoneInfo` is constant too, and importing it would slow down every start.
+        # A constant base, such as `int`, has no content to watch. `ZoneInfo` is one too, but is recognized by its
+        # module, since importing it would slow down every start.
         if base not in _CONSTANT_BASES and base.__module__ != "zoneinfo":
-            # A built-in iterator, whose position shows in its length hint. `_random` has the base of `random.Random`.
+            # Two more kinds can be read. The position of a built-in iterator shows in its length hint, and a
+            # `random.Random`, whose native base is in the module `_random`, has `getstate`.
             has_position = base.__module__ == "builtins" and hasattr(base, "__length_hint__")
             is_random_generator = base.__module__ == "_random"
             self.is_complete &= has_position or base in _READABLE_BASES or is_random_generator
@@ -282,10 +299,12 @@ class Snapshot:
     def _visit_function(self, function: FunctionType) -> None:
         """Queue a function's closure and defaults, and exclude its globals."""
         if _is_opaque(module := function.__globals__.get("__name__", "")):
-            # A handler in Raftoral's own language `.rwf` (`raftoral.lang`) changes nothing: it evaluates an expression
-            # on a copy of its variables.
+            # A function of an opaque package is not read. Without a closure, it counts as having no state. So does a
+            # handler in Raftoral's own language `.rwf` (`raftoral.lang`), which evaluates an expression on a copy of
+            # its variables.
             self.is_complete &= not function.__closure__ or module.startswith("raftoral.lang.")
             return
+        # Marking the globals as seen keeps the walk out of them.
         self._seen.update({id(each): each for each in [*function.__globals__.values()]})
         self._queue.extend(
             zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
@@ -315,11 +334,14 @@ class Snapshot:
         for name in slot_names(kind):
             self._spend(1)
             self._visit_attribute(variable, item, name)
+        # The offset is 0 if the class's instances have no `__dict__`.
         if kind.__dictoffset__:
             with suppress(AttributeError):
                 fields = object.__getattribute__(item, "__dict__")
                 self._seen[id(fields)] = fields
                 self._spend(len(fields))
+                # Watch both which dict it is, and what it holds. A `cached_property` adds its key when it is merely
+                # read.
                 self._visit_attribute(variable, item, "__dict__")
                 self._visit_mapping(
                     variable,
@@ -347,6 +369,7 @@ class Snapshot:
     def _visit_content(self, variable: str, item: Any) -> None:
         """Watch what a container, stream, iterator, random generator or buffer holds."""
         if isinstance(item, dict):
+            # Reading a missing key of a `defaultdict` adds it. So a new key with the default value counts as only read.
             factory = item.default_factory if isinstance(item, defaultdict) else None
             is_default = None if factory is None else lambda _, value: bool(value == factory())
             self._visit_mapping(variable, item, is_default)
@@ -368,6 +391,7 @@ class Snapshot:
                 )
         elif isinstance(item, count):
             self._counters.append((variable, item, repr(item)))
+        # A generator, like the iterators below, cannot be rewound. So its watch has no `write`.
         elif isinstance(item, GeneratorType):
             self._follow(variable, self._watch(variable, partial(_generator_state, item), None))
         elif any(base.__module__ == "_random" for base in type(item).__mro__):
@@ -380,6 +404,7 @@ class Snapshot:
         elif type(item).__module__ == "builtins":
             self._follow(variable, gc.get_referents(item))  # Such as the views of mappings.
         else:
+            # What remains may expose its memory as a buffer, as a NumPy array does.
             with suppress(TypeError, ValueError, BufferError):  # Most objects have no buffer.
                 self._watch(
                     variable, lambda: [memoryview(item).tobytes()], partial(_refill_buffer, item)
@@ -403,6 +428,7 @@ def _preexisting_objects(workflow: object) -> Iterator[object]:
 
 
 def _is_opaque(module: object) -> bool:
+    """Return whether the objects that a module defines are left unread; see `_OPAQUE_PACKAGES`."""
     return (
         isinstance(module, str)
         and module.partition(".")[0] in _OPAQUE_PACKAGES

@@ -40,23 +40,32 @@ def with_end(core: RunOwner, settle: Settle, code: object) -> Settle:
     Any other settlement is returned as it is, and so is one whose result a replay would have to convert.
     """
     run, replay = core.run, core.replay
-    # A run replays by the rules of the release that has started it, and those before 2.0 do not get the shortcut.
+    # Only a task whose code is loaded qualifies. A run also keeps the *rules*, the replay behaviour, of the release
+    # that has started it, and those before 2.0 do not get the shortcut.
     if type(code) is not Task or replay is None or replay.rules.number < RELEASE_2_0.number:
         return settle
-    # These runs may do something else with the result, or wait before they end.
+    # Only in an undisturbed run is the end sure to follow from the result. A paused or parked run waits before it ends,
+    # and a cancelled one may end as cancelled. A run that was restored from a backup, or retried, may first have to be
+    # reconciled with what it did earlier.
     if run.status != runs.RUNNING or run.cancel_asked or run.restored or run.retried:
         return settle
+    # `waits` has the pending steps by name, and `STEP` is the name of the task's only step.
     wait = replay.waits.get(STEP)
-    # `STEP` is the path of the task's only step. `obstacles` are reasons why the run must stop or move to another node.
+    # The step must be a pending call of an activity (`ComputeWait`), and the run must have no `obstacles`: reasons to
+    # stop or to move to another node. A *transactional* activity, which also commits its result in the application's
+    # database, takes the usual way too.
     if core.obstacles or type(wait) is not ComputeWait or core.is_transactional(wait):
         return settle
-    # A large result is not decoded here, nor stored twice in one entry.
+    # The result, if there is one, is the last event. A large one is left alone: it would have to be decoded here, and
+    # `RunEnded` would store it a second time in the same log entry.
     if not settle.events or len(settle.events[-1]) > 2 * SMALL_BYTES_MAX:
         return settle
     event = history.decode(settle.events[-1])
     if type(event) is not history.ActivityEnded or not event.ok:
         return settle
-    # A replay converts the result to the activity's declared type. Only a primitive of that very type stays as it is.
+    # A replay converts the result to the activity's declared type: 1 may become 1.0 for `-> float`. The end would then
+    # differ from ours. So accept only a primitive, such as an int or a str, that is declared as that very type or as
+    # `Any`.
     actual = type(event.value)
     declared = replay.rules.hints.result_type(code.activity.function)
     if declared is None:

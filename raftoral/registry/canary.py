@@ -64,7 +64,7 @@ class Limit(NamedTuple):
 
 
 class Share(NamedTuple):
-    """The percentage of new runs that a version receives, and its `Limit` (empty for none)."""
+    """The percentage of new runs that a version receives, and the fields of its `Limit` (empty for none)."""
 
     percent: int = 100
     limit: tuple[int, ...] = ()
@@ -78,6 +78,7 @@ class Share(NamedTuple):
 
 
 ALL: Final = Share()
+"""The share of a version that is no canary: all new runs, without a limit."""
 
 
 class Outcomes(NamedTuple):
@@ -123,6 +124,7 @@ class Rollback(NamedTuple):
 
     def reason(self, limit: Limit) -> str:
         """Describe the reason for the rollback."""
+        # A held run has a step that waits for an operator's decision.
         return f"{self.bad} of {self.total} runs failed, parked or were held, and its limit is {limit.percent:g} %"
 
 
@@ -135,16 +137,18 @@ def judge(limit: Limit | None, canary: Tally, baseline: Tally) -> Verdict:
         return "no_limit"
     if canary.total < limit.min_runs:
         return "too_early"
+    # Whether the canary fails significantly more often than the baseline.
     is_worse = _is_higher(canary.bad, canary.total, baseline.bad, baseline.total)
     # The rate over all runs is within the limit, but live runs may hide failures that come late.
     if not canary.overall.exceed(limit):
         return "beyond" if is_worse and _fails_late(limit, canary, baseline) else "within"
     if is_worse:
         return "beyond"
+    # The canary is above the limit, but not clearly worse. If the baseline is above it too, both share a cause.
     if baseline.bad >= OUTAGE_FAILURES_MIN and baseline.overall.exceed(limit):
         return "outage"
-    # The baseline has too few runs to compare with, or it is close to the limit. So test the canary against the limit
-    # itself. If all its runs have failed, no test is needed.
+    # The comparison has decided nothing, as when the baseline has few runs or is close to the limit. So test the canary
+    # against the limit itself. If all its runs have failed, no test is needed.
     evidence = _log_likelihood_ratio(canary.bad, canary.total, limit.basis_points / _BASIS_POINTS)
     return "beyond" if canary.bad == canary.total or evidence >= _SIGNIFICANT else "too_early"
 
@@ -153,7 +157,9 @@ def _fails_late(limit: Limit, canary: Tally, baseline: Tally) -> bool:
     """Return whether the canary's runs fail where the baseline's complete, even if most have not come that far."""
     if canary.decided.total < limit.min_runs or not canary.decided.exceed(limit):
         return False
-    # The completions that the canary would have at the baseline's rate, and how many of those it lacks.
+    # Suppose that the baseline has completed 30 % of its runs. A canary with 200 runs should then have 60 completions.
+    # If it has 20, then 40 of 60 are missing, and that rate is compared with the limit. The shortfall must also be
+    # significant.
     expected = round(baseline.completed * canary.total / baseline.total)
     missing = Outcomes(expected - canary.completed, expected)
     return missing.exceed(limit) and _is_higher(
@@ -163,8 +169,10 @@ def _fails_late(limit: Limit, canary: Tally, baseline: Tally) -> bool:
 
 def _is_higher(count: int, total: int, other_count: int, other_total: int) -> bool:
     """Return whether the first proportion is significantly higher than the second (a G-test)."""
+    # This compares count / total with other_count / other_total, without dividing by a total that may be 0.
     if count * other_total <= other_count * total:
         return False
+    # If there were no difference, both samples would have this common rate. Add up how badly it fits each.
     pooled = (count + other_count) / (total + other_total)
     evidence = _log_likelihood_ratio(count, total, pooled)
     return evidence + _log_likelihood_ratio(other_count, other_total, pooled) >= _SIGNIFICANT
@@ -172,8 +180,10 @@ def _is_higher(count: int, total: int, other_count: int, other_total: int) -> bo
 
 def _log_likelihood_ratio(count: int, total: int, rate: float) -> float:
     """Return the log of how much likelier ``count`` of ``total`` is under its own rate than under ``rate``."""
+    # Each pair is the number that was seen, and the number that `rate` predicts.
     hits = count, total * rate
     misses = total - count, total * (1 - rate)
+    # A number that is 0 adds nothing. One that `rate` rules out, but that was seen, is infinite evidence.
     return sum(
         seen * log(seen / expected) if expected else inf
         for seen, expected in (hits, misses)

@@ -1,7 +1,11 @@
 """Breakpoints, watchpoints and catchpoints. Each resolves to a set of stops, so it works in both directions.
 
-A *stop* is a point where the debugger can pause, identified by its index in `Trace.stops`. A step's *path* is its
-full name within the run, such as ``pages[7]/fetch``, and its *key* is the last segment.
+The debugger replays a run's history once, and records a `Trace`: the list of all *stops*, the points where it can
+pause. A stop is before a statement, before an event of the history, at an error, or at the end. Moving forwards or back
+only changes the index in `Trace.stops`. So ``break 12`` is just the set of indexes of the stops at line 12, its *hits*.
+``trace.code`` is the workflow's code, and evaluates expressions in its language.
+
+A step's *path* is its full name within the run, such as ``pages[7]/fetch``, and its *key* is the last segment.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ class Breakpoint:
     condition: str = ""
     once: bool = False
     enabled: bool = True
-    # The values that the user has kept with `let`.
+    # The values that the user has named with the debugger's command `let`. Expressions may use them.
     _names: Mapping[str, Typed] = field(default_factory=lambda: NO_NAMES, repr=False)
     # For each trace, the stops that it hits, each with a message to display.
     _hits: WeakKeyDictionary[Trace, dict[int, str]] = field(
@@ -59,10 +63,14 @@ class Breakpoint:
             hits = _watch_hits(trace, self.what, self._names)
         elif self.kind == "catch":
             raised = ((at, stop.error) for at, stop in enumerate(trace.stops) if stop.error)
+            # A catchpoint without a name matches any error. Only the hits of a watchpoint have a message.
             hits = {at: "" for at, error in raised if self.what in ("", _error_name(error))}
         else:
             hits = dict.fromkeys(stops_at(trace, self.what), "")
         if self.condition and hits:
+            # A trace keeps no variables, so `visit` replays the run and evaluates the condition on the way. It does
+            # that at statements only, and each stop's `statement` is the index of the one whose variables it shows. A
+            # result is a bool, or the error that the evaluation has raised.
             results = trace.visit(
                 (trace.stops[at].statement for at in hits),
                 lambda scope: bool(trace.code.evaluate(self.condition, scope).value),
@@ -92,9 +100,10 @@ class Breakpoint:
         self._hits.clear()
 
     def hits(self, trace: Trace) -> dict[int, str]:
-        """Return the stops that it hits, each with a message to display. In a fork there may be none."""
+        """Return the stops that it hits in a trace, each with a message to display."""
         if trace not in self._hits:
-            # The location may not exist in this history. It then has no hits.
+            # The breakpoint may have been set on another trace, such as the one before a fork changed the run's course.
+            # If its location does not exist in this one, it has no hits.
             with suppress(UsageError):
                 self.check(trace)
         return self._hits.setdefault(trace, {})
@@ -128,10 +137,15 @@ def stops_at(trace: Trace, place: str) -> list[int]:
         return [
             at for at, s in stops if s.line == line and s.kind == "statement" and s.file in files
         ]
+    # The code may import an activity under an alias, whereas the history has its real name.
     place = trace.code.callee_name(place)
+    # `event_stops` has the index of each event's stop. Events that the replay has not reached have none.
     pairs = zip(trace.event_stops, trace.events, strict=False)
     indexes = [at for at, event in pairs if place in _event_locations(trace, event)]
+    # If no event matches, take the name for that of a function.
     indexes = indexes or _function_entries(trace, place)
+    # A name without hits is valid if it is an event kind, something that the code can call, or a step that is still
+    # pending (`waits`). Anything else is probably a typo.
     if not indexes and place not in (*EVENT_KINDS, *trace.code.callables(), *trace.waits):
         raise UsageError(
             f"no step, activity or function `{place}` in this history"
@@ -144,6 +158,8 @@ def _function_entries(trace: Trace, function: str) -> list[int]:
     """Return the index of the first stop in each call of a function."""
     first_stops: dict[Frame, int] = {}
     for at, stop in enumerate(trace.stops):
+        # The frame of an ordinary call is named "f()". That of a concurrent branch is named by its path, and has the
+        # function that it runs in `function`.
         if stop.frame.name == f"{function}()" or (
             stop.frame.function == function and stop.kind == "statement"
         ):
@@ -168,9 +184,11 @@ def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
 def _event_locations(trace: Trace, event: Event) -> tuple[str, ...]:
     """Return the locations that match an event: its key, path, step name and ``event:KIND``."""
     path = path_of(event)
-    # A compensation keeps its prefix, so that its key differs from that of the step that it undoes.
+    # A compensation, which undoes the step `pay`, has the path `undo/pay`. It keeps that as its key, so that a
+    # breakpoint on `pay` does not match it.
     key = path if path.startswith("undo/") else path.rpartition("/")[2]
-    # The path of an approval's decision has a suffix. The user names it without that.
+    # An approval, a step at which a person decides, records its events under its path plus a suffix. The user knows it
+    # by the path or the key without that suffix.
     named = without_decision(path)
     approval = (named, named.rpartition("/")[2]) if named != path else ()
     return key, path, *approval, trace.name_of(path), f"event:{type(event).__name__}"

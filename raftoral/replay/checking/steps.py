@@ -14,7 +14,11 @@ fails and the next succeeds. `recorded_steps` reads steps from events. `yielded_
 recorded answers, and continues past a divergence so that a step that only moved is not reported as removed.
 
 A *wait* is a pending step, and an *answer* is an event for it, such as an activity's result. A *path* is a step's name
-in its run, such as ``pages[7]/fetch``, and a *group* is a set of concurrent branches.
+in its run, such as ``pages[7]/fetch``, and a *group* is a set of concurrent branches. Branches may interleave in any
+order, so `branches_of` and `steps_by_branch` split the lists by branch.
+
+A `Replay` runs the code. It is *fed* one event at a time, and continues the code until that needs another. Some events
+are answers. Others the code *yields* itself, such as a checkpoint, and those are fed back as if they were committed.
 """
 
 from __future__ import annotations
@@ -99,7 +103,7 @@ CLOSED: Final = "closed"
 """The kind of the step that ends a group of branches; its path is that of the group."""
 
 WAIT: Final = "wait"
-"""The kind of a recorded timer whose effect cannot be determined from the history."""
+"""The kind of a step of which the history has only a timer. That may be a sleep, or the timeout of a receive."""
 
 
 _ONE_STEP_PER_EVENT: Final = frozenset({"set", "end", CLOSED})
@@ -168,8 +172,9 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
         index = latest_at.get(step.path)
         if index is not None and step.kind not in _ONE_STEP_PER_EVENT:
             before = steps[index]
-            # This is another event of a known step. It may say more than the first: a timer's start does not show what
-            # the step is, and a failed attempt lacks its call.
+            # This is another event of a known step, and it may say more than the first. A timer's start may be followed
+            # by the signal that was awaited, and a failed attempt, which lacks the call, by the activity's end, which
+            # has it. So replace a step without arguments, unless this event is only a timer's.
             if step.kind != WAIT and before.arguments is None:
                 steps[index] = _with_location(step, before.position, before.count)
             continue
@@ -179,7 +184,10 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
 
 
 def _next_count(step: Step, counts: defaultdict[str, int]) -> int:
-    """Return the number of earlier steps with this path. The end of a group is always 1, after its opening."""
+    """Return the number of earlier steps with this path, and count this one.
+
+    The opening and the end of a group share its path. The opening has the count 0, so the end always gets 1.
+    """
     if step.kind == CLOSED:
         return 1
     counts[step.path] += 1
@@ -212,6 +220,8 @@ def _step_of(event: Event) -> Step | None:
             return Step("receive", path, arguments=None, text=f"receive {path}")
         case UpdateAnswered(path):
             return Step("update", path, arguments=None, text=f"update {path}")
+        # An update is a request to the run. The code answers it at once, as above, or accepts it in one step and
+        # responds in a later one. `accepted` is then the path of the first.
         case UpdateAccepted(path):
             return _accepting_step(path)
         case UpdateResponded(path, accepted=accepted, ok=True, value=value):
@@ -243,7 +253,7 @@ def _step_of(event: Event) -> Step | None:
         case ContinuedAsNew(run_input, newest, migrated=False):
             text = f"restart with {short(run_input)}{' on newest' if newest else ''}"
             return Step("end", END, ("restart", run_input, newest), text)
-        # An operator has forced this end, so it is no step of the code.
+        # Neither a termination nor a migration (the remaining case of `ContinuedAsNew`) is a step of the code.
         case RunEnded("terminated") | ContinuedAsNew():
             return None
         case RunEnded(status, value):
@@ -373,7 +383,10 @@ class _Lookahead:
                 self._add_step(replace(step, limit=_limit_of(wait)), self._replay.line_of(path))
 
     def _as_recorded(self, wait: Wait) -> Wait:
-        """Return a wait with its recorded call, if a replay accepts that in place of its own."""
+        """Return a wait with the recorded call in place of its own, if a replay would tolerate their difference.
+
+        The two steps then compare as equal.
+        """
         for _, event in self._answers.get(wait.path, ()):
             if isinstance(event, ActivityEnded) and isinstance(wait, WorkWait):
                 return replace(wait, call=event.call) if matches_end(wait, event) else wait
@@ -387,10 +400,12 @@ class _Lookahead:
         data, line = yielded
         event = decode(data)
         if recorded := self._yielded.get((type(event), getattr(event, "path", ""))):
-            # If a replay would accept the recorded event, use that, so that a tolerated change is not reported.
+            # A replay tolerates some differences between a yielded event and the recorded one (`repeats`). In that
+            # case, build the step from the recorded event, so that the comparison reports no difference either.
             candidate = recorded.popleft()
             event = candidate if self._replay.repeats(encode(candidate, floats=True)) else event
-        # That event belongs to the step that has requested the child.
+        # `ChildAbandoned` says that the code has stopped waiting for a child. It belongs to the step that has requested
+        # the child, which is in the list already.
         step = None if isinstance(event, ChildAbandoned) else _step_of(event)
         if step is not None:
             self._add_step(step, line)
@@ -404,7 +419,7 @@ class _Lookahead:
     def _feed_answer(self) -> bool:
         """Feed the oldest recorded answer to any current wait; return whether there was one."""
         self._add_waits()
-        # For each current wait, the history position of its next answer.
+        # For each current wait that has a recorded answer: (the history position of the next one, the wait's path).
         candidates = [
             (answers[0][0], path)
             for path in self._replay.waits
@@ -413,7 +428,7 @@ class _Lookahead:
         if not candidates:
             return self._feed_renamed()
         position, path = min(candidates)
-        # An interruption was recorded before this answer, and must be fed first.
+        # An interruption that was recorded before this answer goes first. Returning False makes `walk` feed it.
         if self._interruptions:
             interrupted_at, _ = self._interruptions[0]
             if interrupted_at < position:
@@ -421,11 +436,13 @@ class _Lookahead:
         self._answered.add(path)
         _, event = self._answers[path].popleft()
         wait = self._replay.waits[path]
-        # Rewrite the event so that the replay accepts it even if the step's arguments have changed.
+        # A `WorkWait` is a step whose answer records its call. Put the new call into the event, so that the replay
+        # accepts it even if the step's arguments have changed.
         if isinstance(wait, WorkWait):
             recorded, event = event, as_called(event, wait.call)
             if isinstance(recorded, ActivityEnded) and isinstance(event, ActivityEnded):
-                # Keep the digests of its fields, which decide what values the step's compensation gets.
+                # `fields` has digests of the fields in the step's values. Keep the recorded ones: they decide what the
+                # step's compensation, the call that undoes it, gets as values.
                 event = event._replace(fields=recorded.fields)
         elif self._respond and isinstance(wait, UpdateWait) and isinstance(event, UpdateAnswered):
             event = self._respond(wait, event)
@@ -436,7 +453,8 @@ class _Lookahead:
     def _feed_renamed(self) -> bool:
         """Answer an unrecorded activity call with the result of an identical call under another path.
 
-        The step was probably renamed. Returns whether there was such a call.
+        Suppose that the code waits at ``pay`` for ``charge(5)``, and the history has that call at ``bill``, which the
+        code has not reached. The step was probably renamed. Returns whether there was such a call.
         """
         for path, wait in self._replay.waits.items():
             for recorded_path, answers in self._answers.items():
@@ -494,6 +512,7 @@ def _step_of_wait(wait: Wait) -> Step | None:
             return Step("sleep", path, arguments=None, text=f"sleep {path}")
         case SignalWait(path):
             return Step("receive", path, arguments=None, text=f"receive {path}")
+        # `is_later` says that the code only accepts the update here, and responds in a later step.
         case UpdateWait(path, effect) if effect.is_later:
             return _accepting_step(path)
         case UpdateWait(path):
@@ -541,13 +560,16 @@ def _innermost_branch(path: str, groups: set[str]) -> tuple[str, str]:
 
     For ``pages[7]/fetch``, that is ``("pages[7]", "pages")``. Both are empty for a step of the workflow itself.
     """
-    # Compensations, which undo earlier steps, can end in any order. So each counts as a branch of its own.
+    # Compensations, which undo earlier steps, can end in any order. So each counts as a branch of its own. A step with
+    # the suffix `OUTCOME` checks whether another took effect, and goes into the branch of the path without it.
     if path.startswith(UNDO):
         return path.removesuffix(OUTCOME), ""
     innermost, its_group = "", ""
     for group in groups:
         rest = path[len(group) :] if path.startswith(group) else ""
         segment = _SEGMENT.match(rest)
+        # The path must go on after the segment: `pages[7]/fetch` is inside the branch `pages[7]`, and `pages[7]` itself
+        # is not. Among nested branches, the innermost has the longest path.
         if segment is not None and segment.end() < len(rest):
             branch = group + segment.group()
             if len(branch) > len(innermost):

@@ -69,8 +69,9 @@ class JobRequest(NamedTuple):
     """The facts about the step for a *transactional* activity, which commits a row with its result to the application's
     database, together with its work."""
     progress: tuple[int, int]
-    """An activity can save intermediate results, its *parts*, with `remember`. This is the number of attempts since the
-    step last saved a new one, and the most parts that an earlier attempt got through."""
+    """(attempts since the step last saved a new part, the most parts that an earlier attempt got through).
+
+    A *part* is an intermediate result that an activity saves with `remember`, so that a later attempt can skip it."""
     newest_part: str
     """The name of the part that was saved last."""
     part_refusal: bytes
@@ -78,15 +79,16 @@ class JobRequest(NamedTuple):
     run_labels: str = ""
     """The run's labels, in their stored form."""
     run_generation: int = 0
-    """The generation for the activity's context. It is 0 on a worker of a node that runs release 2.0."""
+    """The number of the current history as the activity's context shows it, whereas ``generation`` is for logs and
+    interceptors. A node of release 2.0 does not send this field, so it is 0 then."""
 
     @classmethod
     def of(
         cls, call: Invocation, arguments: bytes, context: ActivityContext, labels: Attempting
     ) -> JobRequest:
         """Return the request for an attempt whose ``arguments`` are from `pack_arguments`."""
-        # The *pulse* is the mutable state that an attempt shares with its owner, such as its heartbeat. `results.info`
-        # describes the step, for an activity that records its result in its own database transaction.
+        # The *pulse* is the mutable state that an attempt shares with its owner, such as its heartbeat. Its `results`
+        # supply the field `info`, which a transactional activity needs.
         results = context.pulse.results
         return cls(
             activity=call.activity,
@@ -98,6 +100,7 @@ class JobRequest(NamedTuple):
             run_id=context.run_id,
             workflow=labels.workflow,
             generation=labels.generation,
+            # The context's `generation` is the one in the idempotency key.
             key_generation=context.generation,
             path=context.path,
             attempt=context.attempt,
@@ -118,13 +121,14 @@ class JobRequest(NamedTuple):
         """Return the request for a worker of release 2.0, which knows neither newer rules nor the check of rows."""
         key, info = self.key, self.info
         default_key = f"{self.run_id}/{self.key_generation}/{self.path}"
-        # Newer rules shorten and escape a default key (`fit_key`). That worker would not, so pass it the finished key.
-        # Its attempt must have the same key as one on a newer worker.
+        # A step without a key of its own gets the default key. Newer rules shorten and escape that (`fit_key`), and a
+        # worker of 2.0 would not. An attempt must have the same key on any worker, so send the finished key as the
+        # step's own.
         if not key and rules_of(self.rules).fits_keys and fit_key(default_key) != default_key:
             key = fit_key(default_key)
-        # `info.failure` has two uses. In a *probe*, a call that only asks the database whether the step has committed,
-        # it is a failure to record. Otherwise it lists the rows of the run's earlier steps, so that the worker can
-        # check that the database still has them. An old worker lacks that check, so clear the list.
+        # In an ordinary attempt, `info.failure` is reused to list the rows of the run's earlier steps, and the worker
+        # checks that the database still has them. A worker of 2.0 lacks that check, so clear the list. In a *probe*,
+        # which only asks the database whether the step has committed, the field has a real failure and must stay.
         if info is not None and info.failure and not info.probe:
             info = info._replace(failure=pack(None))
         return self._replace(rules=min(self.rules, RELEASE_2_0.number), key=key, info=info)
@@ -154,6 +158,7 @@ class JobRequest(NamedTuple):
             self.key,
             pulse,
             memory=memory,
+            # A `.rwf` workflow uses the same rules, but with plain values.
             rules=rules if self.is_exact else for_language(rules),
             stored_labels=self.run_labels,
             run_generation=self.run_generation,
@@ -200,17 +205,19 @@ def read_arguments(
     A call ``by_name`` may pass *raw data*, such as a dict for a Pydantic model, which is validated. With ``plain``, raw
     data is passed on as it is.
     """
-    # `hints` has the type of each parameter, and `raw` the names of the parameters that may get raw data.
+    # `hints` has the type of each parameter. `to_validate` names those whose raw data must be converted or checked.
     hints = rules.hints.of(function)
     to_validate = converted_parameters(function) if by_name else ()
 
     def convert(data: bytes, name: str) -> Any:
-        # A value that was stored from objects is not raw, whoever has made the call.
+        # The dict {"id": 7} is raw data. A value that was stored from an instance of a class is not, even in a call by
+        # name, so it is read by its declared type below.
         if (plain or name in to_validate) and not holds_objects(value := unpack_trusted(data)):
             if plain:
                 return fast.read_unchecked(data, Any, rules.values, name)
             return read_argument(function, value, name)
-        # Read the stored value as its declared type. "Unchecked" means that the sender may not have validated it.
+        # Read the stored value as its declared type. "Unchecked" describes the value: the sender may not have validated
+        # it.
         return fast.read_unchecked(data, hints.get(name, Any), rules.values, name)
 
     return map_arguments(function, args, kwargs, convert)
@@ -221,10 +228,12 @@ def restore_arguments(
 ) -> Arguments:
     """Reverse `pack_arguments` on a worker. The raw data of a call ``by_name`` stays raw, as on the run's owner."""
     args, kwargs = split_arguments(packed)
+    # `binds` says whether the arguments fit the function's signature.
     if binds(function, args, kwargs):
         return read_arguments(function, rules, args, kwargs, by_name=by_name, plain=by_name)
 
-    # A decorator supplies some arguments, so the annotations cannot be matched with the others.
+    # They do not fit, as when a decorator supplies some of them. It is then unknown which annotation belongs to which
+    # argument, so read each without a type.
     def read(data: bytes) -> Any:
         return fast.read_unchecked(data, Any, rules.values, "an argument")
 

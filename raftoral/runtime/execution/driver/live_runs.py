@@ -4,6 +4,9 @@ An operator asks why `order-1` makes no progress. Its history shows only that th
 step waits for a thread, or that the workers are all busy, is known only in the memory of the run's owner. These
 functions read that for views and metrics, and change nothing.
 
+The *executor* is the part of a node that drives the runs of one Raft group. ``core`` is the state machine of one run,
+and ``core.replay.waits`` has the steps on which its code is blocked. An *attempt* is one call of a step's activity.
+
 A *cached* run has its replay and its attempts in memory. Of an *evicted* run, there is only a summary (`evicted_runs`).
 A step is identified by its ``path`` in its run. Before its attempt, it may need a *slot permit*: a reservation of room
 on a worker, or in this node's pool of threads or processes (`raftoral.runtime.execution.slot_permits`).
@@ -48,22 +51,25 @@ def attempts(
 def waits_for(executor: Executor, run_id: RunId, path: str, *, is_due: bool = True) -> str:
     """Return what a step needs before it can start, such as "worker" or "thread", or an empty string.
 
-    Unset ``is_due`` for a step whose next attempt is not due yet: that this node is leaving does not delay it then.
+    Pass ``is_due=False`` for a step whose next attempt is not due yet, as during a backoff. Such a step would not start
+    on any node, so it is not reported as waiting for another one just because this node is leaving.
     """
     cached = executor.cached.get(run_id)
-    # `core` is the run's state machine. Either this node's code cannot run the step, or the node is leaving.
+    # The run must move first: this node cannot run the step, or it is leaving and does not start the step.
     if cached is not None and (
         cached.core.is_unrunnable(path) or (is_due and _is_left_to_next_owner(cached, path))
     ):
         return "node that can run it"
     slot_permit = None if cached is None else cached.permits.get(path)
-    # A step that has requested a slot permit has no attempt yet. It waits for room, unless the permit is granted, or
-    # the step must first pass the limits of its own queue (it is then in `backlog.queued`).
+    # A step that has requested a slot permit has no attempt yet. It waits for a worker, a thread or a process, with two
+    # exceptions. If the permit is granted, there is room. And a step in `backlog.queued` is held up by the limits of a
+    # queue that the application has declared, and not by a lack of room.
     if isinstance(slot_permit, SlotPermit) and not (
         slot_permit.is_granted or slot_permit in slot_permit.backlog.queued
     ):
         return slot_permit.waits_for
     attempt = None if cached is None else cached.attempts.get(path)
+    # An attempt may still wait too, as when no worker has fetched it yet.
     return "" if attempt is None else attempt.waits_for
 
 
@@ -75,8 +81,8 @@ def _is_left_to_next_owner(cached: CachedRun, path: str) -> bool:
     # progress.
     if not isinstance(wait, ComputeWait) or wait.is_held or core.is_in_flight(path):
         return False
-    # A leaving node either starts no step of this run at all (`held`), or only none that calls one of the
-    # `held_activities`.
+    # A node that is leaving or stopping sets `held` to start no step of this run. While a stop waits for slow
+    # activities, those are in `held_activities`, and the node starts no further attempt of them.
     return core.held or wait.effect.call.activity in core.held_activities
 
 
@@ -96,11 +102,15 @@ def wait_reason(executor: Executor, run_id: RunId, path: str) -> str:
     cached = executor.cached[run_id]
     # The step waits for its slot permit, or has that and an attempt which no worker has fetched yet.
     slot_permit = cached.permits.get(path) or cached.attempts[path].permit
+    # A `TakerPermit` is the slot permit for a worker or another node. Its `backlog` has the steps that wait with it.
     return slot_permit.backlog.wait_reason() if isinstance(slot_permit, TakerPermit) else ""
 
 
 def missing_fields(executor: Executor, run_id: RunId) -> list[str]:
-    """Return the stored fields that a run's code lacks, and does not declare as removed."""
+    """Return the stored fields that a run's code lacks, and does not declare as removed.
+
+    For example, the history has an ``Order`` with a ``coupon``, and after a rollback the class has no such field.
+    """
     if (evicted := executor.evicted.get(run_id)) is not None:
         return [*evicted.missing_fields]
     cached = executor.cached.get(run_id)
