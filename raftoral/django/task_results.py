@@ -39,9 +39,9 @@ def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
     # ask the node.
     input = None if row is None else unpack(row.payload)
     # The result for a task that still waits in the outbox. An empty `Outcome` means READY.
-    waiting = (_call_of(input), Outcome()) if isinstance(input, dict) else None
-    if waiting is not None and row is not None and not row.has_started:
-        return waiting
+    as_waiting = (_call_of(input), Outcome()) if isinstance(input, dict) else None
+    if as_waiting is not None and row is not None and not row.has_started:
+        return as_waiting
     try:
         view = node.show(run_id)
         # All tasks are runs of this one workflow.
@@ -50,7 +50,7 @@ def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
         # The same history that the view describes. `raftoral retry` starts another, with the next *generation*.
         stored = node.history(run_id, generation=view.generation)
     except UnknownRun, ResultExpired:  # The cluster has no such run, but the row may be waiting.
-        return waiting
+        return as_waiting
     except Unavailable:
         if roles.is_testing():  # Without a node of its own, a test has no delivered task.
             return None
@@ -69,30 +69,31 @@ def _call_of(input: Any) -> Call:
 
 def _outcome_of(view: RunView, events: Sequence[history.Event], times: Sequence[int]) -> Outcome:
     """Return a task's outcome so far, from its run and the ``events`` of its history, with their ``times``."""
-    part, running = outcomes.part_name(view.generation), Outcome()
+    outcome_name = outcomes.part_name(view.generation)
+    from_history = Outcome()
     for event, at in zip(events, times, strict=True):
         # A finished task has stored its outcome with `remember`, under the name `part`.
-        if isinstance(event, history.Remembered) and event.part == part:
+        if isinstance(event, history.Remembered) and event.part == outcome_name:
             return cast("Outcome", event.value)
         # This event precedes the first attempt of a step that has waited in a queue.
-        if isinstance(event, history.AttemptClaimed) and event.attempt and not running:
+        if isinstance(event, history.AttemptClaimed) and event.attempt and not from_history:
             # The attempt's heartbeat has the exact facts, but takes up to 2 s to arrive.
             claimed_at = instant_of(at).isoformat()
-            running = Outcome(
+            from_history = Outcome(
                 status=RUNNING,
                 started_at=claimed_at,
                 last_attempted_at=claimed_at,
                 worker_ids=[outcomes.UNKNOWN_WORKER],
             )
     if view.error is not None:  # An operator has ended the run.
-        outcome = outcomes.failed(running, WorkflowFailed(view.error.name, view.error.message))
+        outcome = outcomes.failed(from_history, WorkflowFailed(view.error.name, view.error.message))
         return outcome | Outcome(finished_at=instant_of(view.ended_at or 0).isoformat())
     for attempt in view.attempts:
         # A running attempt sends its outcome so far as its heartbeat.
-        last = cast("Outcome", attempt.heartbeat or {})
+        from_heartbeat = cast("Outcome", attempt.heartbeat or {})
         # The task is not running if its step waits: in its queue, for a thread or process, for its next attempt, or for
         # an operator ("parked").
         if attempt.queue or attempt.waits_for or attempt.next_ms or view.status == "parked":
-            return last | Outcome(status=READY)
-        return last or running
-    return running
+            return from_heartbeat | Outcome(status=READY)
+        return from_heartbeat or from_history
+    return from_history

@@ -101,14 +101,19 @@ class Controls:
                 self.awaited_until[event.path] = time
             case _:
                 pass
-        waits = (self.is_paused or bool(self._held)) and not isinstance(event, h.GenerationEnd)
-        for intervals, is_on in ((self._stops, self.is_stopped), (self.operator_waits, waits)):
-            was_on = bool(intervals) and intervals[-1].end == NEVER
-            if is_on and not was_on:
-                # A delay also stops the steps that the code has requested at its start.
-                intervals.append(Interval(0 if self.is_delayed else position, time))
-            elif was_on and not is_on:
-                intervals[-1].end = time
+        needs_operator = self.is_paused or bool(self._held)
+        has_ended = isinstance(event, h.GenerationEnd)
+        self._track(self._stops, position, time, is_on=self.is_stopped)
+        self._track(self.operator_waits, position, time, is_on=needs_operator and not has_ended)
+
+    def _track(self, intervals: list[Interval], position: int, time: int, *, is_on: bool) -> None:
+        """Open an interval if the event at ``position`` has turned its state on, or close the last one if off."""
+        was_on = bool(intervals) and intervals[-1].end == NEVER
+        if is_on and not was_on:
+            # A delay also stops the steps that the code has requested at its start, so it counts from position 0.
+            intervals.append(Interval(0 if self.is_delayed else position, time))
+        elif was_on and not is_on:
+            intervals[-1].end = time
 
     def attempt_start(self, position: int, due: int) -> int:
         """Return when an attempt really starts; `NEVER` if a pause still stops it.
@@ -128,7 +133,8 @@ def needed_operator_until(run: History | ForkRun, until: int = NEVER) -> int:
     ends = [each.end for each in controls.operator_waits if each.start <= until]
     for path, child in run.children.items():
         # The run's own next generation is stored among its children, and always counts.
-        awaited = NEVER if child.newest is run.newest else controls.awaited_until.get(path, 0)
+        is_next_generation = child.newest is run.newest
+        awaited = NEVER if is_next_generation else controls.awaited_until.get(path, 0)
         ends.append(needed_operator_until(child, min(until, awaited)))
     return until if run.is_parked else min(until, max(ends, default=0))
 
@@ -143,17 +149,29 @@ def alarms_of(history: History, view: RunView | None) -> Alarms:
     starts_at = (view and view.starts_at) or history.controls.delayed_until
     if view is None or not (limit := view.cancel_after_ms):
         return Alarms(starts_at)
-    # `planned`: the end of the limit if it was never suspended. `freed`: when the run last needed an operator.
-    planned, freed = (starts_at or history.times[0]) + limit, needed_operator_until(history)
+    # The end of the limit if it was never suspended.
+    planned_end = (starts_at or history.times[0]) + limit
+    operator_needed_until = needed_operator_until(history)
+    actual_end = _actual_end_of_limit(history, view, planned_end)
+    # A fork of a live parked run stands for corrected code, which ends the park at the cluster's current time
+    # (`history.now`). The whole limit then starts again.
+    if view.status == "parked" and history.now:
+        return Alarms(starts_at, limit, max(starts_at, history.now) + limit)
+    # In the module's example, the pause in the history explains why the limit ends at 12:00. A fork then gets the
+    # planned 10:00, and applies its own pauses to that. But retrying the run, restoring a backup and ending a park
+    # restart the limit without an event. A fork cannot derive such an end, so it gets the actual one.
+    is_explained = (
+        operator_needed_until and actual_end <= operator_needed_until + limit + ALARM_LAG_MS
+    )
+    return Alarms(starts_at, limit, planned_end if is_explained else actual_end)
+
+
+def _actual_end_of_limit(history: History, view: RunView, planned_end: int) -> int:
+    """Return when a run's time limit ends on the cluster, or an estimate if the view no longer says."""
+    if view.cancels_at:
+        return view.cancels_at
     events = zip(history.times, history.trace.events, strict=True)
     cancels = (time for time, event in events if isinstance(event, h.CancelRequested))
-    reached = next(cancels, history.times[-1])
-    # When the limit really ends. If the cluster no longer says, it is the cancellation of an overdue run, and otherwise
-    # some time after the run's first cancellation or its last event.
-    actual = view.cancels_at or (reached if view.overdue else max(planned, reached + 1))
-    if view.status == "parked" and history.now:  # Corrected code ends the park now.
-        return Alarms(starts_at, limit, max(starts_at, history.now) + limit)
-    # If the history's pauses and holds explain the actual end, a fork derives it from them. But a retry, a restore and
-    # the end of a park restart the limit without an event, and then only the actual end is right.
-    is_explained = freed and actual <= freed + limit + ALARM_LAG_MS
-    return Alarms(starts_at, limit, planned if is_explained else actual)
+    ran_until = next(cancels, history.times[-1])
+    # An overdue run was cancelled by its limit. Any other run got that far without reaching it, so it ends later.
+    return ran_until if view.overdue else max(planned_end, ran_until + 1)

@@ -37,7 +37,15 @@ from raftoral.convert import sizes
 from raftoral.convert.classes import cached, cached_by_type
 from raftoral.convert.exact import are_plain
 from raftoral.convert.fast import forms
-from raftoral.convert.fast.forms import COMPARED, COPIED, DEPTH_MAX, PLAIN, STORED, Declined
+from raftoral.convert.fast.forms import (
+    COMPARED,
+    COPIED,
+    DEPTH_MAX,
+    PLAIN,
+    STORED,
+    WITHOUT_FLOATS,
+    Declined,
+)
 from raftoral.convert.fast.records import Record, record_of
 from raftoral.convert.fast.shapes import (
     ANY,
@@ -125,8 +133,8 @@ class Snapshot:
         begin at ``start``.
         """
         form = container.copy()
-        for own, key, copy in self.copies[start:]:
-            if own is container:
+        for holder, key, copy in self.copies[start:]:
+            if holder is container:
                 container[key] = copy
         return form
 
@@ -197,7 +205,8 @@ def _take_member(own: Any, member: Any, general: Take) -> Take | None:
         return _take_list(member) if own is list else _take_tuple(member)
     if own in SCALARS and member is not None:
         return _take_choice({it for it in member if own is not int or are_plain([it])}, general)
-    return None if own in SCALARS - {int, float} else _take_atom(own, member, general)
+    needs_no_check = own in SCALARS - {int, float}
+    return None if needs_no_check else _take_atom(own, member, general)
 
 
 def _by_own_class(table: _Table, shape: Shape) -> Take:
@@ -291,8 +300,8 @@ def _take_list(items: _Table) -> Take:
             kind = type(each)
             if kind is text or (kind is integer and -1_000_000_000 < each < 1_000_000_000):
                 continue
-            if own := take_for(kind, other):
-                own(each, copy, at, snapshot, depth + 1)
+            if take_part := take_for(kind, other):
+                take_part(each, copy, at, snapshot, depth + 1)
 
     return take
 
@@ -327,10 +336,10 @@ def _items_taker(items: _Table) -> Callable[[Any, Snapshot, int], None]:
                 continue
             # A finite float with a fraction is its own form, unless floats are forbidden. A whole one is compared as an
             # `int`.
-            if kind is number and 0.0 < each % 1.0 < 1.0 and snapshot.purpose <= PLAIN:
+            if kind is number and 0.0 < each % 1.0 < 1.0 and snapshot.purpose != WITHOUT_FLOATS:
                 continue
-            if own := take_for(kind, items.other):
-                own(each, copy, name, snapshot, depth)
+            if take_part := take_for(kind, items.other):
+                take_part(each, copy, name, snapshot, depth)
 
     return take_items
 
@@ -343,8 +352,8 @@ def _take_typed_dict(fields: Fields, general: Take) -> Take:
             raise Declined
         for name, each in copy.items():
             table = tables.get(name, others)
-            if own := table.by_class.get(type(each), table.other):
-                own(each, copy, name, snapshot, depth)
+            if take_part := table.by_class.get(type(each), table.other):
+                take_part(each, copy, name, snapshot, depth)
 
     return _take_map(take_items, general)
 
@@ -380,14 +389,14 @@ def _take_typed_object(record: Record) -> Take:
 
     def prepare() -> None:  # On first use, because a class may contain itself.
         nonlocal texts, others, tables
-        own = _field_tables(record)
-        texts = [key for key, it in own.items() if it.text]
+        by_field = _field_tables(record)
+        texts = [key for key, it in by_field.items() if it.text]
         others = [
             (key, it.integer, it.number, it.by_class.get, it.other)
-            for key, it in own.items()
+            for key, it in by_field.items()
             if not it.text
         ]
-        tables = own
+        tables = by_field
 
     def take_fields(row: Any, snapshot: Snapshot, depth: int) -> None:
         if not tables:
@@ -395,16 +404,16 @@ def _take_typed_object(record: Record) -> Take:
         for name in texts:
             if type(each := row[name]) is not str:
                 table = tables[name]
-                if own := table.by_class.get(type(each), table.other):
-                    own(each, row, name, snapshot, depth)
+                if take_part := table.by_class.get(type(each), table.other):
+                    take_part(each, row, name, snapshot, depth)
         for name, integer, number, take_for, other in others:
             kind = type(each := row[name])
             if kind is integer and -1_000_000_000 < each < 1_000_000_000:
                 continue
             if kind is number and -1e308 < each < 1e308:
                 continue
-            if own := take_for(kind, other):
-                own(each, row, name, snapshot, depth)
+            if take_part := take_for(kind, other):
+                take_part(each, row, name, snapshot, depth)
 
     return _take_object(record, take_fields, _general(Shape(record.kind, {})))
 
@@ -435,13 +444,15 @@ def _take_object(
 ) -> Take:
     tag, keys, all_keys, is_model = record.tag, record.keys, record.key_set, record.is_model
     build, has_dict = record.build, record.has_dict
-    is_bare = record.is_simple and not record.defaults
+    needs_only_row = record.is_simple and not record.defaults
 
     def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
         row = value.__dict__.copy() if has_dict else record.slots_of(value)
-        given = value.__pydantic_fields_set__ if is_model else all_keys
-        is_whole = given == all_keys
-        is_unusual = is_model and (value.__pydantic_extra__ or not (is_whole or given < all_keys))
+        fields_set = value.__pydantic_fields_set__ if is_model else all_keys
+        are_all_set = fields_set == all_keys
+        is_unusual = is_model and (
+            value.__pydantic_extra__ or not (are_all_set or fields_set < all_keys)
+        )
         # The object holds something other than exactly its fields, in their order.
         if is_unusual or [*row] != keys:
             general(value, parent, key, snapshot, depth)
@@ -452,15 +463,15 @@ def _take_object(
         if depth >= DEPTH_MAX:
             raise Declined
         # Fast path: the object has no marks, so its row is its form.
-        if is_whole and is_bare and snapshot.purpose < PLAIN:
+        if are_all_set and needs_only_row and snapshot.purpose < PLAIN:
             take_fields(row, snapshot, depth + 1)
             parent[key] = (MARK, tag, row) if snapshot.purpose == STORED else row
         else:
-            given, start = {*given}, len(snapshot.copies)
-            marks = record.marks(row, given) if snapshot.purpose != COPIED else b""
+            fields_set, start = {*fields_set}, len(snapshot.copies)
+            marks = record.marks(row, fields_set) if snapshot.purpose != COPIED else b""
             take_fields(row, snapshot, depth + 1)
             parent[key] = _form_of_row(record, snapshot, row, marks, start)
-        snapshot.copies.append((parent, key, build(row, all_keys if is_whole else given)))
+        snapshot.copies.append((parent, key, build(row, all_keys if are_all_set else fields_set)))
 
     return take
 
@@ -501,10 +512,10 @@ def _take_alike(items: list[Any], table: _Table, snapshot: Snapshot, depth: int)
     marks = [*map(record.marks, rows, fields_sets)] if has_marks else []
     tables = dict.fromkeys(record.keys, table) if table.shape is UNTYPED else _field_tables(record)
     columns = [*zip(*map(dict.values, rows), strict=True)]
-    for (name, own), column in zip(tables.items(), columns, strict=True):
+    for (name, field_table), column in zip(tables.items(), columns, strict=True):
         kinds = {*map(type, column)}
-        if not _are_final(column, kinds, own.shape, snapshot.purpose):
-            _take_column(rows, name, column, kinds, own, snapshot, depth + 1)
+        if not _are_final(column, kinds, field_table.shape, snapshot.purpose):
+            _take_column(rows, name, column, kinds, field_table, snapshot, depth + 1)
     if marks:
         items[:] = map(partial(_form_of_row, record, snapshot), rows, marks, repeat(0))
     elif snapshot.purpose == STORED:
@@ -565,10 +576,10 @@ def _take_lists(lists: list[list[Any]], table: _Table, snapshot: Snapshot, depth
         if len(items) < _MANY or not _take_alike(items, table, snapshot, depth):
             for at, each in enumerate(items):
                 places[type(each)].append((items, at, each))
-    for kind, own in places.items():
+    for kind, of_kind in places.items():
         take = table.by_class.get(kind, table.other)
-        if take and (len(own) < _MANY or not _take_scattered(own, table, snapshot, depth)):
-            for items, at, each in own:
+        if take and (len(of_kind) < _MANY or not _take_scattered(of_kind, table, snapshot, depth)):
+            for items, at, each in of_kind:
                 take(each, items, at, snapshot, depth)
 
 
@@ -584,7 +595,8 @@ def _take_scattered(places: list[Any], table: _Table, snapshot: Snapshot, depth:
     # that they came from.
     if snapshot.copies and snapshot.copies[-1][0] is items:
         deque(map(setitem, lists, indexes, items), 0)
-        snapshot.copies += zip(lists, indexes, snapshot.copies.pop()[2], strict=True)
+        _, _, objects = snapshot.copies.pop()
+        snapshot.copies += zip(lists, indexes, objects, strict=True)
     return True
 
 
@@ -596,6 +608,6 @@ def _are_final(values: Sequence[Any], kinds: set[type], shape: Shape, purpose: i
         return {*values}.issubset(shape.members.get(str) or ())  # The constants of a `Literal`.
     if kinds == {shape.integer}:
         return bool(min(values) >= INT_MIN and max(values) <= INT_MAX)
-    if kinds != {shape.number} or purpose == forms.WITHOUT_FLOATS or not isfinite(sum(values)):
+    if kinds != {shape.number} or purpose == WITHOUT_FLOATS or not isfinite(sum(values)):
         return False
     return purpose != COMPARED or not any(map(float.is_integer, values))

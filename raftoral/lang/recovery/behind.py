@@ -35,6 +35,10 @@ _LINE_LOCAL_CODES: Final = frozenset(
     {"RWF0201", "RWF0203", "RWF0204", "RWF0210", "RWF0213", "RWF0214"}
 )
 """Unknown names, wrong arguments and mismatched types. They depend on their own line, and not on the control flow."""
+_NESTING_CODES: Final = ("RWF0002", "RWF0004")
+"""An invalid token, such as an unterminated string, and an unmatched bracket. Both leave the nesting in doubt."""
+_PLAIN_SYNTAX_ERROR: Final = "RWF0001"
+_UNREACHABLE_STATEMENT: Final = "RWF0232"
 _DEFINITION: Final = re.compile(rf"(?:{'|'.join(ITEMS)})\b")
 _WORD: Final = re.compile(r"[A-Za-z_]\w*")
 
@@ -56,15 +60,17 @@ def refuted_lines(
     """
     lines = set()
     for error in errors:
-        line_guesses = guesses.get(line := repaired.place(error.span.start)[0], ())
-        # RWF0001 is the plain syntax error, whose repair inserts, deletes or replaces a token by trial.
-        is_blind = any(guess.code == "RWF0001" for guess in line_guesses)
+        line, _ = repaired.place(error.span.start)
+        line_guesses = guesses.get(line, ())
         # Only a repair that would be suggested can be withdrawn.
         if not (line_guesses and all(map(_is_complete, line_guesses))):
             continue
-        # RWF0232 is an unreachable statement, which depends on the lines before it.
-        if all(guess.safe for guess in line_guesses) or error.code == "RWF0232":
+        if all(guess.safe for guess in line_guesses):
             continue
+        # A statement is unreachable because of the lines before it, so that error says nothing about its repair.
+        if error.code == _UNREACHABLE_STATEMENT:
+            continue
+        is_blind = any(guess.code == _PLAIN_SYNTAX_ERROR for guess in line_guesses)
         if is_blind or not error.fixes:
             lines.add(line)
     return lines
@@ -77,49 +83,71 @@ def independent_errors(
     errors: Sequence[Diagnostic],
 ) -> Iterator[Diagnostic]:
     """Yield the errors that no uncertain repair can have caused, with their spans mapped to ``written``."""
-    unsure = {
-        line: line_guesses
-        for line, line_guesses in guesses.items()
-        if not all(map(_is_complete, line_guesses))
-    }
     before, after = written.text.split("\n"), repaired.text.split("\n")
-    # Errors are mapped back by line number.
+    # Errors are mapped back by line number, so report none if a repair has changed the number of lines after all.
     if len(before) != len(after):
         return
-    # For each line, the zero-based line on which its top-level definition starts.
-    definition_starts, start = [], 0
-    for number, text in enumerate(before):
-        start = number if _DEFINITION.match(text) else start
-        definition_starts.append(start)
-    # The zero-based lines with a doubtful repair, and the other changed lines of the same definitions.
-    uncertain_lines: set[int] = set()
-    for line, line_guesses in unsure.items():
-        start = definition_starts[line - 1]
-        in_block = start != line - 1 and before[start].startswith(("workflow", "fn", "test"))
-        # RWF0002 is an invalid token, such as an unterminated string, and RWF0004 is an unmatched bracket.
-        if not in_block or any(guess.code in ("RWF0002", "RWF0004") for guess in line_guesses):
-            return  # A declaration or the nesting is uncertain, which could cause any error.
-        uncertain_lines |= {
-            line - 1,
-            *(
-                n
-                for n, other in enumerate(definition_starts)
-                if other == start and before[n] != after[n]
-            ),
-        }
-    names = {word for n in uncertain_lines for word in _WORD.findall(before[n])} - keywords()
+    definition_starts = _definition_starts(before)
+    uncertain_lines = _uncertain_lines(guesses, before, after, definition_starts)
+    if uncertain_lines is None:
+        return
+    uncertain_names = {
+        word for n in uncertain_lines for word in _WORD.findall(before[n])
+    } - keywords()
     for error in errors:
-        n = repaired.place(error.span.start)[0] - 1
+        line, _ = repaired.place(error.span.start)
+        index = line - 1
         # If a `return` was blanked out, for example, its function now seems to lack one.
         shares_definition = any(
-            definition_starts[n] == definition_starts[m] for m in uncertain_lines
+            definition_starts[index] == definition_starts[n] for n in uncertain_lines
         )
         if shares_definition and error.code not in _LINE_LOCAL_CODES:
             continue
+        words = _WORD.findall(repaired.text[slice(*error.span)])
         # An uncertain line may have declared one of its names, which then seems undefined elsewhere.
-        uses_uncertain_name = not names.isdisjoint(_WORD.findall(repaired.text[slice(*error.span)]))
-        if n not in uncertain_lines and not uses_uncertain_name:
+        uses_uncertain_name = not uncertain_names.isdisjoint(words)
+        if index not in uncertain_lines and not uses_uncertain_name:
             yield from _map_to_original(error, written, repaired)
+
+
+def _definition_starts(lines: Sequence[str]) -> list[int]:
+    """Return, for each line, the zero-based line on which its top-level definition starts."""
+    starts, start = [], 0
+    for number, text in enumerate(lines):
+        if _DEFINITION.match(text):
+            start = number
+        starts.append(start)
+    return starts
+
+
+def _uncertain_lines(
+    guesses: Mapping[int, Sequence[Guess]],
+    before: Sequence[str],
+    after: Sequence[str],
+    definition_starts: Sequence[int],
+) -> set[int] | None:
+    """Return the zero-based lines that have an uncertain repair, and the other changed lines of their definitions.
+
+    Return None if such a repair could cause an error anywhere in the file. ``before`` and ``after`` are the lines of
+    the original and of the repaired source.
+    """
+    uncertain: set[int] = set()
+    for line, line_guesses in guesses.items():
+        if all(map(_is_complete, line_guesses)):
+            continue
+        index = line - 1
+        start = definition_starts[index]
+        # A line outside a body, such as a signature or a record's field, declares what other definitions use.
+        is_in_body = start != index and before[start].startswith(("workflow", "fn", "test"))
+        if not is_in_body or any(guess.code in _NESTING_CODES for guess in line_guesses):
+            return None
+        uncertain.add(index)
+        uncertain.update(
+            n
+            for n, other_start in enumerate(definition_starts)
+            if other_start == start and before[n] != after[n]
+        )
+    return uncertain
 
 
 def _map_to_original(error: Diagnostic, written: Source, repaired: Source) -> Iterator[Diagnostic]:

@@ -34,7 +34,8 @@ FOLLOW_EVERY_S: Final = 0.3
 @command("open", 'FILE|RUN [on CODE] | KEY | "TITLE"')
 def _open(session: Session, rest: str) -> Output:
     """Open a `.rwf` or `.py` file, an export, a run on the cluster, a step's child, or a test by its title."""
-    if len(rest) > 1 and rest[0] == rest[-1] == '"':
+    is_test_title = len(rest) > 1 and rest[0] == rest[-1] == '"'
+    if is_test_title:
         if not session.draft.path.lower().endswith(".rwf"):
             raise UsageError("only a `.rwf` file has tests that can be opened")
         session.open_draft(rest[1:-1])
@@ -45,9 +46,9 @@ def _open(session: Session, rest: str) -> Output:
         yield from output.describe_stop(session)
         return
     else:
-        target, _, on = rest.partition(" on ")
+        target, _, code = rest.partition(" on ")
         # A run that `preview` has named opens on the code with which it was compared.
-        session.open(target, on or session.previewed.get(target))
+        session.open(target, code or session.previewed.get(target))
     yield from output.describe_opened(session)
 
 
@@ -57,8 +58,9 @@ def _find_child(session: Session, name: str) -> tuple[Route, str] | None:
         return None
     run = session.run
     for route, history in (*run.current.tree(run.route), *run.root.tree()):
-        for path, at in history.trace.child_stops.items():
-            event: Any = history.trace.events[history.trace.stops[at].position]
+        for path, stop_index in history.trace.child_stops.items():
+            stop = history.trace.stops[stop_index]
+            event: Any = history.trace.events[stop.position]
             full_path = "/".join(("", *strip_restarts(route), path))
             if name == event.id or full_path.endswith(f"/{name}"):
                 return route, path
@@ -77,7 +79,10 @@ def _attach(session: Session, rest: str) -> Output:
         cluster, session.sources.cluster = session.sources.cluster, cluster
     finally:
         cluster.close()
-    yield from _open(session, run.strip()) if run else [f"attached to {cluster_url}"]
+    if run:
+        yield from _open(session, run.strip())
+    else:
+        yield f"attached to {cluster_url}"
 
 
 @command("runs", "[STATUS] [WORKFLOW] [version=N] [limit=N] [CHECKPOINT=VALUE]")
@@ -126,7 +131,8 @@ def _preview(session: Session, rest: str) -> Output:
 @command("follow")
 def _follow(session: Session, _: str) -> Output:
     """Print the events of a live run as they arrive, until the run ends or you press Ctrl-C."""
-    if not session.run.attached or session.run.root.parent or session.run.route:
+    is_fork, is_in_child = session.run.root.parent, session.run.route
+    if not session.run.attached or is_fork or is_in_child:
         raise UsageError("`follow` works only in the recorded history of a run on a cluster")
     while session.is_live:
         before = session.run.view.events

@@ -82,13 +82,10 @@ class StalledParents:
         if executor is None or cached is None or (replay := cached.core.replay) is None:
             return None
         run, wait = cached.core.run, replay.waiting
+        if run.owner != self._routing.node or run.status != runs.RUNNING:
+            return None
         # While a replay is catching up with the history, its pending steps are outdated.
-        if (
-            run.owner != self._routing.node
-            or run.status != runs.RUNNING
-            or cached.core.is_catching_up
-            or not isinstance(wait, ChildWait)
-        ):
+        if cached.core.is_catching_up or not isinstance(wait, ChildWait):
             return None
         # The wait is as old as the event that led to it. `settled_at` is when that event was appended.
         _, waiting_from = replay.wait_location(wait.path)
@@ -119,10 +116,13 @@ class StalledParents:
         try:
             child = await self._lookup.show(wait.id)
         except UnknownRun, ResultExpired:
+            # The parent's group has left this node during the read, so its messages cannot be counted.
+            if not self._routing.is_here(group):
+                return ""
             # While the parent's group has any undelivered message, that may be the child's start.
-            is_here = self._routing.is_here(group)
-            is_starting = not is_here or send_queue.count(self._routing.state(group))
-            return "" if is_starting else f"it waits for child {wait.id}, which does not exist"
+            if send_queue.count(self._routing.state(group)):
+                return ""
+            return f"it waits for child {wait.id}, which does not exist"
         if child.ended_at is not None and child.ended_at + OVERDUE_MS <= now:
             return f"it waits for child {wait.id}, whose end has not reached it"
         return ""

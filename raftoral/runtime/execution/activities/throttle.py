@@ -166,7 +166,8 @@ class Throttle(Runner):
 
     def _is_full(self, producer: _Producer) -> bool:
         """Return whether the node has reached its limit, and the activity its equal share of that."""
-        limit = min(self._period_s * self._stored_bytes / self._stored_in_s, PENDING_BYTES_MAX)
+        stored_per_period = self._period_s * self._stored_bytes / self._stored_in_s
+        limit = min(stored_per_period, PENDING_BYTES_MAX)
         loads = [each.load for each in self.producers.values()]
         return sum(loads) >= limit and producer.load >= limit / len(loads)
 
@@ -196,6 +197,13 @@ class Throttle(Runner):
             pending = sum(each.size for each in producer.results if not each.is_blocked())
             producer.load = pending + producer.result_size * len(producer.reserved_until)
             is_busy |= pending > 0
+        self._measure_speed(now, stored, is_busy=is_busy)
+
+    def _measure_speed(self, now: float, stored: int, *, is_busy: bool) -> None:
+        """Update the log's speed with the bytes ``stored`` since the last count. ``is_busy``: results still wait.
+
+        Only the time in which results wait for the log is measured, or an idle log would seem slow.
+        """
         if stored and self._busy_since is not None:
             seconds = min(max(now - self._busy_since, 0.001), _SAMPLE_MAX_S)
             self._stored_bytes = _DECAY * self._stored_bytes + stored
@@ -225,27 +233,27 @@ class Throttle(Runner):
 
         A result also stops being pending when its run is cancelled or moves away. Polling notices every such case.
         """
-        started = self._loop.time()
+        polled_at = self._loop.time()
         self._recount()
         self._limit_waits(since=previous_at)
         # With many attempts, poll less often, so that polling takes about a twentieth of the time.
-        pause_s = min(max(_POLL_S, 20 * (self._loop.time() - started)), self._period_s / 2)
+        pause_s = min(max(_POLL_S, 20 * (self._loop.time() - polled_at)), self._period_s / 2)
         for key, producer in [*self.producers.items()]:
             if not producer.has_overflowed and self._is_full(producer):
                 producer.has_overflowed = True
                 self._recall_from_pools(key)
-            is_idle = started > producer.active_at + IDLE_PERIODS * self._period_s
+            is_idle = polled_at > producer.active_at + IDLE_PERIODS * self._period_s
             has_room = not self._is_full(producer)
             for attempt in sorted(producer.waiting, key=attrgetter("priority")):
                 # An attempt also starts if the activity is no longer throttled, or if it has waited as long as it may.
-                is_due = has_room or is_idle or attempt.start_by <= started
+                is_due = has_room or is_idle or attempt.start_by <= polled_at
                 if is_due and attempt in producer.waiting:
                     self._end_wait(producer, attempt)
                     has_room = not self._is_full(producer)
             if is_idle and not producer.waiting:
                 del self.producers[key]
         if self.producers:
-            self._loop.call_later(pause_s, self._poll, started)
+            self._loop.call_later(pause_s, self._poll, polled_at)
 
     def _end_wait(self, producer: _Producer, attempt: Attempt) -> None:
         """Start an attempt, or return it to its run if this node may no longer start it, as when it is leaving."""

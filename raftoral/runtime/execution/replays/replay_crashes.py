@@ -108,11 +108,9 @@ class ReplayCrashes:
         may have removed the cause.
         """
         note = self._suspects.get(run.id)
-        if (
-            note is None
-            or note.crashes < CRASHES_MAX
-            or (is_owner and note.state != _state_of(run))
-        ):
+        if note is None or note.crashes < CRASHES_MAX:
+            return ""
+        if is_owner and note.state != _state_of(run):
             return ""
         return f"{CRASH_REASON}it was running in the last {note.crashes} crashes of one node"
 
@@ -189,7 +187,8 @@ def _read_suspects(data: bytes) -> dict[str, _Note]:
     if not running:
         return {run_id: each for run_id, each in suspects.items() if each.crashes >= CRASHES_MAX}
     for name, last in running.items():
-        suspects[name] = last._replace(crashes=suspects.pop(name, last).crashes + 1)
+        earlier = suspects.pop(name, last)
+        suspects[name] = last._replace(crashes=earlier.crashes + 1)
         log.error(
             "the last process of this node ended while it ran the %s",
             name if last.state == _CALL else f"workflow code of run {name}",

@@ -257,9 +257,11 @@ class Watchdog:
             frames = stacks.frames_of(self._watched) if self._checks or self.is_cancelled else []
             calls = stacks.protected_calls(frames)
             is_logging = stacks.LOG_HANDLERS in calls
-            is_same_record, self._has_seen_record = is_logging and self._has_seen_record, is_logging
+            is_same_record = is_logging and self._has_seen_record
+            self._has_seen_record = is_logging
             used_s = self._cpu_at_last_check - earlier_cpu
-            if is_same_record and used_s < self.interval_s / 10:
+            blocked_below_s = self.interval_s / 10
+            if is_same_record and used_s < blocked_below_s:
                 # The thread has been blocked in a handler for one record, as on a full pipe. That is not the step's
                 # fault.
                 return True
@@ -267,7 +269,7 @@ class Watchdog:
             if is_converting and not self.checks_allowed:
                 # Charge the allowance, and leave this time out of the step's own. A conversion that is blocked uses no
                 # CPU time, so charge a minimum, or it would never be aborted.
-                self._conversions_s += max(used_s, self.interval_s / 10)
+                self._conversions_s += max(used_s, blocked_below_s)
                 self._cpu_at_first_check += used_s
                 return True
             checks = self._checks = self._checks + 1
